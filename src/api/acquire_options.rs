@@ -12,7 +12,7 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::long_hold::{HoldOrigin, MAX_HOLD_LIMIT};
+use redlockd_engine::long_hold::{HoldRequestMetadata, MAX_HOLD_LIMIT};
 use redlockd_engine::wait_report::HeldLease;
 
 use super::convert::{duration, lock_id, name};
@@ -223,8 +223,8 @@ pub(super) fn check_hold_length(
 
 /// Builds the metadata of a lock reservation (`hold_for`): the caller's identity and the requested
 /// duration.
-pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> HoldOrigin {
-    HoldOrigin {
+pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> HoldRequestMetadata {
+    HoldRequestMetadata {
         length,
         identity: authorizer
             .identity()

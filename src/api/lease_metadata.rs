@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::long_hold::HoldOrigin;
+use redlockd_engine::long_hold::HoldRequestMetadata;
 
 use super::handle::Api;
 use crate::proto::{self, get_response, proto_duration};
@@ -91,7 +91,7 @@ impl Api {
 ///
 /// The identity is `None` if the lock was not reserved, or if the reservation has ended.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
-    let (peer, origin) = HoldOrigin::split(stored);
+    let (peer, origin) = HoldRequestMetadata::split(stored);
     (
         peer.to_owned(),
         origin.filter(|origin| held_for < origin.length).map(|origin| origin.identity),

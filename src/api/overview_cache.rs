@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use redlockd_cluster::coordinator::background_scan::ScanConsumer;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::lock_summary::{LockFilter, LockSummary, ScannedLock};
-use redlockd_engine::lock_survey::LockSurvey;
+use redlockd_engine::lock_survey::LockSummaryBuilder;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -59,8 +59,8 @@ pub(super) struct OverviewFilter {
 }
 
 impl OverviewFilter {
-    fn survey(&self) -> LockSurvey {
-        LockSurvey::new(self.filter.clone(), self.host.clone())
+    fn survey(&self) -> LockSummaryBuilder {
+        LockSummaryBuilder::new(self.filter.clone(), self.host.clone())
     }
 }
 
@@ -73,7 +73,7 @@ struct CachedOverview {
     last_requested: Instant,
     /// The result of the last complete scan. `None` until the first one finishes.
     complete: Option<OverviewSnapshot>,
-    in_progress: (Instant, LockSurvey),
+    in_progress: (Instant, LockSummaryBuilder),
 }
 
 impl CachedOverview {

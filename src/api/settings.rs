@@ -7,7 +7,7 @@ use humantime::format_duration;
 use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::membership::{SettingsError, SettingsWait, StoredSettings};
+use redlockd_engine::membership::{SettingChangeBlocker, SettingsError, StoredSettings};
 use redlockd_engine::permissions::Permission;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use serde_json::json;
@@ -186,9 +186,9 @@ fn texts(names: &[Arc<str>]) -> Vec<String> {
 
 /// Converts a group's stored settings to their protobuf message.
 pub(super) fn stored_settings(settings: &StoredSettings, group: &str) -> proto::StoredSettings {
-    let pending = |wait: &SettingsWait| proto::PendingChange {
+    let pending = |wait: &SettingChangeBlocker| proto::PendingChange {
         waiting_for: wait.to_string(),
-        left: if let SettingsWait::Leases(left) = wait {
+        left: if let SettingChangeBlocker::Leases(left) = wait {
             Some(proto_duration(*left))
         } else {
             None

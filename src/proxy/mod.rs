@@ -8,7 +8,7 @@ use redlockd_cluster::coordinator::client_activity::ClientActivity;
 use redlockd_cluster::coordinator::node_observer::{NodeObserver, RequestMetricsObserver};
 use redlockd_cluster::coordinator::node_recovery::NodeRecovery;
 use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
-use redlockd_cluster::coordinator::token::designated_counter::DesignatedCounter;
+use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
 use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
 use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
@@ -315,7 +315,7 @@ fn start_shard(
             let fence = link(0, address, config.fencing.timeout, events, None);
             spawn_link(background, &fence);
             let blocks = TokenBlockAllocator::new(links.clone(), nodes.quorum, env.clone());
-            let fence = DesignatedCounter::new(
+            let fence = CounterServerClient::new(
                 fence,
                 blocks,
                 membership.clone(),

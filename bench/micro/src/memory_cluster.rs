@@ -8,7 +8,7 @@ use redlockd_cluster::coordinator::caller_info::CallerInfo;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::node_observer::NodeObserver;
 use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
-use redlockd_cluster::coordinator::token::designated_counter::DesignatedCounter;
+use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
 use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
 use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
 use redlockd_cluster::node::link::{LinkConfig, NodeLink};
@@ -180,7 +180,7 @@ fn counter(
     );
     run_link(&fence);
     let blocks = TokenBlockAllocator::new(links.to_vec(), quorum, env.clone());
-    FencingCounter::Designated(DesignatedCounter::new(
+    FencingCounter::Designated(CounterServerClient::new(
         fence,
         blocks,
         membership,

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options shared by `redlockd nodes set` and `redlockd limits set`.
 #[derive(Args, Debug)]
-struct ChangeArgs {
+struct SettingsChangeArgs {
     /// Check the change and print its steps without making it
     #[arg(long)]
     dry_run: bool,
@@ -52,7 +52,7 @@ pub(crate) struct SetNodesArgs {
     #[arg(long, default_value = "default")]
     group: String,
     #[command(flatten)]
-    change: ChangeArgs,
+    change: SettingsChangeArgs,
 }
 
 /// Arguments of `redlockd limits`.
@@ -77,7 +77,7 @@ enum LimitsSubcommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         max_ttl: Duration,
         #[command(flatten)]
-        change: ChangeArgs,
+        change: SettingsChangeArgs,
     },
 }
 
@@ -172,7 +172,7 @@ enum SettingsChangeProgress {
     Replaced,
 }
 
-impl ChangeArgs {
+impl SettingsChangeArgs {
     /// Prints the planned settings change, and waits until it is complete in the node groups for
     /// which `is_affected` is true. Does not wait with `--dry-run` or `--no-wait`.
     async fn follow(

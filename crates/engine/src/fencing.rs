@@ -139,7 +139,7 @@ pub struct QuorumTokenRound {
 
 /// The next step in deriving a fencing token from the counters on the lock nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum QuorumTokenStep {
+pub enum TokenRoundAction {
     /// Raise the fencing counter on each of these nodes to the given value, and wait for the
     /// replies.
     Raise(Vec<(NodeIndex, u64)>),
@@ -167,7 +167,7 @@ impl QuorumTokenRound {
 
     /// Returns the first step in computing the fencing token. Call this when a quorum has granted
     /// the lock.
-    pub fn on_quorum(&mut self) -> QuorumTokenStep {
+    pub fn on_quorum(&mut self) -> TokenRoundAction {
         self.advance()
     }
 
@@ -182,7 +182,7 @@ impl QuorumTokenRound {
         &mut self,
         node: NodeIndex,
         vote: Option<MembershipProof>,
-    ) -> Option<QuorumTokenStep> {
+    ) -> Option<TokenRoundAction> {
         if let Some(number) = self.raising[node].take() {
             let vote = vote.filter(|vote| self.numbers.is_same_incarnation(node, vote));
             self.numbers.record(node, vote.map(|_| number), vote);
@@ -191,19 +191,19 @@ impl QuorumTokenRound {
             return None;
         }
         match self.advance() {
-            QuorumTokenStep::Raise(nodes) if nodes.is_empty() => None,
+            TokenRoundAction::Raise(nodes) if nodes.is_empty() => None,
             count => Some(count),
         }
     }
 
-    fn advance(&mut self) -> QuorumTokenStep {
+    fn advance(&mut self) -> TokenRoundAction {
         if !self.numbers.has_quorum(Option::is_some) {
-            return self.end(QuorumTokenStep::Failed);
+            return self.end(TokenRoundAction::Failed);
         }
         let highest = self.numbers.replies().flatten().copied().max().unwrap_or_default();
         let mut target = self.target.unwrap_or(highest);
         if mutant!("missing-raise") {
-            return self.end(QuorumTokenStep::Token(target));
+            return self.end(TokenRoundAction::Token(target));
         }
         // A late grant can have a higher number. It becomes the target only if the quorum needs it.
         if !self.numbers.has_quorum(|number| number.is_some_and(|number| number <= target)) {
@@ -211,7 +211,7 @@ impl QuorumTokenRound {
         }
         self.target = Some(target);
         if self.numbers.has_quorum(|number| *number == Some(target)) {
-            return self.end(QuorumTokenStep::Token(target));
+            return self.end(TokenRoundAction::Token(target));
         }
         let mut raise = Vec::new();
         for (node, raising) in self.raising.iter_mut().enumerate() {
@@ -220,10 +220,10 @@ impl QuorumTokenRound {
                 raise.push((node, target));
             }
         }
-        QuorumTokenStep::Raise(raise)
+        TokenRoundAction::Raise(raise)
     }
 
-    fn end(&mut self, count: QuorumTokenStep) -> QuorumTokenStep {
+    fn end(&mut self, count: TokenRoundAction) -> TokenRoundAction {
         self.done = true;
         count
     }
@@ -296,38 +296,38 @@ mod tests {
 
     #[test]
     fn a_quorum_that_agrees_needs_no_second_round_trip() {
-        assert_eq!(counts(&[(0, 7), (2, 7), (4, 7)]).on_quorum(), QuorumTokenStep::Token(7));
+        assert_eq!(counts(&[(0, 7), (2, 7), (4, 7)]).on_quorum(), TokenRoundAction::Token(7));
     }
 
     #[test]
     fn lower_ones_are_raised_before_the_token_is_handed_out() {
         let mut counts = counts(&[(0, 7), (1, 9), (2, 8)]);
-        assert_eq!(counts.on_quorum(), QuorumTokenStep::Raise(vec![(0, 9), (2, 9)]));
+        assert_eq!(counts.on_quorum(), TokenRoundAction::Raise(vec![(0, 9), (2, 9)]));
         assert_eq!(counts.on_raised(2, true), None);
-        assert_eq!(counts.on_raised(0, true), Some(QuorumTokenStep::Token(9)));
+        assert_eq!(counts.on_raised(0, true), Some(TokenRoundAction::Token(9)));
     }
 
     #[test]
     fn a_failed_raise_fails_the_token_unless_a_late_grant_replaces_the_node() {
         let mut three = counts(&[(0, 7), (1, 9), (2, 8)]);
         three.on_quorum();
-        assert_eq!(three.on_raised(0, false), Some(QuorumTokenStep::Failed));
+        assert_eq!(three.on_raised(0, false), Some(TokenRoundAction::Failed));
         assert_eq!(three.on_raised(2, true), None, "the round has already failed");
         let mut four = counts(&[(0, 7), (1, 9), (2, 9)]);
         four.on_quorum();
         four.on_yes(3, 8);
-        assert_eq!(four.on_raised(0, false), Some(QuorumTokenStep::Raise(vec![(3, 9)])));
-        assert_eq!(four.on_raised(3, true), Some(QuorumTokenStep::Token(9)));
+        assert_eq!(four.on_raised(0, false), Some(TokenRoundAction::Raise(vec![(3, 9)])));
+        assert_eq!(four.on_raised(3, true), Some(TokenRoundAction::Token(9)));
         // A late grant with a higher value makes the others rise to it.
         let mut higher = counts(&[(0, 7), (1, 9), (2, 9)]);
         higher.on_quorum();
         higher.on_yes(4, 12);
         assert_eq!(
             higher.on_raised(0, false),
-            Some(QuorumTokenStep::Raise(vec![(1, 12), (2, 12)]))
+            Some(TokenRoundAction::Raise(vec![(1, 12), (2, 12)]))
         );
         assert_eq!(higher.on_raised(1, true), None);
-        assert_eq!(higher.on_raised(2, true), Some(QuorumTokenStep::Token(12)));
+        assert_eq!(higher.on_raised(2, true), Some(TokenRoundAction::Token(12)));
     }
 
     /// Grants one lock repeatedly on random quorums of independently counting nodes, with some
@@ -363,9 +363,9 @@ mod tests {
                 }
                 while let Some(count) = todo.pop() {
                     match count {
-                        QuorumTokenStep::Token(number) => token = token.or(Some(number)),
-                        QuorumTokenStep::Failed => {}
-                        QuorumTokenStep::Raise(nodes) => for (node, number) in nodes {
+                        TokenRoundAction::Token(number) => token = token.or(Some(number)),
+                        TokenRoundAction::Failed => {}
+                        TokenRoundAction::Raise(nodes) => for (node, number) in nodes {
                             let raised = works.next().unwrap_or(true);
                             if raised {
                                 buckets[node] = buckets[node].max(number);
@@ -386,19 +386,19 @@ mod tests {
     fn a_raise_does_not_add_up_with_a_voter_that_has_restarted() {
         let vote = |incarnations: [u32; 3]| {
             Some(MembershipProof {
-                names: crate::node_incarnation::IncarnationView::new(incarnations),
+                names: crate::node_incarnation::KnownIncarnations::new(incarnations),
                 block_end: 0,
             })
         };
         for (seen_at_raise, step) in [
-            ([1, 1, 2], QuorumTokenStep::Token(9)),
-            ([2, 1, 1], QuorumTokenStep::Failed),
-            ([1, 2, 1], QuorumTokenStep::Failed),
+            ([1, 1, 2], TokenRoundAction::Token(9)),
+            ([2, 1, 1], TokenRoundAction::Failed),
+            ([1, 2, 1], TokenRoundAction::Failed),
         ] {
             let mut count = QuorumTokenRound::new(Quorum::of(3).unwrap());
             count.record_grant(0, 9, vote([1, 1, 1]));
             count.record_grant(1, 4, vote([1, 1, 1]));
-            assert_eq!(count.on_quorum(), QuorumTokenStep::Raise(vec![(1, 9)]));
+            assert_eq!(count.on_quorum(), TokenRoundAction::Raise(vec![(1, 9)]));
             assert_eq!(count.record_raise(1, vote(seen_at_raise)), Some(step));
         }
     }

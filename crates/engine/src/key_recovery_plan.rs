@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::lease::LockValue;
-use super::lease_identity::{LeaseForm, LeaseIdentity, LeaseKey};
+use super::lease_identity::{LeaseForm, LeaseIdentity, LeaseSecret};
 use super::node_incarnation::NodeSet;
 use super::quorum::{NodeIndex, Quorum};
 use super::reply::StoredLock;
@@ -102,7 +102,7 @@ impl ObservedLockValue {
 
     /// Returns the key by which equal locks are grouped: the lease key for a redlockd value, and
     /// the whole text for any other value.
-    fn group(&self) -> (Option<LeaseKey>, Option<&str>) {
+    fn group(&self) -> (Option<LeaseSecret>, Option<&str>) {
         match self.identity.filter(|_| !mutant!("resync-compares-whole-values")) {
             Some(identity) => (Some(identity.key), None),
             None => (None, self.value.as_deref()),

@@ -19,9 +19,9 @@ use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
 /// The secret that identifies a lease. It is the part of the lock value's random nonce that stays
 /// the same when the lease is adopted, revoked or released.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseKey(u128);
+pub struct LeaseSecret(u128);
 
-impl LeaseKey {
+impl LeaseSecret {
     /// Takes the lease key from a nonce or from 128 random bits.
     pub fn from_nonce(nonce: u128) -> Self {
         Self(nonce >> 32)
@@ -38,9 +38,9 @@ impl LeaseKey {
     }
 }
 
-impl fmt::Debug for LeaseKey {
+impl fmt::Debug for LeaseSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LeaseKey(secret)")
+        f.write_str("LeaseSecret(secret)")
     }
 }
 
@@ -62,7 +62,7 @@ pub enum LeaseForm {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseIdentity {
     /// The secret that identifies the lease.
-    pub key: LeaseKey,
+    pub key: LeaseSecret,
     /// Whether the lease is active, revoked or in its minimum hold.
     pub form: LeaseForm,
     pub(crate) version: u32,
@@ -83,7 +83,7 @@ impl LeaseIdentity {
             .into_iter()
             .find(|form| secret.get(16..).is_some_and(|rest| rest.starts_with(marker(*form))));
         Some(Self {
-            key: LeaseKey::from_nonce(nonce),
+            key: LeaseSecret::from_nonce(nonce),
             form: form.unwrap_or(LeaseForm::Active),
             // The cast keeps the low 32 bits on purpose.
             version: nonce as u32,
@@ -148,7 +148,7 @@ impl LockValue {
     }
 
     /// Returns whether two stored values belong to the same lease: they are equal, or have the
-    /// same [`LeaseKey`].
+    /// same [`LeaseSecret`].
     pub fn is_same_lease(one: &[u8], other: &[u8]) -> bool {
         let key = |stored| LeaseIdentity::of(stored).map(|identity| identity.key);
         one == other || key(one).is_some_and(|one| key(other) == Some(one))
@@ -242,7 +242,7 @@ mod tests {
             for form in [LeaseForm::Active, LeaseForm::Revoked, LeaseForm::MinimumHold] {
                 for changed in [value.in_form(form), value.adopted(head(1)).in_form(form)] {
                     prop_assert_eq!(LockValue::parse(changed.as_str()), Some(changed.clone()));
-                    prop_assert_eq!((changed.identity().key, changed.identity().form), (LeaseKey::from_nonce(nonce), form));
+                    prop_assert_eq!((changed.identity().key, changed.identity().form), (LeaseSecret::from_nonce(nonce), form));
                     prop_assert_eq!(changed.has_reserved_head(), form != LeaseForm::Active);
                     prop_assert_eq!(LockValue::public_label(changed.as_str().as_bytes()), owner.clone());
                 }

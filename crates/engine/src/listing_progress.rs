@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-use super::node_incarnation::{IncarnationView, NodeSet};
+use super::node_incarnation::{KnownIncarnations, NodeSet};
 use super::quorum::{NodeIndex, Quorum};
 use super::vote_tally::{MembershipProof, VoteTally};
 
@@ -30,8 +30,8 @@ impl NodeScan {
     /// Returns the evidence that lets this scan count towards `quorum`, or `None` if the node has
     /// been removed from the node list.
     fn proof(&self, quorum: Quorum) -> Option<MembershipProof> {
-        let names =
-            IncarnationView::new(self.incarnations.iter().copied()).for_lists([Some(quorum), None]);
+        let names = KnownIncarnations::new(self.incarnations.iter().copied())
+            .for_lists([Some(quorum), None]);
         quorum.includes(self.node).then_some(MembershipProof { names, block_end: 0 })
     }
 }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     fn vote(incarnations: [u32; 3]) -> Option<MembershipProof> {
-        Some(MembershipProof { names: IncarnationView::new(incarnations), block_end: 0 })
+        Some(MembershipProof { names: KnownIncarnations::new(incarnations), block_end: 0 })
     }
 
     #[test]

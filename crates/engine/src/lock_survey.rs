@@ -18,7 +18,7 @@ const MAX_MERGED_LOCKS: usize = 10_000;
 
 /// A collector that builds one summary of the matching locks from scans of several nodes.
 #[derive(Clone)]
-pub struct LockSurvey {
+pub struct LockSummaryBuilder {
     host: Option<String>,
     first_node: LockSummary,
     /// The name last added to `first_node`, so that a lock with several holders is counted once.
@@ -29,7 +29,7 @@ pub struct LockSurvey {
     merged_names: HashSet<u64>,
 }
 
-impl LockSurvey {
+impl LockSummaryBuilder {
     /// Creates an empty collector for the locks that match `filter` and have a holder on `host`.
     pub fn new(filter: LockFilter, host: Option<String>) -> Self {
         let summary = LockSummary::new(filter);
@@ -95,8 +95,8 @@ mod tests {
     use crate::lease::{LockValue, NamePrefix};
     use crate::reply::StoredLock;
 
-    fn survey(host: Option<&str>) -> LockSurvey {
-        LockSurvey::new(
+    fn survey(host: Option<&str>) -> LockSummaryBuilder {
+        LockSummaryBuilder::new(
             LockFilter { prefix: NamePrefix::new("").unwrap(), owner: None, seen_by: None },
             host.map(str::to_owned),
         )

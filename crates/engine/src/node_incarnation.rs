@@ -15,14 +15,14 @@ use super::quorum::{MAX_NODES, NodeIndex, Quorum};
 ///
 /// Each entry is a small number that this proxy assigns to an incarnation ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct IncarnationView {
+pub struct KnownIncarnations {
     numbers: [u32; MAX_NODES],
     /// The IDs of the node lists in which this node's vote counts. The two IDs differ only while a
     /// node is being added or removed.
     lists: [u16; 2],
 }
 
-impl IncarnationView {
+impl KnownIncarnations {
     /// The placeholder for a node that the replying node does not know as a cluster member.
     pub const NONE: u32 = u32::MAX;
 
@@ -89,7 +89,7 @@ impl NodeSet {
 /// Any two nodes in the set have recorded the same incarnation IDs for each other, so the set never
 /// mixes votes from before and after a node lost its data.
 pub fn largest_agreeing_set<'a>(
-    votes: impl Iterator<Item = (NodeIndex, &'a IncarnationView)> + Clone,
+    votes: impl Iterator<Item = (NodeIndex, &'a KnownIncarnations)> + Clone,
 ) -> NodeSet {
     let all = votes.clone().fold(NodeSet::default(), |nodes, (node, _)| nodes.with(node));
     let Some((_, first)) = votes.clone().next() else { return all };
@@ -113,8 +113,8 @@ mod tests {
     use super::*;
 
     fn agree(votes: &[(NodeIndex, [u32; 3])]) -> Vec<NodeIndex> {
-        let votes: Vec<(NodeIndex, IncarnationView)> =
-            votes.iter().map(|(node, names)| (*node, IncarnationView::new(*names))).collect();
+        let votes: Vec<(NodeIndex, KnownIncarnations)> =
+            votes.iter().map(|(node, names)| (*node, KnownIncarnations::new(*names))).collect();
         largest_agreeing_set(votes.iter().map(|(node, names)| (*node, names))).iter().collect()
     }
 

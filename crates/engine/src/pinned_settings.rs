@@ -35,14 +35,14 @@ impl<T> VersionedSetting<T> {
 /// The settings that an operator has set for one group with `nodes set` or `limits set`. A setting
 /// that is `None` follows the proxies' configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PinnedSettings {
+pub(crate) struct OperatorOverrides {
     /// The node list that the group must reach.
     pub nodes: Option<VersionedSetting<Vec<Arc<str>>>>,
     /// The longest TTL that may be granted, in milliseconds.
     pub max_ttl_ms: Option<VersionedSetting<u64>>,
 }
 
-impl PinnedSettings {
+impl OperatorOverrides {
     /// Reads the settings from the text of a membership record. Ignores malformed fields.
     pub(crate) fn parse(record: &str) -> Self {
         let fields = record.split_once(" nodes=").map_or("", |(fields, _)| fields).split(' ');
@@ -102,20 +102,20 @@ mod tests {
 
     #[test]
     fn a_record_without_pins_is_written_unchanged() {
-        assert_eq!(PinnedSettings::parse(RECORD), PinnedSettings::default());
+        assert_eq!(OperatorOverrides::parse(RECORD), OperatorOverrides::default());
         assert_eq!(
-            &*PinnedSettings::default().write_into(&MembershipRecord::parse(RECORD).unwrap()),
+            &*OperatorOverrides::default().write_into(&MembershipRecord::parse(RECORD).unwrap()),
             RECORD
         );
     }
 
     #[test]
     fn concurrent_commands_for_different_settings_both_apply() {
-        let mut known = PinnedSettings {
+        let mut known = OperatorOverrides {
             max_ttl_ms: Some(VersionedSetting::after(None, 9, 1_000)),
             nodes: None,
         };
-        let earlier = PinnedSettings {
+        let earlier = OperatorOverrides {
             max_ttl_ms: Some(VersionedSetting::after(None, 8, 2_000)),
             nodes: Some(VersionedSetting::after(None, 1, vec!["a".into()])),
         };
@@ -135,10 +135,10 @@ mod tests {
             version: u64,
         ) {
             let names = names.into_iter().map(Arc::from).collect();
-            let pins = PinnedSettings { nodes: Some(VersionedSetting { version, value: names }), max_ttl_ms: Some(VersionedSetting { version, value: ms }) };
+            let pins = OperatorOverrides { nodes: Some(VersionedSetting { version, value: names }), max_ttl_ms: Some(VersionedSetting { version, value: ms }) };
             let record = MembershipRecord::parse(RECORD).unwrap();
             let text = pins.write_into(&record);
-            prop_assert_eq!((PinnedSettings::parse(&text), MembershipRecord::parse(&text)), (pins, Some(record)));
+            prop_assert_eq!((OperatorOverrides::parse(&text), MembershipRecord::parse(&text)), (pins, Some(record)));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use sha1::{Digest as _, Sha1};
 
 use crate::lease::LockValue;
-use crate::lease_identity::{LeaseForm, LeaseIdentity, LeaseKey, is_later_version};
+use crate::lease_identity::{LeaseForm, LeaseIdentity, LeaseSecret, is_later_version};
 
 /// The sorted set member that shows that a node has dropped tombstones to stay within its limit.
 const OVERFLOW_MARKER: &str = "overflow";
@@ -56,8 +56,8 @@ pub(crate) fn deletion_member(hash: u128) -> String {
 }
 
 /// Returns the hash that identifies a lease in a tombstone. It includes the Redis key, because all
-/// keys of a hierarchical lock have the same [`LeaseKey`].
-pub(crate) fn lease_hash(key: &str, lease: LeaseKey) -> u128 {
+/// keys of a hierarchical lock have the same [`LeaseSecret`].
+pub(crate) fn lease_hash(key: &str, lease: LeaseSecret) -> u128 {
     let digest = Sha1::new().chain_update(lease.to_hex()).chain_update(key).finalize();
     u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
 }

@@ -6,7 +6,7 @@
 
 use std::ops::Index;
 
-use super::node_incarnation::{IncarnationView, NodeSet, largest_agreeing_set};
+use super::node_incarnation::{KnownIncarnations, NodeSet, largest_agreeing_set};
 use super::quorum::{NodeIndex, Quorum};
 
 /// Evidence that a node was allowed to vote, read in the same call as its reply.
@@ -16,7 +16,7 @@ pub struct MembershipProof {
     /// changes whenever it might have lost data.
     ///
     /// Two votes count together only if the voters agree on each other's IDs.
-    pub names: IncarnationView,
+    pub names: KnownIncarnations,
     /// The end of the latest block of reserved fencing tokens that the node has stored.
     pub block_end: u64,
 }
@@ -30,7 +30,7 @@ pub(super) enum VoterEligibility {
     Missing,
     /// The node was allowed to vote. Contains the incarnation IDs that it has recorded for all
     /// nodes.
-    Voter(IncarnationView),
+    Voter(KnownIncarnations),
 }
 
 /// The latest reply of each node to one operation.
@@ -40,7 +40,7 @@ pub struct VoteTally<T> {
     nodes: Vec<(T, VoterEligibility)>,
     /// The incarnation IDs that the first voter has recorded. Those of later voters are compared
     /// with them.
-    first_view: Option<IncarnationView>,
+    first_view: Option<KnownIncarnations>,
     /// Set once two voters disagree about which nodes have lost data.
     ///
     /// Until then, counting votes skips the pairwise comparison.
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     fn vote(incarnations: [u32; 3]) -> Option<MembershipProof> {
-        Some(MembershipProof { names: IncarnationView::new(incarnations), block_end: 0 })
+        Some(MembershipProof { names: KnownIncarnations::new(incarnations), block_end: 0 })
     }
 
     #[test]

@@ -7,8 +7,8 @@ use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, LockEvent};
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, Op, Placement,
-    PubSubChannel, ReleaseNotification, ServerInfo, channel_number,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Key, Node,
+    Op, PubSubChannel, ReleaseNotification, ServerInfo, channel_number,
 };
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::{FencingCounterKind, listed_key_prefixes};
@@ -47,7 +47,7 @@ pub(super) async fn inspect_server(
     node: &RedisNode,
     config: &Config,
     votes: bool,
-    placement: &mut Option<Placement>,
+    placement: &mut Option<DiscoveredPrimary>,
 ) -> Result<Inspection, String> {
     let (connection, (mut server, observed)) = within_timeout(async {
         let connection = node.connect().await?;

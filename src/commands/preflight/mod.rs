@@ -14,7 +14,7 @@ use redlockd_cli::format::text_width::pad;
 use redlockd_cli::output;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::redis::RedisNode;
-use redlockd_cluster::node::{Placement, ServerInfo};
+use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::membership::{ClusterConfig, MembershipView, VoteStatus, listed_key_prefixes};
@@ -49,7 +49,7 @@ pub struct Report {
     /// The Redis key prefixes that proxies have registered on each lock node, by node address.
     prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
     /// The location of the current primary of each Redis Cluster or Sentinel node, by node name.
-    placements: BTreeMap<Arc<str>, Placement>,
+    placements: BTreeMap<Arc<str>, DiscoveredPrimary>,
     /// The problems found. Empty if all checks passed.
     pub findings: Vec<PreflightFinding>,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::Topology;
-use redlockd_cluster::node::{Placement, PlacementProblem};
+use redlockd_cluster::node::{DiscoveredPrimary, HashSlotProblem};
 use redlockd_engine::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
@@ -22,16 +22,16 @@ pub(super) struct InspectedNode<'a> {
     pub address: &'a RedisAddress,
     pub probe: &'a ServerProbe,
     /// The location of the node's current primary. `None` for a standalone or unreachable server.
-    pub placement: Option<&'a Placement>,
+    pub placement: Option<&'a DiscoveredPrimary>,
 }
 
 impl InspectedNode<'_> {
-    fn problem(&self) -> Option<PlacementProblem> {
+    fn problem(&self) -> Option<HashSlotProblem> {
         self.placement?.problem
     }
 
     fn shares_primary(&self) -> bool {
-        matches!(self.problem(), Some(PlacementProblem::SharedPrimary { .. }))
+        matches!(self.problem(), Some(HashSlotProblem::SharedPrimary { .. }))
     }
 }
 
@@ -81,7 +81,7 @@ fn adapt(
             (finding.name, finding.severity, finding.advice) = explain(problem, node, all, scheme);
         }
         ("unreachable", Some(Topology::Sentinel { .. }), _)
-            if finding.value.starts_with(Placement::NO_SENTINEL_MAJORITY) =>
+            if finding.value.starts_with(DiscoveredPrimary::NO_SENTINEL_MAJORITY) =>
         {
             finding.name = "sentinels";
             finding.advice = "Start the Sentinels, or correct their addresses, their login or the \
@@ -95,7 +95,7 @@ fn adapt(
 
 /// Returns the name, severity and remedy of the finding for `problem`.
 fn explain(
-    problem: PlacementProblem,
+    problem: HashSlotProblem,
     node: &InspectedNode<'_>,
     all: &[InspectedNode<'_>],
     scheme: &str,
@@ -103,7 +103,7 @@ fn explain(
     let primary = node.placement.map_or("", |placement| &placement.primary);
     let (warning, unsafe_) = (FindingSeverity::Warning, FindingSeverity::Unsafe);
     match problem {
-        PlacementProblem::SharedPrimary { .. } => {
+        HashSlotProblem::SharedPrimary { .. } => {
             let distinct: Vec<_> = all.iter().filter(|node| !node.shares_primary()).collect();
             let has_quorum =
                 Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct.len()));
@@ -118,13 +118,13 @@ fn explain(
             let severity = if has_quorum && !is_new { warning } else { unsafe_ };
             ("same-shard", severity, same_shard_advice(is_new.then_some(slots)))
         }
-        PlacementProblem::Migrating => {
+        HashSlotProblem::Migrating => {
             ("migrating", warning, "Finish the migration: the node cannot vote until then".into())
         }
-        PlacementProblem::NotACluster => {
+        HashSlotProblem::NotACluster => {
             ("cluster-mode", unsafe_, format!("Use the URL {scheme}://{primary} for this server"))
         }
-        PlacementProblem::TooOld => {
+        HashSlotProblem::TooOld => {
             ("version", unsafe_, "Use Redis 7.0 or newer, or Valkey, for sharded pub/sub".into())
         }
         _ => (
@@ -173,7 +173,7 @@ fn on_one_machine(nodes: &[InspectedNode<'_>]) -> Option<PreflightFinding> {
 
 fn settings_findings(
     node: &Arc<str>,
-    placement: &Placement,
+    placement: &DiscoveredPrimary,
     failover_margin: Duration,
 ) -> Vec<PreflightFinding> {
     let mut found = Vec::new();
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn settings_are_reported_only_beyond_their_limits() {
         let names = |keys, timeout_ms| {
-            let mut placement = Placement::default();
+            let mut placement = DiscoveredPrimary::default();
             placement.keys_per_scan = keys;
             placement.node_timeout = Some(Duration::from_millis(timeout_ms));
             let found = settings_findings(&"slot-1".into(), &placement, Duration::from_secs(30));

@@ -25,7 +25,7 @@ pub(crate) mod root {
     /// `coordinator::token::designated_counter`.
     pub mod fence {
         pub use redlockd_cluster::coordinator::token::designated_counter::{
-            DesignatedCounter as Fence, TokenReceiver as TokenTo,
+            CounterServerClient as Fence, TokenReceiver as TokenTo,
         };
     }
 

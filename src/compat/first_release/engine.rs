@@ -14,7 +14,7 @@ pub(crate) mod root {
 /// Backward-compatible aliases for renamed items of `engine::fencing`.
 pub(crate) mod fencing {
     pub use redlockd_engine::fencing::{
-        QuorumTokenRound as Counts, QuorumTokenStep as Count, TokenBlockEnd as Ceiling,
+        QuorumTokenRound as Counts, TokenBlockEnd as Ceiling, TokenRoundAction as Count,
     };
 }
 

@@ -60,7 +60,7 @@ pub mod listing {
 }
 pub mod lock_id {
     pub use redlockd_cluster::coordinator::lock_id::{
-        HeldKey, LockId, LockIdError, MultiKeyLeaseKeys as Keys,
+        HeldKey, LockId, LockIdError, MultiKeyLeaseLocks as Keys,
     };
 }
 pub mod observer {
@@ -83,7 +83,8 @@ pub mod token {
     }
     pub mod designated {
         pub use redlockd_cluster::coordinator::token::designated_counter::{
-            DesignatedCounter, IssuedToken as Minted, TokenReceiver as TokenTo,
+            CounterServerClient as DesignatedCounter, IssuedToken as Minted,
+            TokenReceiver as TokenTo,
         };
     }
     pub mod quorum {

@@ -46,9 +46,9 @@ pub mod digest {
 }
 pub mod fencing {
     pub use redlockd_engine::fencing::{
-        BLOCK_SIZE as BLOCK, BUCKETS, QuorumTokenRound as TokenCount, QuorumTokenStep as CountStep,
-        Token, TokenBlockEnd as BlockEnd, TokenReservationLimiter as Allowance, next_block,
-        token_range as block,
+        BLOCK_SIZE as BLOCK, BUCKETS, QuorumTokenRound as TokenCount, Token,
+        TokenBlockEnd as BlockEnd, TokenReservationLimiter as Allowance,
+        TokenRoundAction as CountStep, next_block, token_range as block,
     };
 
     pub use crate::compat::first_release::engine::fencing::*;
@@ -106,7 +106,7 @@ pub mod membership {
 }
 pub mod naming {
     pub use redlockd_engine::node_incarnation::{
-        IncarnationView as Names, NodeSet as Nodes, largest_agreeing_set as agreeing,
+        KnownIncarnations as Names, NodeSet as Nodes, largest_agreeing_set as agreeing,
     };
 }
 pub mod preflight {

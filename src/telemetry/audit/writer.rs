@@ -43,7 +43,7 @@ pub(super) struct AuditWriter {
     /// Consecutive entries with the same timestamp reuse this text instead of formatting it again.
     cached_prefix: (Option<u128>, String),
     /// Recently written entries by deduplication key, with their repeat counts.
-    repeats: HashMap<String, RepeatedEntry>,
+    repeats: HashMap<String, RepeatedAuditEntry>,
     buffer: Vec<u8>,
     dropped: Arc<AtomicU64>,
     /// Whether the last write failed.
@@ -54,7 +54,7 @@ pub(super) struct AuditWriter {
     metrics: Arc<Metrics>,
 }
 
-struct RepeatedEntry {
+struct RepeatedAuditEntry {
     /// The most recent occurrence of the repeated audit entry.
     line: AuditEntry,
     since: SystemTime,
@@ -142,7 +142,7 @@ impl AuditWriter {
         if self.repeats.len() < MAX_DEDUP_KEYS {
             self.repeats.insert(
                 dedup_key.clone(),
-                RepeatedEntry { line: line.clone(), since: line.at, suppressed: 0 },
+                RepeatedAuditEntry { line: line.clone(), since: line.at, suppressed: 0 },
             );
         }
         self.append(&line, 1);
@@ -154,7 +154,7 @@ impl AuditWriter {
     fn append_repeat_counts(&mut self, all: bool) {
         let now = self.env.wall_clock();
         // If the wall clock stepped back, end the window immediately.
-        let is_over = |repeated: &RepeatedEntry| {
+        let is_over = |repeated: &RepeatedAuditEntry| {
             all || now.duration_since(repeated.since).is_ok_and(|since| since >= DEDUP_WINDOW)
                 || now < repeated.since
         };
@@ -165,7 +165,7 @@ impl AuditWriter {
             .map(|(dedup_key, _)| dedup_key.clone())
             .collect();
         for dedup_key in over {
-            if let Some(RepeatedEntry { line, suppressed: suppressed @ 1.., .. }) =
+            if let Some(RepeatedAuditEntry { line, suppressed: suppressed @ 1.., .. }) =
                 self.repeats.remove(&dedup_key)
             {
                 self.append(&line, suppressed);

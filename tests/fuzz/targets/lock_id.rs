@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use libfuzzer_sys::fuzz_target;
-use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId, MultiKeyLeaseKeys};
+use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId, MultiKeyLeaseLocks};
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel};
 use redlockd_engine::multi_key::required_keys;
@@ -67,7 +67,7 @@ fn seeds() -> Vec<Vec<u8>> {
             let keys = keys
                 .map(|key| HeldKey { name: key.name, mode: key.mode, value: value.clone() })
                 .collect();
-            ids.push(LockId { bundle: Some(Box::new(MultiKeyLeaseKeys(keys))), ..single.clone() });
+            ids.push(LockId { bundle: Some(Box::new(MultiKeyLeaseLocks(keys))), ..single.clone() });
         }
         ids.push(single);
     }

@@ -20,7 +20,7 @@ use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpe
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
-use redlockd_cluster::coordinator::token::designated_counter::DesignatedCounter;
+use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
 use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
@@ -244,7 +244,7 @@ async fn world(count: usize) -> TestCluster {
     };
     let membership = SharedMembershipState::new(cluster, settings.quorum, env.now(), 0);
     let blocks = || TokenBlockAllocator::new(links.clone(), settings.quorum, env.clone());
-    let counter = FencingCounter::Designated(DesignatedCounter::new(
+    let counter = FencingCounter::Designated(CounterServerClient::new(
         fence_link,
         blocks(),
         membership,

@@ -14,7 +14,7 @@ use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId};
 use redlockd_cluster::coordinator::node_recovery::NodeRecovery;
 use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
-use redlockd_cluster::coordinator::token::designated_counter::DesignatedCounter;
+use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
 use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
 use redlockd_cluster::metrics::{Metrics, Registry};
@@ -277,7 +277,7 @@ impl GroupBuilder<'_> {
                 let fence = self.link(nodes, FENCE_TIMEOUT, None);
                 run_link(&fence);
                 let blocks = TokenBlockAllocator::new(links.clone(), quorum, (*env).clone());
-                let fence = DesignatedCounter::new(
+                let fence = CounterServerClient::new(
                     fence,
                     blocks,
                     membership.clone(),

@@ -31,7 +31,7 @@ use crate::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use crate::coordinator::listing::ListedLock;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::node_recovery::NodeRecovery;
-use crate::coordinator::token::designated_counter::DesignatedCounter;
+use crate::coordinator::token::designated_counter::CounterServerClient;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::groups::prefix_migration::MigrationStartError;
 use crate::groups::{NodeGroup, NodeGroupRouter};
@@ -137,7 +137,7 @@ impl Coordinator {
     }
 }
 
-impl DesignatedCounter {
+impl CounterServerClient {
     forward_renamed! {
         async fn keep(self: Arc<Self>, bootstrap: bool) => run.await;
         fn left_behind(&self, later: u64) => on_stale_block;

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use futures::future::join_all;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::long_hold::{CopyGoal, CopyStep, Hold, HoldIndex, KeyReading};
+use redlockd_engine::long_hold::{
+    DesiredHoldState, Hold, HoldIndex, LockValuesByNode, NodeHoldUpdate,
+};
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::reply::{NodeErrorKind, Reply, StoredLock};
@@ -64,7 +66,7 @@ pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
 /// The role of a group of nodes for one lock name, which determines how its long holds are
 /// repaired.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HoldRepairRole {
+pub(crate) enum GroupRoleInRepair {
     /// Only this group serves the lock name, so its nodes determine which long holds have ended.
     Serves,
     /// Another group might also serve the lock name. Long holds are copied, but this group's nodes
@@ -80,7 +82,7 @@ pub(crate) enum HoldRepairRole {
 
 /// The result of copying one lock's long hold to several nodes.
 #[derive(Default)]
-pub(crate) struct HoldCopyOutcome {
+pub(crate) struct HoldReplicationResult {
     pub(crate) writes: usize,
     /// The number of nodes whose copy of the long hold is still missing or outdated.
     pub(crate) failures: usize,
@@ -90,7 +92,7 @@ pub(crate) struct HoldCopyOutcome {
 
 /// The numbers of writes that succeeded and failed while copying the long holds of several locks.
 #[derive(Default, PartialEq, Eq)]
-pub(crate) struct HoldCopyTotals {
+pub(crate) struct HoldReplicationTotals {
     pub(crate) writes: usize,
     pub(crate) failures: usize,
 }
@@ -178,9 +180,9 @@ impl<'a> HoldStore<'a> {
     pub(crate) async fn read<'k>(
         &'k self,
         keys: &'k [Key],
-    ) -> Result<Vec<KeyReading<'k>>, NodeErrorKind> {
+    ) -> Result<Vec<LockValuesByNode<'k>>, NodeErrorKind> {
         let mut readings: Vec<_> =
-            keys.iter().map(|key| KeyReading::new(key, &self.index, self.quorum)).collect();
+            keys.iter().map(|key| LockValuesByNode::new(key, &self.index, self.quorum)).collect();
         for (node, (reply, metadata)) in self.ask_all(Op::read_keys(keys)).await {
             let Reply::Scanned { locks, .. } = reply else { return Err(error_of(reply)) };
             let mut locks: BTreeMap<Key, StoredLock> = locks.into_iter().collect();
@@ -195,19 +197,19 @@ impl<'a> HoldStore<'a> {
         Ok(readings)
     }
 
-    /// Builds the target state for copying one lock's long hold to the nodes. See [`CopyGoal`] for
+    /// Builds the target state for copying one lock's long hold to the nodes. See [`DesiredHoldState`] for
     /// the meaning of `hold` and `witness`.
     pub(crate) fn goal<'r>(
         &self,
         hold: Option<Hold>,
-        witness: Option<&'r KeyReading<'r>>,
-    ) -> CopyGoal<'r> {
+        witness: Option<&'r LockValuesByNode<'r>>,
+    ) -> DesiredHoldState<'r> {
         let longest_lease = self
             .links
             .first()
             .and_then(|link| link.longest_lease())
             .unwrap_or(Ttl::LONGEST.as_duration());
-        CopyGoal { hold, witness, longest_lease_ms: ceil_millis(longest_lease) }
+        DesiredHoldState { hold, witness, longest_lease_ms: ceil_millis(longest_lease) }
     }
 
     /// Repairs missing and outdated copies of long holds on this store's nodes.
@@ -216,22 +218,22 @@ impl<'a> HoldStore<'a> {
     /// Fails unless a quorum then stores every long hold that might still be active.
     pub(crate) async fn repair(
         &self,
-        part_of: impl Fn(&str) -> HoldRepairRole,
-    ) -> Result<HoldCopyTotals, NodeErrorKind> {
-        let (mut totals, mut outcome) = (HoldCopyTotals::default(), Ok(()));
+        part_of: impl Fn(&str) -> GroupRoleInRepair,
+    ) -> Result<HoldReplicationTotals, NodeErrorKind> {
+        let (mut totals, mut outcome) = (HoldReplicationTotals::default(), Ok(()));
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
             let readings = self.read(&keys).await?;
             let (mut goals, mut index_updates, mut left) = (Vec::new(), Vec::new(), Vec::new());
             for ((name, key), reading) in names.iter().zip(&keys).zip(&readings) {
                 goals.push(match part_of(name) {
-                    HoldRepairRole::Serves => {
+                    GroupRoleInRepair::Serves => {
                         index_updates.extend(reading.index_updates());
                         self.goal(reading.best_copy(), Some(reading))
                     }
-                    HoldRepairRole::Undecided => self.goal(reading.best_copy(), None),
-                    HoldRepairRole::Receives => self.goal(None, None),
-                    HoldRepairRole::Left(table) => {
+                    GroupRoleInRepair::Undecided => self.goal(reading.best_copy(), None),
+                    GroupRoleInRepair::Receives => self.goal(None, None),
+                    GroupRoleInRepair::Left(table) => {
                         left.push(self.drop_holds(key, reading.best_copy(), table));
                         self.goal(None, None)
                     }
@@ -264,7 +266,7 @@ impl<'a> HoldStore<'a> {
         key: &Key,
         hold: Option<Hold>,
         table: u64,
-    ) -> Result<HoldCopyTotals, NodeErrorKind> {
+    ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let entries = self
             .index
             .entry_texts(key)
@@ -282,7 +284,7 @@ impl<'a> HoldStore<'a> {
         if let Some(hold) = hold {
             self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
         }
-        Ok(HoldCopyTotals { writes: replies.len(), failures: 0 })
+        Ok(HoldReplicationTotals { writes: replies.len(), failures: 0 })
     }
 
     /// Copies long holds to every node of this store, using [`Self::copy`]. Fails unless a quorum
@@ -291,20 +293,20 @@ impl<'a> HoldStore<'a> {
         &self,
         source: &HoldStore<'_>,
         keys: &[Key],
-        readings: &[KeyReading<'_>],
-        goals: &[CopyGoal<'_>],
+        readings: &[LockValuesByNode<'_>],
+        goals: &[DesiredHoldState<'_>],
         condition: &HoldCopyCondition,
-    ) -> Result<HoldCopyTotals, NodeErrorKind> {
+    ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let outcomes = self.copy(source, self.nodes, keys, readings, goals, condition).await;
         match outcomes
             .iter()
             .find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures))
         {
-            Some(HoldCopyOutcome { error: Some(error), .. }) => Err(error.clone()),
+            Some(HoldReplicationResult { error: Some(error), .. }) => Err(error.clone()),
             Some(_) => Err(NodeErrorKind::ServerError(
                 "too few nodes accepted a copy of a long hold".into(),
             )),
-            None => Ok(HoldCopyTotals {
+            None => Ok(HoldReplicationTotals {
                 writes: outcomes.iter().map(|outcome| outcome.writes).sum(),
                 failures: outcomes.iter().map(|outcome| outcome.failures).sum(),
             }),
@@ -318,10 +320,10 @@ impl<'a> HoldStore<'a> {
         source: &HoldStore<'_>,
         targets: NodeSet,
         keys: &[Key],
-        readings: &[KeyReading<'_>],
-        goals: &[CopyGoal<'_>],
+        readings: &[LockValuesByNode<'_>],
+        goals: &[DesiredHoldState<'_>],
         condition: &HoldCopyCondition,
-    ) -> Vec<HoldCopyOutcome> {
+    ) -> Vec<HoldReplicationResult> {
         let copies = keys.iter().zip(readings).zip(goals);
         let outcomes =
             join_all(copies.map(|((key, reading), goal)| {
@@ -341,18 +343,20 @@ impl<'a> HoldStore<'a> {
         &self,
         targets: NodeSet,
         key: &Key,
-        reading: &KeyReading<'_>,
-        goal: &CopyGoal<'_>,
+        reading: &LockValuesByNode<'_>,
+        goal: &DesiredHoldState<'_>,
         condition: &HoldCopyCondition,
-    ) -> HoldCopyOutcome {
+    ) -> HoldReplicationResult {
         let write = |node| match reading.step(node, goal) {
-            CopyStep::Keep => None,
-            CopyStep::Store(write) => {
+            NodeHoldUpdate::Keep => None,
+            NodeHoldUpdate::Store(write) => {
                 Some(self.ask(node, Op::copy_hold(key.clone(), &write, condition)))
             }
-            CopyStep::Delete(value) => Some(self.ask(node, Op::drop_hold(key.clone(), value, 0))),
+            NodeHoldUpdate::Delete(value) => {
+                Some(self.ask(node, Op::drop_hold(key.clone(), value, 0)))
+            }
         };
-        let mut outcome = HoldCopyOutcome::default();
+        let mut outcome = HoldReplicationResult::default();
         for (reply, _) in join_all(targets.iter().filter_map(write)).await {
             match reply {
                 Reply::Yes | Reply::Released { .. } => outcome.writes += 1,

@@ -51,7 +51,7 @@ pub struct HeldKey {
 
 /// All keys of a multi-key lease.
 #[derive(Clone, PartialEq, Eq)]
-pub struct MultiKeyLeaseKeys(pub Vec<HeldKey>);
+pub struct MultiKeyLeaseLocks(pub Vec<HeldKey>);
 
 /// A decoded lock ID: the secret handle with which a holder renews or releases its lease.
 #[derive(Clone, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub struct LockId {
     /// The grant time on the granting proxy's wall clock. Used only to report hold times.
     pub granted_at: SystemTime,
     /// All keys of a multi-key lease. Boxed because most leases have a single key.
-    pub bundle: Option<Box<MultiKeyLeaseKeys>>,
+    pub bundle: Option<Box<MultiKeyLeaseLocks>>,
 }
 
 /// The reason why a string could not be decoded as a lock ID.
@@ -112,7 +112,7 @@ impl LockId {
             .into_iter()
             .map(|Self { name, mode, value, .. }| HeldKey { name, mode, value })
             .collect();
-        Self { mode, value, bundle: Some(Box::new(MultiKeyLeaseKeys(keys))), ..self.clone() }
+        Self { mode, value, bundle: Some(Box::new(MultiKeyLeaseLocks(keys))), ..self.clone() }
     }
 
     /// Splits a multi-key lease into one ID per key. Returns `None` for a single-key lease.
@@ -244,7 +244,7 @@ impl LockId {
         (token < Token::LIMIT).then_some(())?;
         let token = Token::new(token);
         if (mode, *first) == (HoldMode::Shared, MULTI_KEY_TAG) {
-            let (main, keys) = MultiKeyLeaseKeys::read(rest)?;
+            let (main, keys) = MultiKeyLeaseLocks::read(rest)?;
             let HeldKey { name, mode, value } = keys.0.get(main)?.clone();
             // Encoding finds the first requested key by name, so no earlier key may have that name.
             keys.0[..main].iter().all(|key| key.name != name).then_some(())?;
@@ -274,7 +274,7 @@ fn parse_granted_value(text: &str) -> Option<LockValue> {
     LockValue::parse(text).filter(|value| !value.has_reserved_head())
 }
 
-impl MultiKeyLeaseKeys {
+impl MultiKeyLeaseLocks {
     /// Appends the encoded keys of a multi-key lease to `bytes`.
     ///
     /// `first` is the first lock name in the acquire request. The length limits on names and values
@@ -364,7 +364,13 @@ mod tests {
         };
         let keys: Vec<HeldKey> = (0..).zip(names).map(key).collect();
         let HeldKey { name, mode, value } = keys[main].clone();
-        LockId { name, mode, value, bundle: Some(Box::new(MultiKeyLeaseKeys(keys))), ..id("x", 12) }
+        LockId {
+            name,
+            mode,
+            value,
+            bundle: Some(Box::new(MultiKeyLeaseLocks(keys))),
+            ..id("x", 12)
+        }
     }
 
     #[test]

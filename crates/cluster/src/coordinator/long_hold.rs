@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::long_hold::{ACTIVE_METADATA_TTL, HoldOrigin};
+use redlockd_engine::long_hold::{ACTIVE_METADATA_TTL, HoldRequestMetadata};
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
@@ -178,9 +178,10 @@ impl Coordinator {
     }
 
     /// Formats a long hold's expiry time, requester and reason for the lock history. `peer` is the
-    /// stored client address, which includes the [`HoldOrigin`].
+    /// stored client address, which includes the [`HoldRequestMetadata`].
     pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
-        let identity = HoldOrigin::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
+        let identity =
+            HoldRequestMetadata::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
         let (by, colon) = (
             if identity.is_empty() { "" } else { " by " },
             if reason.is_empty() { "" } else { ": " },

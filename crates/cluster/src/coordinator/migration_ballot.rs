@@ -5,7 +5,7 @@
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use redlockd_engine::migration::{Ballot, BallotReading, BallotTally};
+use redlockd_engine::migration::{CommitVoteCounters, CommitVoteReading, CommitVoteTally};
 
 use super::Coordinator;
 use super::fanout::ask;
@@ -14,7 +14,7 @@ use crate::node::Op;
 /// An action on the ballot that decides whether a migration commits or aborts.
 /// `lua/migration_ballot.lua` describes each action.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BallotAction<'a> {
+pub(crate) enum CommitVoteAction<'a> {
     Read,
     Create,
     Merge,
@@ -26,10 +26,14 @@ pub(crate) enum BallotAction<'a> {
     ClockStep(&'a str),
 }
 
-impl BallotAction<'_> {
+impl CommitVoteAction<'_> {
     /// Builds the Redis operation that applies this action to the commit-or-abort record (ballot)
     /// of the migration identified by `number`.
-    pub(super) fn to_op(self, number: u64, Ballot { commit, abort }: Ballot) -> Op {
+    pub(super) fn to_op(
+        self,
+        number: u64,
+        CommitVoteCounters { commit, abort }: CommitVoteCounters,
+    ) -> Op {
         let (action, recovery_id) = match self {
             Self::Read => ("read", "-"),
             Self::Create => ("create", "-"),
@@ -46,18 +50,19 @@ impl Coordinator {
     /// as soon as a quorum has replied, because a client is waiting for the result.
     pub(crate) async fn exchange_ballot(
         &self,
-        action: BallotAction<'_>,
+        action: CommitVoteAction<'_>,
         number: u64,
-        ballot: Ballot,
-    ) -> BallotTally {
+        ballot: CommitVoteCounters,
+    ) -> CommitVoteTally {
         let request = async |node: usize| {
             (node, ask(&self.links[node], action.to_op(number, ballot), &*self.env).await)
         };
         let mut replies: FuturesUnordered<_> = (0..self.links.len()).map(request).collect();
-        let mut tally = BallotTally::new(self.quorum(), number, ballot);
+        let mut tally = CommitVoteTally::new(self.quorum(), number, ballot);
         while let Some((node, (reply, metadata))) = replies.next().await {
             tally.record(node, &reply, metadata.and_then(|metadata| metadata.vote));
-            if action == BallotAction::Read && matches!(tally.reading(), BallotReading::Read { .. })
+            if action == CommitVoteAction::Read
+                && matches!(tally.reading(), CommitVoteReading::Read { .. })
             {
                 break;
             }

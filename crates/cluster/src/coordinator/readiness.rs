@@ -15,9 +15,9 @@ use crate::node::link::NodeLink;
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
 const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
 
-struct TestFencingTokenReceiver(mpsc::UnboundedSender<Result<IssuedToken, NodeErrorKind>>);
+struct ProbeTokenReceiver(mpsc::UnboundedSender<Result<IssuedToken, NodeErrorKind>>);
 
-impl TokenReceiver for TestFencingTokenReceiver {
+impl TokenReceiver for ProbeTokenReceiver {
     fn on_token(&self, token: Result<IssuedToken, NodeErrorKind>) {
         // The receiver is gone if the request was cancelled.
         let _ = self.0.send(token);
@@ -74,7 +74,7 @@ impl Coordinator {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         // The first token can come with a new block, which uses other commands than later ones.
         for _ in 0..2 {
-            counter.request(Arc::new(TestFencingTokenReceiver(sender.clone())));
+            counter.request(Arc::new(ProbeTokenReceiver(sender.clone())));
             if let Err(error) = receiver.recv().await.unwrap_or(Err(NodeErrorKind::NotAwaited)) {
                 let said = format!("the fencing counter issued no token: {error}");
                 return Err(NoQuorum {

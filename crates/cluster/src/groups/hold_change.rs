@@ -8,7 +8,7 @@ use std::time::Duration;
 use redlockd_engine::lease::{LockName, LockValue};
 use redlockd_engine::lease_identity::lease_id;
 use redlockd_engine::lease_metadata::LeaseMetadata;
-use redlockd_engine::long_hold::CopyGoal;
+use redlockd_engine::long_hold::DesiredHoldState;
 use redlockd_engine::reply::NodeErrorKind;
 use redlockd_engine::validity::ceil_millis;
 
@@ -92,8 +92,10 @@ async fn write_next_version(
     let ms = ceil_millis(hold_for);
     let hold = hold.with_time(ms + group.drift().drift_ms(ms)).ok_or_else(too_few)?;
     // No holder relies on a released lease, so the key may become shorter than any lease.
-    let (value, goals) =
-        (hold.value.clone(), [CopyGoal { hold: Some(hold), witness: None, longest_lease_ms: 0 }]);
+    let (value, goals) = (
+        hold.value.clone(),
+        [DesiredHoldState { hold: Some(hold), witness: None, longest_lease_ms: 0 }],
+    );
     let outcomes = store
         .copy(&store, store.nodes(), &keys, &readings, &goals, &HoldCopyCondition::Always)
         .await;

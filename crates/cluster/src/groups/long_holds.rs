@@ -21,7 +21,9 @@ use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::history::LeaseObserver;
-use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldCopyTotals, HoldRepairRole, is_denied};
+use crate::coordinator::hold_repair::{
+    GroupRoleInRepair, HOLD_BATCH_SIZE, HoldReplicationTotals, is_denied,
+};
 use crate::coordinator::holder_queries::LockStatus;
 use crate::coordinator::lease::ReleaseOutcome;
 use crate::coordinator::lock_id::LockId;
@@ -85,15 +87,15 @@ impl NodeGroupRouter {
                             if is_current() {
                                 self.part_of(group, name)
                             } else {
-                                HoldRepairRole::Receives
+                                GroupRoleInRepair::Receives
                             }
                         })
                         .await
                 };
                 let outcome = repair.await;
                 match &outcome {
-                    Ok(HoldCopyTotals { writes: 0, .. }) => {}
-                    Ok(HoldCopyTotals { writes, .. }) => {
+                    Ok(HoldReplicationTotals { writes: 0, .. }) => {}
+                    Ok(HoldReplicationTotals { writes, .. }) => {
                         info!(group = %group.name, writes, "repaired the copies of long holds")
                     }
                     Err(why) => {
@@ -103,7 +105,7 @@ impl NodeGroupRouter {
                 }
                 // A hold that ends while a node is missing needs its tombstone before that node
                 // returns.
-                let is_done = outcome == Ok(HoldCopyTotals::default())
+                let is_done = outcome == Ok(HoldReplicationTotals::default())
                     && (!has_holds || nodes_read == quorum.listed());
                 pause = RETRY_DELAY.max(if outcome.is_ok() {
                     PAUSE_FACTOR * (self.now() - started)
@@ -116,18 +118,18 @@ impl NodeGroupRouter {
         }
     }
 
-    fn part_of(&self, group: &NodeGroup, name: &str) -> HoldRepairRole {
+    fn part_of(&self, group: &NodeGroup, name: &str) -> GroupRoleInRepair {
         let routes = self.routes();
         match routes.entry(name).map(|(_, place)| place) {
-            None if *group.name == *DEFAULT_GROUP => HoldRepairRole::Serves,
-            Some(PrefixPlacement::In(owner)) if *owner == group.name => HoldRepairRole::Serves,
+            None if *group.name == *DEFAULT_GROUP => GroupRoleInRepair::Serves,
+            Some(PrefixPlacement::In(owner)) if *owner == group.name => GroupRoleInRepair::Serves,
             Some(PrefixPlacement::In(_)) if !mutant!("old-group-keeps-its-holds") => {
-                HoldRepairRole::Left(routes.version())
+                GroupRoleInRepair::Left(routes.version())
             }
             Some(place) if *place.group() != group.name && *place.destination() == group.name => {
-                HoldRepairRole::Receives
+                GroupRoleInRepair::Receives
             }
-            _ => HoldRepairRole::Undecided,
+            _ => GroupRoleInRepair::Undecided,
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join;
 use redlockd_engine::migration::{
-    ABORT_TIMEOUT, Ballot, BallotReading, MigrationState, MigrationStep, next_step,
+    ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
 };
 use redlockd_engine::mutant;
 use redlockd_engine::routing_table::{
@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::NoQuorum;
-use crate::coordinator::migration_ballot::BallotAction;
+use crate::coordinator::migration_ballot::CommitVoteAction;
 
 /// The interval between checks of a migration's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -145,7 +145,7 @@ impl NodeGroupRouter {
             match next_step(&state) {
                 MigrationStep::Wait => return,
                 MigrationStep::Exchange(ballot) => {
-                    state.ballot = Some(self.ballot(routes, BallotAction::Merge, ballot).await)
+                    state.ballot = Some(self.ballot(routes, CommitVoteAction::Merge, ballot).await)
                 }
                 MigrationStep::RaiseCounter
                     if self.raise_destination(place, state.phase).await.is_err() =>
@@ -206,14 +206,14 @@ impl NodeGroupRouter {
     async fn ballot(
         &self,
         routes: &RoutingTable,
-        action: BallotAction<'_>,
-        ballot: Ballot,
-    ) -> BallotReading {
+        action: CommitVoteAction<'_>,
+        ballot: CommitVoteCounters,
+    ) -> CommitVoteReading {
         let find = |(prefix, place): (&Arc<str>, &PrefixPlacement)| {
             routes.ballot_number(prefix).zip(self.group_named(place.group()).ok())
         };
         let Some((number, source)) = routes.moving().and_then(find) else {
-            return BallotReading::Unavailable;
+            return CommitVoteReading::Unavailable;
         };
         source.first().exchange_ballot(action, number, ballot).await.reading()
     }
@@ -233,12 +233,12 @@ impl NodeGroupRouter {
         else {
             return 0;
         };
-        match self.ballot(&routes, BallotAction::Read, Ballot::default()).await {
-            BallotReading::Read { longest_age, .. } => {
+        match self.ballot(&routes, CommitVoteAction::Read, CommitVoteCounters::default()).await {
+            CommitVoteReading::Read { longest_age, .. } => {
                 u64::try_from(source.stored_max_ttl().saturating_sub(longest_age).as_millis())
                     .unwrap_or_default()
             }
-            BallotReading::Lost | BallotReading::Unavailable => 0,
+            CommitVoteReading::Lost | CommitVoteReading::Unavailable => 0,
         }
     }
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join;
-use redlockd_engine::migration::Ballot;
+use redlockd_engine::migration::CommitVoteCounters;
 use redlockd_engine::mutant;
 use redlockd_engine::routing_table::{MigrationPhase, PrefixMigrationError, RoutingTable};
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::migration_ballot::BallotAction;
+use crate::coordinator::migration_ballot::CommitVoteAction;
 use crate::coordinator::{NoQuorum, NodeDiagnostic, ServerStatusSnapshot};
 use crate::node::membership::SharedMembershipState;
 
@@ -98,7 +98,7 @@ impl NodeGroupRouter {
         if let Some(number) = next.ballot_number(prefix)
             && from
                 .first()
-                .exchange_ballot(BallotAction::Create, number, Ballot::default())
+                .exchange_ballot(CommitVoteAction::Create, number, CommitVoteCounters::default())
                 .await
                 .stored_on()
                 < from.quorum().listed()

@@ -9,11 +9,11 @@ use std::time::Duration;
 /// The Redis Cluster or Sentinel primary that currently backs a node, as found when connecting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Placement {
+pub struct DiscoveredPrimary {
     /// The server's `host:port`.
     pub primary: Arc<str>,
     /// The reason why the node cannot vote on that server, if there is one.
-    pub problem: Option<PlacementProblem>,
+    pub problem: Option<HashSlotProblem>,
     /// The highest hash slot of each primary in the Redis Cluster.
     pub one_slot_per_primary: Vec<u16>,
     /// Whether `cluster-require-full-coverage` is known to be set.
@@ -27,7 +27,7 @@ pub struct Placement {
     pub unlisted_sentinels: usize,
 }
 
-impl Placement {
+impl DiscoveredPrimary {
     /// The start of the error message for a node whose Sentinels do not agree on a primary.
     pub const NO_SENTINEL_MAJORITY: &str = "no majority of the Sentinels names one primary";
 
@@ -40,7 +40,7 @@ impl Placement {
 /// slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum PlacementProblem {
+pub enum HashSlotProblem {
     /// The slot's keys are being moved to another server.
     #[error("the slot is migrating to another server")]
     Migrating,
@@ -62,7 +62,7 @@ pub enum PlacementProblem {
     TooOld,
 }
 
-impl PlacementProblem {
+impl HashSlotProblem {
     /// Returns whether the problem usually ends without an operator's help.
     pub(super) fn is_temporary(self) -> bool {
         matches!(self, Self::Migrating | Self::ClusterDown)

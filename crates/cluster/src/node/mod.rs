@@ -45,7 +45,7 @@ pub mod time_and_random;
 pub mod write_probe;
 
 #[doc(hidden)]
-pub use discovered_primary::{Placement, PlacementProblem};
+pub use discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 pub use operation::{Key, Op, ReleaseNotification};
 
 /// The number of network round trips to a Redis node that one batch of operations may use.
@@ -91,7 +91,7 @@ pub trait Connection: Send + Sync {
     /// Returns the server that this connection found through Redis Cluster or Sentinel, or `None`
     /// if the node has a fixed address.
     #[doc(hidden)]
-    fn placement(&self) -> Option<&Placement> {
+    fn placement(&self) -> Option<&DiscoveredPrimary> {
         None
     }
 

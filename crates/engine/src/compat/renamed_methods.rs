@@ -15,7 +15,7 @@ use crate::lock_listing::{LockPage, NodeLockPage};
 use crate::lock_summary::LockFilter;
 use crate::membership::{MembershipRecordChange, MembershipView, RecoveringNode, ServedLockNames};
 use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_incarnation::IncarnationView;
+use crate::node_incarnation::KnownIncarnations;
 use crate::permissions::{NamePatterns, PermissionSet};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::renewal_schedule::{RenewalBlocker, RenewalSchedule};
@@ -61,7 +61,7 @@ impl DeadlockCycle {
     }
 }
 
-impl IncarnationView {
+impl KnownIncarnations {
     forward_renamed! {
         fn on(&self, node: NodeIndex) -> u32 => get;
     }

@@ -2,9 +2,9 @@
 //!
 //! Unlike their replacements, they do not require evidence that the replying node may vote.
 
-use crate::fencing::{QuorumTokenRound, QuorumTokenStep};
+use crate::fencing::{QuorumTokenRound, TokenRoundAction};
 use crate::membership::MembershipProof;
-use crate::node_incarnation::IncarnationView;
+use crate::node_incarnation::KnownIncarnations;
 use crate::quorum::NodeIndex;
 use crate::reply::Reply;
 use crate::round::{
@@ -45,7 +45,7 @@ impl AcquireRound {
 impl LeaseRound {
     #[doc(hidden)]
     #[deprecated = "use `record`, which takes the proof of membership"]
-    pub fn names(&mut self, node: NodeIndex, names: IncarnationView) {
+    pub fn names(&mut self, node: NodeIndex, names: KnownIncarnations) {
         let vote = announced(&self.replies, node).map(|vote| MembershipProof { names, ..vote });
         announce(&mut self.replies, node, vote);
     }
@@ -108,7 +108,7 @@ impl QuorumTokenRound {
 
     #[doc(hidden)]
     #[deprecated = "use `record_raise`, which takes the proof of membership"]
-    pub fn on_raised(&mut self, node: NodeIndex, raised: bool) -> Option<QuorumTokenStep> {
+    pub fn on_raised(&mut self, node: NodeIndex, raised: bool) -> Option<TokenRoundAction> {
         self.record_raise(node, raised.then(MembershipProof::default))
     }
 }

@@ -1,17 +1,17 @@
 //! The state machine for every operation on a granted lease (protocol sections 3 and 12).
 //!
 //! A lease occupies one or more keys. Each key is stored in one group of nodes, or in two while its
-//! prefix migrates. A [`KeyMachine`] runs an operation on one key: it consumes node replies and
+//! prefix migrates. A [`KeyStateMachine`] runs an operation on one key: it consumes node replies and
 //! returns the requests to send, until it has a [`Verdict`]. [`Verdict::and`] then combines the
 //! keys.
 //!
 //! An operation takes up to four steps:
 //!
-//! 1. [`Step::Primary`] sends the operation to the group that serves the key.
-//! 2. [`Step::Fallback`] follows if that fails, and also finds the lease if it was revoked, adopted
+//! 1. [`LeaseOperationStep::Primary`] sends the operation to the group that serves the key.
+//! 2. [`LeaseOperationStep::Fallback`] follows if that fails, and also finds the lease if it was revoked, adopted
 //!    or downgraded.
-//! 3. [`Step::Tombstone`] makes the end of a lease final, unless every node has executed it.
-//! 4. [`Step::Destination`] repeats the result in the destination group of a migration.
+//! 3. [`LeaseOperationStep::Tombstone`] makes the end of a lease final, unless every node has executed it.
+//! 4. [`LeaseOperationStep::Destination`] repeats the result in the destination group of a migration.
 
 use crate::lease::{HoldMode, LockValue};
 use crate::lease_identity::LeaseForm;
@@ -24,13 +24,15 @@ mod operation;
 mod operation_result;
 mod votes;
 
-pub use operation::{Action, GroupRole, LeaseOperation, NodeRequest, ReleasedBy, Step};
+pub use operation::{
+    DriverAction, GroupRole, LeaseOperation, LeaseOperationStep, NodeRequest, ReleasedBy,
+};
 pub use operation_result::{Loss, Outcome, Verdict};
 use votes::{GroupDecision, LeaseVotes};
 
 /// One Redis key that a lease has locked, and the groups of nodes that store it.
 #[derive(Clone, Debug)]
-pub struct LeaseEntry {
+pub struct LeasedKey {
     /// The lock value for this key, taken from the caller's lock ID.
     pub value: LockValue,
     /// The lock mode according to the caller's lock ID. An exclusive lease might have been
@@ -47,7 +49,7 @@ pub struct LeaseEntry {
     pub may_receive_copies: bool,
 }
 
-/// One node's reply to a request of a [`KeyMachine`].
+/// One node's reply to a request of a [`KeyStateMachine`].
 pub struct NodeResponse {
     /// The node that replied.
     pub node: NodeIndex,
@@ -61,16 +63,16 @@ pub struct NodeResponse {
 
 /// The state of one operation on one key of a lease.
 #[derive(Debug)]
-pub struct KeyMachine {
+pub struct KeyStateMachine {
     operation: LeaseOperation,
-    entry: LeaseEntry,
+    entry: LeasedKey,
     /// The step whose replies are awaited, or `None` once the verdict is final.
-    step: Option<Step>,
-    /// The replies to the operation itself and to its retry ([`Step::Primary`],
-    /// [`Step::Fallback`]).
+    step: Option<LeaseOperationStep>,
+    /// The replies to the operation itself and to its retry ([`LeaseOperationStep::Primary`],
+    /// [`LeaseOperationStep::Fallback`]).
     votes: LeaseVotes,
     /// The replies to the latest follow-up request, which either records that the lease has ended
-    /// ([`Step::Tombstone`]) or goes to a migration's destination group ([`Step::Destination`]).
+    /// ([`LeaseOperationStep::Tombstone`]) or goes to a migration's destination group ([`LeaseOperationStep::Destination`]).
     later_votes: Option<Box<LeaseVotes>>,
     verdict: Verdict,
     /// Whether a quorum of the group that serves the key has applied the operation.
@@ -84,13 +86,13 @@ pub struct KeyMachine {
     needs_wake_up: bool,
 }
 
-impl KeyMachine {
+impl KeyStateMachine {
     /// Creates the machine. Call [`Self::start`] next.
-    pub fn new(operation: LeaseOperation, entry: LeaseEntry) -> Self {
+    pub fn new(operation: LeaseOperation, entry: LeasedKey) -> Self {
         Self {
             votes: LeaseVotes::new(entry.serving, operation.ends_lease()),
             later_votes: None,
-            step: Some(Step::Primary),
+            step: Some(LeaseOperationStep::Primary),
             verdict: Verdict::held(
                 entry.mode == HoldMode::Shared || matches!(operation, LeaseOperation::Downgrade(_)),
             ),
@@ -105,11 +107,11 @@ impl KeyMachine {
     }
 
     /// Returns the first request, which the caller must send to every node of the group that serves
-    /// the key. Record the replies as [`Step::Primary`].
-    pub fn start(&self, actions: &mut Vec<Action>) -> NodeRequest {
+    /// the key. Record the replies as [`LeaseOperationStep::Primary`].
+    pub fn start(&self, actions: &mut Vec<DriverAction>) -> NodeRequest {
         if self.operation == LeaseOperation::Delete {
             // The lease is already revoked on a quorum, so no vote has to precede its tombstone.
-            actions.push(Action::Notify(
+            actions.push(DriverAction::Notify(
                 GroupRole::Serving,
                 NodeRequest::Tombstone(TombstoneKind::Deleted),
             ));
@@ -122,7 +124,7 @@ impl KeyMachine {
     ///
     /// This copies a new lease to the destination group. It also completes a release or revocation
     /// whose replies revealed that a migration has begun.
-    pub fn resume(&mut self, actions: &mut Vec<Action>) {
+    pub fn resume(&mut self, actions: &mut Vec<DriverAction>) {
         self.is_applied = true;
         self.start_destination_step(actions);
     }
@@ -131,7 +133,7 @@ impl KeyMachine {
     ///
     /// Without this call, a release waits until every node has replied or timed out.
     #[doc(hidden)]
-    pub fn skip_slow_nodes(&mut self, actions: &mut Vec<Action>) {
+    pub fn skip_slow_nodes(&mut self, actions: &mut Vec<DriverAction>) {
         self.is_overdue = true;
         self.make_final(actions);
     }
@@ -139,7 +141,8 @@ impl KeyMachine {
     /// Returns the operation's result, or `None` until it is final. Keep recording later replies,
     /// because they can reveal nodes on which the lease must be restored.
     pub fn verdict(&self) -> Option<Verdict> {
-        let is_early = self.step == Some(Step::Tombstone) && mutant!("response-precedes-tombstone");
+        let is_early = self.step == Some(LeaseOperationStep::Tombstone)
+            && mutant!("response-precedes-tombstone");
         (self.step.is_none() || is_early).then_some(self.verdict)
     }
 
@@ -173,31 +176,40 @@ impl KeyMachine {
 
     /// Records a node's reply to `step`, and appends the resulting work to `actions`.
     #[inline]
-    pub fn record(&mut self, step: Step, response: NodeResponse, actions: &mut Vec<Action>) {
+    pub fn record(
+        &mut self,
+        step: LeaseOperationStep,
+        response: NodeResponse,
+        actions: &mut Vec<DriverAction>,
+    ) {
         match step {
-            Step::Primary | Step::Fallback => self.record_in_serving_group(step, response, actions),
-            Step::Tombstone | Step::Destination if self.step == Some(step) => {
+            LeaseOperationStep::Primary | LeaseOperationStep::Fallback => {
+                self.record_in_serving_group(step, response, actions)
+            }
+            LeaseOperationStep::Tombstone | LeaseOperationStep::Destination
+                if self.step == Some(step) =>
+            {
                 self.record_later_step(step, response, actions)
             }
-            Step::Tombstone | Step::Destination => {}
+            LeaseOperationStep::Tombstone | LeaseOperationStep::Destination => {}
         }
     }
 
     fn record_in_serving_group(
         &mut self,
-        step: Step,
+        step: LeaseOperationStep,
         response: NodeResponse,
-        actions: &mut Vec<Action>,
+        actions: &mut Vec<DriverAction>,
     ) {
         let NodeResponse { node, mut reply, proof, node_us } = response;
         // The fallback also finds the forms that the primary request could not.
-        let is_superseded = self.used_fallback && step == Step::Primary;
+        let is_superseded = self.used_fallback && step == LeaseOperationStep::Primary;
         if is_superseded
             && (!self.operation.ends_lease() || matches!(reply, Reply::Absent | Reply::Other(_)))
         {
             return;
         }
-        if let (Some(ttl), Step::Primary) = (self.operation.ttl(), step) {
+        if let (Some(ttl), LeaseOperationStep::Primary) = (self.operation.ttl(), step) {
             match &reply {
                 Reply::Absent if mutant!("renewal-counts-healed-nodes") => {
                     reply = Reply::Held { left_ms: ttl.as_millis() }
@@ -216,8 +228,8 @@ impl KeyMachine {
         }
         self.votes.record(node, reply, proof);
         match self.step {
-            Some(Step::Primary) => self.decide_primary(actions),
-            Some(Step::Fallback) => self.decide_fallback(actions),
+            Some(LeaseOperationStep::Primary) => self.decide_primary(actions),
+            Some(LeaseOperationStep::Fallback) => self.decide_fallback(actions),
             _ => {}
         }
         if self.is_applied {
@@ -225,7 +237,7 @@ impl KeyMachine {
         }
     }
 
-    fn decide_primary(&mut self, actions: &mut Vec<Action>) {
+    fn decide_primary(&mut self, actions: &mut Vec<DriverAction>) {
         let decision = match self.operation {
             LeaseOperation::Delete => self.votes.decide_reached(),
             _ => self.votes.decide(&self.entry.value, self.operation == LeaseOperation::Check),
@@ -244,14 +256,14 @@ impl KeyMachine {
         };
         let Some(request) = fallback else { return self.conclude_serving_group(decision, actions) };
         if self.operation.ttl().is_some() && mutant!("renewal-deletes-when-lost") {
-            actions.push(Action::Notify(GroupRole::Serving, NodeRequest::Leave));
+            actions.push(DriverAction::Notify(GroupRole::Serving, NodeRequest::Leave));
         }
         self.votes.reopen();
-        (self.step, self.used_fallback) = (Some(Step::Fallback), true);
-        actions.push(Action::Send(Step::Fallback, request));
+        (self.step, self.used_fallback) = (Some(LeaseOperationStep::Fallback), true);
+        actions.push(DriverAction::Send(LeaseOperationStep::Fallback, request));
     }
 
-    fn decide_fallback(&mut self, actions: &mut Vec<Action>) {
+    fn decide_fallback(&mut self, actions: &mut Vec<DriverAction>) {
         let is_read = !self.operation.ends_lease();
         match self.votes.decide(&self.entry.value, is_read) {
             None => {}
@@ -263,7 +275,7 @@ impl KeyMachine {
         }
     }
 
-    fn conclude_serving_group(&mut self, decision: GroupDecision, actions: &mut Vec<Action>) {
+    fn conclude_serving_group(&mut self, decision: GroupDecision, actions: &mut Vec<DriverAction>) {
         let (value, reports_time) = (&self.entry.value, !self.operation.ends_lease());
         match decision {
             GroupDecision::Held => {
@@ -284,7 +296,7 @@ impl KeyMachine {
             }
         }
         if self.is_applied && self.tombstone_after_quorum().is_some() {
-            self.step = Some(Step::Tombstone);
+            self.step = Some(LeaseOperationStep::Tombstone);
         } else {
             self.start_destination_step(actions);
         }
@@ -300,9 +312,10 @@ impl KeyMachine {
     ///
     /// Sends a tombstone if a node might still store the lease. Skips the tombstone if every node
     /// has confirmed the end and no migration or revocation requires one.
-    fn make_final(&mut self, actions: &mut Vec<Action>) {
-        let Some(kind) =
-            self.tombstone_after_quorum().filter(|_| self.step == Some(Step::Tombstone))
+    fn make_final(&mut self, actions: &mut Vec<DriverAction>) {
+        let Some(kind) = self
+            .tombstone_after_quorum()
+            .filter(|_| self.step == Some(LeaseOperationStep::Tombstone))
         else {
             return;
         };
@@ -314,7 +327,7 @@ impl KeyMachine {
             && (is_required || self.is_overdue || !self.votes.may_be_unanimous())
         {
             self.start_later_step(
-                Step::Tombstone,
+                LeaseOperationStep::Tombstone,
                 self.entry.serving,
                 NodeRequest::Tombstone(kind),
                 actions,
@@ -324,10 +337,10 @@ impl KeyMachine {
 
     /// Appends the work that follows a successful operation: restoring the lease on nodes that lack
     /// it, storing a tombstone, or waking waiters.
-    fn follow_up(&mut self, actions: &mut Vec<Action>) {
+    fn follow_up(&mut self, actions: &mut Vec<DriverAction>) {
         if let Some(ttl) = self.operation.ttl() {
             let mode = self.verdict.mode();
-            let repair = |(node, node_us): (NodeIndex, u64)| Action::Repair {
+            let repair = |(node, node_us): (NodeIndex, u64)| DriverAction::Repair {
                 node,
                 mode,
                 ends_at_us: node_us.saturating_add(ttl.as_millis() * 1_000),
@@ -341,11 +354,11 @@ impl KeyMachine {
             && self.operation.primary_request(self.entry.mode) == NodeRequest::Release;
         if self.needs_wake_up && !is_plain && self.votes.is_freed() {
             self.needs_wake_up = false;
-            actions.push(Action::WakeWaiters);
+            actions.push(DriverAction::WakeWaiters);
         }
     }
 
-    fn start_destination_step(&mut self, actions: &mut Vec<Action>) {
+    fn start_destination_step(&mut self, actions: &mut Vec<DriverAction>) {
         self.step = None;
         let Some(quorum) = self.entry.destination else { return };
         let request = if !self.operation.ends_lease() {
@@ -364,11 +377,9 @@ impl KeyMachine {
             let kind = kind.map(|kind| {
                 if kind == TombstoneKind::Released { TombstoneKind::ReleasedInSource } else { kind }
             });
-            actions.extend(
-                kind.map(|kind| {
-                    Action::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind))
-                }),
-            );
+            actions.extend(kind.map(|kind| {
+                DriverAction::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind))
+            }));
             self.operation.request_for_any_mode()
         } else {
             return;
@@ -376,7 +387,7 @@ impl KeyMachine {
         if self.operation == LeaseOperation::Revoke && mutant!("revocation-skips-the-destination") {
             return actions.clear();
         }
-        self.start_later_step(Step::Destination, quorum, request, actions);
+        self.start_later_step(LeaseOperationStep::Destination, quorum, request, actions);
     }
 
     /// Returns whether this operation is a release by the holder, and the source group of a
@@ -390,22 +401,27 @@ impl KeyMachine {
 
     fn start_later_step(
         &mut self,
-        step: Step,
+        step: LeaseOperationStep,
         quorum: Quorum,
         request: NodeRequest,
-        actions: &mut Vec<Action>,
+        actions: &mut Vec<DriverAction>,
     ) {
         (self.step, self.later_votes) =
             (Some(step), Some(Box::new(LeaseVotes::new(quorum, false))));
-        actions.push(Action::Send(step, request));
+        actions.push(DriverAction::Send(step, request));
     }
 
-    fn record_later_step(&mut self, step: Step, response: NodeResponse, actions: &mut Vec<Action>) {
+    fn record_later_step(
+        &mut self,
+        step: LeaseOperationStep,
+        response: NodeResponse,
+        actions: &mut Vec<DriverAction>,
+    ) {
         let Some(votes) = &mut self.later_votes else { return };
         // A node that was resynced since it ended the lease may have received it again.
-        let proof = response
-            .proof
-            .filter(|proof| step != Step::Tombstone || self.votes.confirmers_kept_data(proof));
+        let proof = response.proof.filter(|proof| {
+            step != LeaseOperationStep::Tombstone || self.votes.confirmers_kept_data(proof)
+        });
         votes.record(response.node, response.reply, proof);
         let is_copy = self.is_applied && self.operation.ttl().is_some();
         if !self.operation.ends_lease() && !is_copy {
@@ -419,7 +435,7 @@ impl KeyMachine {
             if is_copy { votes.decide(&self.entry.value, false) } else { votes.decide_reached() };
         match decision {
             None => {}
-            Some(GroupDecision::Held) if step == Step::Tombstone => {
+            Some(GroupDecision::Held) if step == LeaseOperationStep::Tombstone => {
                 self.start_destination_step(actions)
             }
             Some(GroupDecision::Held) => {
@@ -434,7 +450,7 @@ impl KeyMachine {
                     _ => false,
                 };
                 if is_final && !mutant!("destination-gets-no-tombstone") {
-                    actions.push(Action::Notify(
+                    actions.push(DriverAction::Notify(
                         GroupRole::Destination,
                         NodeRequest::Tombstone(TombstoneKind::Released),
                     ));

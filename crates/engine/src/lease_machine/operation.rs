@@ -84,7 +84,7 @@ pub enum GroupRole {
 /// One round of requests to the nodes during an operation on a lease. The
 /// [module documentation](super) lists the steps in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum LeaseOperationStep {
     /// The operation itself, sent to the group that serves the key.
     Primary,
     /// A second request, sent if the first one failed. Unlike the first, it also matches a lease
@@ -96,18 +96,18 @@ pub enum Step {
     Destination,
 }
 
-impl Step {
+impl LeaseOperationStep {
     /// Returns the group that receives this step's requests.
     pub fn group(self) -> GroupRole {
         if self == Self::Destination { GroupRole::Destination } else { GroupRole::Serving }
     }
 }
 
-/// Work that the caller of a [`KeyMachine`](super::KeyMachine) must do, in the given order.
+/// Work that the caller of a [`KeyStateMachine`](super::KeyStateMachine) must do, in the given order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum DriverAction {
     /// Send the request to every node of the step's group, and record the replies.
-    Send(Step, NodeRequest),
+    Send(LeaseOperationStep, NodeRequest),
     /// Send the request to every node of the group, and discard the replies.
     Notify(GroupRole, NodeRequest),
     /// Restore the lease on a node where a successful renewal found it missing.

@@ -15,7 +15,7 @@ use crate::tombstone::{deletion_member, lease_hash};
 use crate::vote_tally::{MembershipProof, VoteTally};
 
 /// The values that the nodes of one group store under one lock key.
-pub struct KeyReading<'a> {
+pub struct LockValuesByNode<'a> {
     pub(super) key: &'a str,
     /// The group's index of long holds, which must have been read before the key.
     pub(super) index: &'a HoldIndex,
@@ -36,7 +36,7 @@ fn is_copy_of(stored: &StoredLock, lease: &LeaseIdentity) -> bool {
     lease_of(stored).is_some_and(|copy| copy.key == lease.key)
 }
 
-impl<'a> KeyReading<'a> {
+impl<'a> LockValuesByNode<'a> {
     /// Creates an empty collection of replies for the Redis key `key`. `quorum` and `index` belong
     /// to the group whose nodes are read.
     pub fn new(key: &'a str, index: &'a HoldIndex, quorum: Quorum) -> Self {

@@ -4,9 +4,9 @@
 //! its lease has been released or has expired. Nothing renews it. Node recovery, node list changes
 //! and migrations can wait for ordinary leases to expire, but not for a hold.
 //!
-//! Proxies therefore copy holds explicitly, always in the same way. A [`KeyReading`] collects what
+//! Proxies therefore copy holds explicitly, always in the same way. A [`LockValuesByNode`] collects what
 //! the nodes store under one key and selects the authoritative copy, called the *best copy*.
-//! [`KeyReading::step`] then returns the write that brings one node into line with it.
+//! [`LockValuesByNode::step`] then returns the write that brings one node into line with it.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ mod index;
 mod node_update;
 mod requester_metadata;
 
-pub use copy_comparison::KeyReading;
+pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
-pub use node_update::{CopyGoal, CopyStep, HoldWrite};
-pub use requester_metadata::HoldOrigin;
+pub use node_update::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
+pub use requester_metadata::HoldRequestMetadata;
 
 /// The default of `limits.max_hold`, which covers a monthly job.
 pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::copy_comparison::{KeyReading, lease_of, text_of};
+use super::copy_comparison::{LockValuesByNode, lease_of, text_of};
 use super::{Hold, HoldEvidence, READ_SKEW_MS};
 use crate::lease::LockValue;
 use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
@@ -10,12 +10,12 @@ use crate::quorum::NodeIndex;
 use crate::reply::StoredLock;
 
 /// The desired content of one lock key on every node: a particular [long hold](super), or none.
-pub struct CopyGoal<'a> {
+pub struct DesiredHoldState<'a> {
     /// The hold to store, which may come from another group of nodes. `None` if there is none.
     pub hold: Option<Hold>,
     /// The node replies from which to decide whether a stored hold has ended. `None` if no node
     /// group can decide that now, in which case nothing is deleted.
-    pub witness: Option<&'a KeyReading<'a>>,
+    pub witness: Option<&'a LockValuesByNode<'a>>,
     /// The longest validity of any lease, in milliseconds. No key's TTL is reduced below this.
     pub longest_lease_ms: u64,
 }
@@ -38,9 +38,9 @@ pub struct HoldWrite {
 }
 
 /// The write that brings one node's copy of a [long hold](super) into the desired state, which is
-/// given as a [`CopyGoal`].
+/// given as a [`DesiredHoldState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CopyStep {
+pub enum NodeHoldUpdate {
     /// The node needs no write.
     Keep,
     /// Store the hold, because the node lacks it or has a stale copy.
@@ -49,14 +49,14 @@ pub enum CopyStep {
     Delete(Arc<str>),
 }
 
-impl KeyReading<'_> {
+impl LockValuesByNode<'_> {
     /// Returns the write that `node` needs in order to match `goal`.
-    pub fn step(&self, node: NodeIndex, goal: &CopyGoal<'_>) -> CopyStep {
+    pub fn step(&self, node: NodeIndex, goal: &DesiredHoldState<'_>) -> NodeHoldUpdate {
         let stored =
             self.nodes[node].as_ref().and_then(Option::as_ref).filter(|stored| stored.sharers == 0);
         let Some((stored, text)) = stored.and_then(|stored| Some((stored, text_of(stored)?)))
         else {
-            return goal.hold.as_ref().map_or(CopyStep::Keep, |hold| goal.store(hold, None));
+            return goal.hold.as_ref().map_or(NodeHoldUpdate::Keep, |hold| goal.store(hold, None));
         };
         let lease = lease_of(stored).filter(|lease| self.is_indexed(lease));
         let has_ended = goal.witness.is_some_and(|witness| match &lease {
@@ -64,7 +64,11 @@ impl KeyReading<'_> {
             None => stored.is_guard() && self.is_guard_unused(node),
         });
         let Some(hold) = &goal.hold else {
-            return if has_ended { CopyStep::Delete(text.into()) } else { CopyStep::Keep };
+            return if has_ended {
+                NodeHoldUpdate::Delete(text.into())
+            } else {
+                NodeHoldUpdate::Keep
+            };
         };
         if let Some(copy) = lease_of(stored).filter(|copy| copy.key == hold.value.identity().key) {
             return self.correct_copy(node, (stored, text, copy), hold, goal);
@@ -84,7 +88,7 @@ impl KeyReading<'_> {
             None => stored.is_guard() && lasts(stored, hold),
         };
         // Any other value makes the write fail, unless it has gone by then.
-        if blocks_instead { CopyStep::Keep } else { goal.store(hold, None) }
+        if blocks_instead { NodeHoldUpdate::Keep } else { goal.store(hold, None) }
     }
 
     /// Returns the write for a node that already has a copy of `hold`, which might be outdated.
@@ -93,8 +97,8 @@ impl KeyReading<'_> {
         node: NodeIndex,
         (stored, text, copy): (&StoredLock, &str, LeaseIdentity),
         hold: &Hold,
-        goal: &CopyGoal<'_>,
-    ) -> CopyStep {
+        goal: &DesiredHoldState<'_>,
+    ) -> NodeHoldUpdate {
         // The best copy of a migration's source can be older than a copy in the destination.
         let best = hold.value.identity();
         let is_newer = copy.form > best.form
@@ -108,7 +112,7 @@ impl KeyReading<'_> {
         if (is_equal || (is_newer && copy.form == LeaseForm::MinimumHold))
             && self.index.nodes_listing(self.key, &copy).has(node)
         {
-            return CopyStep::Keep;
+            return NodeHoldUpdate::Keep;
         }
         goal.store(&hold, Some(text))
     }
@@ -118,15 +122,15 @@ fn lasts(stored: &StoredLock, hold: &Hold) -> bool {
     stored.left_ms.is_none_or(|ms| ms + READ_SKEW_MS >= hold.left_ms)
 }
 
-impl CopyGoal<'_> {
+impl DesiredHoldState<'_> {
     /// Returns the upper limit for the TTL of a node's copy of `hold`, in milliseconds. Returns
     /// `None` (no limit) until the lease has been released.
     fn max_ms(&self, hold: &Hold) -> Option<u64> {
         hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))
     }
 
-    fn store(&self, hold: &Hold, replaces: Option<&str>) -> CopyStep {
-        CopyStep::Store(HoldWrite {
+    fn store(&self, hold: &Hold, replaces: Option<&str>) -> NodeHoldUpdate {
+        NodeHoldUpdate::Store(HoldWrite {
             value: hold.value.clone(),
             replaces: replaces.map(Arc::from),
             min_ms: hold.left_ms,

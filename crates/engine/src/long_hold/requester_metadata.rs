@@ -9,14 +9,14 @@ const START: &str = " (hold of ";
 
 /// The duration and requester of a [long hold](super), as of its creation or last change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HoldOrigin {
+pub struct HoldRequestMetadata {
     /// The time from the grant until the hold expires.
     pub length: Duration,
     /// The caller's authenticated identity. Empty without an access file.
     pub identity: String,
 }
 
-impl HoldOrigin {
+impl HoldRequestMetadata {
     /// Returns the client address `peer` followed by the hold's duration and requester, for storage
     /// in the lease's metadata.
     pub fn append_to(&self, peer: &str) -> String {
@@ -50,10 +50,10 @@ mod tests {
     proptest! {
         #[test]
         fn an_origin_is_read_back(peer in "[0-9a-f:.]{0,20}|uid [0-9]{1,5}", ms: u32, identity in "(\\PC| ms| by | \\(hold of |\\)){0,8}") {
-            let origin = HoldOrigin { length: Duration::from_millis(ms.into()), identity };
+            let origin = HoldRequestMetadata { length: Duration::from_millis(ms.into()), identity };
             let text = origin.append_to(&peer);
-            prop_assert_eq!(HoldOrigin::split(&text), (&*peer, Some(origin)));
-            prop_assert_eq!(HoldOrigin::split(&peer), (&*peer, None));
+            prop_assert_eq!(HoldRequestMetadata::split(&text), (&*peer, Some(origin)));
+            prop_assert_eq!(HoldRequestMetadata::split(&peer), (&*peer, None));
         }
     }
 }

@@ -1,6 +1,6 @@
 use super::index::entry_text;
 use super::*;
-use crate::node_incarnation::IncarnationView;
+use crate::node_incarnation::KnownIncarnations;
 use crate::quorum::Quorum;
 use crate::reply::StoredLock;
 use crate::tombstone::{TombstoneKind, lease_hash};
@@ -43,8 +43,9 @@ fn value(word: &str) -> String {
 
 /// Reads one word per node: `?` is unread and `-` is empty. Other words are a [`value`], then
 /// seconds.
-fn read<'a>(index: &'a HoldIndex, nodes: &str) -> KeyReading<'a> {
-    let mut reading = KeyReading::new(KEY, index, Quorum::of(nodes.split(' ').count()).unwrap());
+fn read<'a>(index: &'a HoldIndex, nodes: &str) -> LockValuesByNode<'a> {
+    let mut reading =
+        LockValuesByNode::new(KEY, index, Quorum::of(nodes.split(' ').count()).unwrap());
     for (node, word) in nodes.split(' ').enumerate().filter(|(_, word)| *word != "?") {
         let stored = (word != "-").then(|| StoredLock {
             value: Some(value(word).as_bytes().into()),
@@ -54,19 +55,19 @@ fn read<'a>(index: &'a HoldIndex, nodes: &str) -> KeyReading<'a> {
         reading.record(
             node,
             stored,
-            Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }),
+            Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
         );
     }
     reading
 }
 
 /// Returns the nodes' words after the steps towards `goal`, as the script would apply them.
-fn apply(index: &HoldIndex, nodes: &str, goal: &CopyGoal<'_>) -> String {
+fn apply(index: &HoldIndex, nodes: &str, goal: &DesiredHoldState<'_>) -> String {
     let reading = read(index, nodes);
     let after = nodes.split(' ').enumerate().map(|(node, word)| match reading.step(node, goal) {
         _ if word == "?" => word.to_owned(),
-        CopyStep::Delete(stored) if *stored == *value(word) => "-".to_owned(),
-        CopyStep::Store(write)
+        NodeHoldUpdate::Delete(stored) if *stored == *value(word) => "-".to_owned(),
+        NodeHoldUpdate::Store(write)
             if write.replaces.as_deref() == (word != "-").then(|| value(word)).as_deref() =>
         {
             let name = ["1a", "1A", "1k", "1K", "2a", "2k"]
@@ -85,8 +86,8 @@ fn apply(index: &HoldIndex, nodes: &str, goal: &CopyGoal<'_>) -> String {
     Vec::from_iter(after).join(" ")
 }
 
-fn goal<'a>(source: &'a KeyReading<'a>) -> CopyGoal<'a> {
-    CopyGoal { hold: source.best_copy(), witness: Some(source), longest_lease_ms: 10_000 }
+fn goal<'a>(source: &'a LockValuesByNode<'a>) -> DesiredHoldState<'a> {
+    DesiredHoldState { hold: source.best_copy(), witness: Some(source), longest_lease_ms: 10_000 }
 }
 
 fn repair(index: &HoldIndex, nodes: &str) -> String {
@@ -152,7 +153,7 @@ fn a_migration_replaces_whatever_the_source_proves_stale() {
         assert_eq!(apply(&index, before, &goal(&read(&index, source))), after, "from {source}");
     }
     let source = read(&index, "2k90 2k90 2k90");
-    let undecided = CopyGoal { witness: None, ..goal(&source) };
+    let undecided = DesiredHoldState { witness: None, ..goal(&source) };
     assert_eq!(
         apply(&index, "1k50 1k50 -", &undecided),
         "1k50 1k50 2k90",
@@ -167,7 +168,7 @@ fn nodes_without_a_vote_never_cause_a_deletion() {
     reading.record(2, None, None);
     assert_eq!(
         (reading.step(0, &goal(&reading)), reading.index_updates().len()),
-        (CopyStep::Keep, 1),
+        (NodeHoldUpdate::Keep, 1),
         "only lease 2 has ended"
     );
 }
@@ -184,8 +185,9 @@ fn a_tombstone_ends_a_hold_on_any_number_of_nodes() {
 fn one_copy_survives_a_quarantine() {
     let (index, nodes) = (index(), "1a90 2a30 - g ?");
     let source = read(&index, nodes);
-    let after =
-        |hold| apply(&index, nodes, &CopyGoal { hold, witness: None, longest_lease_ms: 10_000 });
+    let after = |hold| {
+        apply(&index, nodes, &DesiredHoldState { hold, witness: None, longest_lease_ms: 10_000 })
+    };
     assert_eq!(after(source.surviving_copy()), "1a90 1a90 1a90 1a90 ?");
     assert_eq!(after(source.surviving_copy().map(Hold::without_lease)), "1k90 1k90 1k90 1k90 ?");
 }
@@ -195,7 +197,8 @@ fn only_a_released_hold_on_a_quorum_can_be_changed() {
     let index = index();
     let changed = |nodes| read(&index, nodes).best_copy().unwrap().with_time(20_000);
     assert_eq!((changed("1a90 1a90 1a90"), changed("1k90 - ?")), (None, None));
-    let change = CopyGoal { hold: changed("1k90 1k90 -"), witness: None, longest_lease_ms: 0 };
+    let change =
+        DesiredHoldState { hold: changed("1k90 1k90 -"), witness: None, longest_lease_ms: 0 };
     assert_eq!(apply(&index, "1k90 1k90 -", &change), "1K20 1K20 1K20");
 }
 

@@ -28,8 +28,8 @@ use crate::cluster_clocks::ClusterClocks;
 use crate::fencing::TokenBlockEnd;
 use crate::lease::Ttl;
 use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_incarnation::{IncarnationView, NodeSet};
-use crate::pinned_settings::PinnedSettings;
+use crate::node_incarnation::{KnownIncarnations, NodeSet};
+use crate::pinned_settings::OperatorOverrides;
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;
@@ -58,7 +58,7 @@ pub use redis_failover::ReplicationInfo;
 use redis_failover::{MAX_PROBE_GAP, ReplicationHistory};
 #[doc(hidden)]
 pub use replaced_server::DEFAULT_FAILOVER_MARGIN;
-pub use settings::{SettingFlags, SettingsError, SettingsWait, StoredSettings};
+pub use settings::{SettingChangeBlocker, SettingFlags, SettingsError, StoredSettings};
 use stored_list::NodeLists;
 pub use vote_status::VoteStatus;
 
@@ -175,7 +175,7 @@ struct NodeMembership {
     text: Arc<str>,
     record_state: MembershipRecordState,
     /// The settings that an operator has set by command, as this node's record stores them.
-    pins: PinnedSettings,
+    pins: OperatorOverrides,
     /// The key prefixes in the node's record.
     prefixes: KeyPrefixes,
     /// Whether the node's membership record has `uncommitted=1`. That field means that the record
@@ -194,7 +194,7 @@ struct NodeMembership {
     ///
     /// Two votes count together only if the voters agree on each other's IDs. Even if this is set,
     /// the node cannot vote while its clock might have jumped.
-    incarnations: Option<IncarnationView>,
+    incarnations: Option<KnownIncarnations>,
     /// Set if the node can vote and its membership record needs no update.
     settled: bool,
     /// The last membership record that this proxy wrote to the node in order to start, take over or
@@ -247,7 +247,7 @@ pub struct MembershipView {
     cluster: ClusterConfig,
     lists: NodeLists,
     /// The latest known settings that an operator has set with `nodes set` or `limits set`.
-    pins: PinnedSettings,
+    pins: OperatorOverrides,
     /// The key prefixes that any proxy uses.
     prefixes: KeyPrefixes,
     /// The time for which an old primary may stay writable after its replica was promoted.
@@ -262,7 +262,7 @@ pub struct MembershipView {
     /// Every incarnation ID that each node has had. A node gets a new ID whenever it might have
     /// lost data.
     ///
-    /// An ID's index is the number that represents it in an `IncarnationView`.
+    /// An ID's index is the number that represents it in an `KnownIncarnations`.
     numbers: Vec<Vec<IncarnationId>>,
     /// The largest `max_ttl` that any node stores, or might have stored before it lost data, in
     /// milliseconds.
@@ -313,7 +313,7 @@ impl MembershipView {
             reachable: false,
             text: "".into(),
             record_state: MembershipRecordState::Unread,
-            pins: PinnedSettings::default(),
+            pins: OperatorOverrides::default(),
             prefixes: KeyPrefixes::default(),
             is_uncommitted: false,
             node_ms: 0,
@@ -338,7 +338,7 @@ impl MembershipView {
         Self {
             clocks: ClusterClocks::new(cluster.drift, quorum),
             lists: NodeLists::new(&cluster.nodes, quorum),
-            pins: PinnedSettings::default(),
+            pins: OperatorOverrides::default(),
             prefixes: KeyPrefixes::default(),
             failover_margin: DEFAULT_FAILOVER_MARGIN,
             unused: SettingFlags::default(),
@@ -461,7 +461,7 @@ impl MembershipView {
     fn on_record(&mut self, node: NodeIndex, text: &str, now: Duration) {
         let known = &mut self.nodes[node];
         (known.text, known.pins, known.prefixes) =
-            (text.into(), PinnedSettings::parse(text), KeyPrefixes::parse(text));
+            (text.into(), OperatorOverrides::parse(text), KeyPrefixes::parse(text));
         known.is_uncommitted = stored_list::is_marked_uncommitted(text);
         let record = MembershipRecord::parse(text);
         if let (MembershipRecordState::Record(old), Some(new)) = (&known.record_state, &record)
@@ -614,37 +614,37 @@ impl MembershipView {
 
     /// Returns the incarnation IDs of all nodes as `node` has recorded them, or `None` if it has no
     /// membership record.
-    fn recorded_view(&mut self, node: NodeIndex) -> Option<IncarnationView> {
+    fn recorded_view(&mut self, node: NodeIndex) -> Option<KnownIncarnations> {
         let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
             return None;
         };
         let ids: Vec<_> =
             self.cluster.nodes.iter().map(|name| record.incarnation_of(name)).collect();
-        Some(IncarnationView::new(
+        Some(KnownIncarnations::new(
             ids.into_iter().enumerate().map(|(index, id)| self.number(index, id)),
         ))
     }
 
-    fn view_of(&self, ids: &[IncarnationId]) -> IncarnationView {
+    fn view_of(&self, ids: &[IncarnationId]) -> KnownIncarnations {
         let number = |(index, id): (NodeIndex, &IncarnationId)| {
             self.numbers[index]
                 .iter()
                 .position(|known| known == id)
-                .map_or(IncarnationView::NONE, |at| at as u32)
+                .map_or(KnownIncarnations::NONE, |at| at as u32)
         };
-        IncarnationView::new(ids.iter().enumerate().map(number))
+        KnownIncarnations::new(ids.iter().enumerate().map(number))
     }
 
     /// Maps a node's incarnation ID to a small number that is cheap to compare. Assigns a new
     /// number on first use.
     fn number(&mut self, index: NodeIndex, id: Option<IncarnationId>) -> u32 {
-        let Some(id) = id else { return IncarnationView::NONE };
+        let Some(id) = id else { return KnownIncarnations::NONE };
         let known = &mut self.numbers[index];
         let at = known.iter().rposition(|known| *known == id).unwrap_or_else(|| {
             known.push(id);
             known.len() - 1
         });
-        u32::try_from(at).unwrap_or(IncarnationView::NONE)
+        u32::try_from(at).unwrap_or(KnownIncarnations::NONE)
     }
 
     fn longest_ms(&self) -> u64 {

@@ -40,15 +40,15 @@ pub struct StoredSettings {
     /// The `max_ttl` in this proxy's configuration.
     pub configured_max_ttl: Duration,
     /// The condition that delays a change of the node list, or `None` if no change is pending.
-    pub list_change: Option<SettingsWait>,
+    pub list_change: Option<SettingChangeBlocker>,
     /// The condition that delays a change of `max_ttl`, or `None` if no change is pending.
-    pub max_ttl_change: Option<SettingsWait>,
+    pub max_ttl_change: Option<SettingChangeBlocker>,
 }
 
 /// The condition that a change of a stored setting is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum SettingsWait {
+pub enum SettingChangeBlocker {
     /// The proxies that are still configured with the stored value must stop.
     OtherProxies,
     /// A prefix migration must end.
@@ -63,7 +63,7 @@ pub enum SettingsWait {
     Nodes,
 }
 
-impl fmt::Display for SettingsWait {
+impl fmt::Display for SettingChangeBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OtherProxies => {
@@ -253,36 +253,39 @@ impl MembershipView {
         })
     }
 
-    fn list_change_wait(&self, stored: &[Arc<str>]) -> Option<SettingsWait> {
+    fn list_change_wait(&self, stored: &[Arc<str>]) -> Option<SettingChangeBlocker> {
         let is_joining = |name: &&Arc<str>| {
             let node = self.index_of(name).filter(|node| self.nodes[*node].reachable);
             node.is_some_and(|node| !self.votes_in(node, self.list_quorum()))
         };
         Some(match self.due_list_change(stored) {
-            Ok(_) => SettingsWait::Nodes,
-            Err(ListChangeBlocker::NoTarget) => SettingsWait::Node(
+            Ok(_) => SettingChangeBlocker::Nodes,
+            Err(ListChangeBlocker::NoTarget) => SettingChangeBlocker::Node(
                 stored.iter().find(is_joining).filter(|_| self.lists.previous.is_some())?.clone(),
             ),
-            Err(ListChangeBlocker::InUse) => SettingsWait::OtherProxies,
-            Err(ListChangeBlocker::Migration) => SettingsWait::Migration,
-            Err(ListChangeBlocker::Interval(left)) => SettingsWait::Leases(left),
-            Err(ListChangeBlocker::Node(name)) => SettingsWait::Node(name),
-            Err(ListChangeBlocker::TooFewVoters) => SettingsWait::Voters,
+            Err(ListChangeBlocker::InUse) => SettingChangeBlocker::OtherProxies,
+            Err(ListChangeBlocker::Migration) => SettingChangeBlocker::Migration,
+            Err(ListChangeBlocker::Interval(left)) => SettingChangeBlocker::Leases(left),
+            Err(ListChangeBlocker::Node(name)) => SettingChangeBlocker::Node(name),
+            Err(ListChangeBlocker::TooFewVoters) => SettingChangeBlocker::Voters,
         })
     }
 
-    fn max_ttl_wait(&self) -> Option<SettingsWait> {
+    fn max_ttl_wait(&self) -> Option<SettingChangeBlocker> {
         let down = self.lists.current.names.iter().find(|name| !self.is_reachable(name));
-        let for_nodes = || down.cloned().map_or(SettingsWait::Nodes, SettingsWait::Node);
+        let for_nodes =
+            || down.cloned().map_or(SettingChangeBlocker::Nodes, SettingChangeBlocker::Node);
         match self.pins.ttl_limit_ms() {
-            None if self.wants_configured_max_ttl() => {
-                Some(if self.unused.max_ttl { for_nodes() } else { SettingsWait::OtherProxies })
-            }
+            None if self.wants_configured_max_ttl() => Some(if self.unused.max_ttl {
+                for_nodes()
+            } else {
+                SettingChangeBlocker::OtherProxies
+            }),
             None => None,
             Some(limit_ms) if limit_ms < self.stored_max_ttl_ms() => Some(
                 self.lowering_left()
                     .filter(|left| !left.is_zero())
-                    .map_or_else(for_nodes, SettingsWait::Leases),
+                    .map_or_else(for_nodes, SettingChangeBlocker::Leases),
             ),
             Some(limit_ms) => (self.recorded_ms < limit_ms).then(for_nodes),
         }

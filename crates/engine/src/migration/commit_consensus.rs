@@ -15,14 +15,14 @@ use crate::vote_tally::{MembershipProof, VoteTally};
 
 /// The two counters that decide whether a migration commits or aborts. A lead of two wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ballot {
+pub struct CommitVoteCounters {
     /// The counter in favour of moving the prefix to the destination group.
     pub commit: u32,
     /// The counter in favour of keeping the prefix in the source group.
     pub abort: u32,
 }
 
-impl Ballot {
+impl CommitVoteCounters {
     /// Parses a node's reply to a request that reads and updates a migration's commit and abort
     /// counters.
     ///
@@ -68,15 +68,15 @@ impl Ballot {
 }
 
 /// The result of reading the two counters that decide whether a migration commits or aborts (a
-/// [`Ballot`]) from the source group's nodes.
+/// [`CommitVoteCounters`]) from the source group's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BallotReading {
+pub enum CommitVoteReading {
     /// A quorum of voting nodes stores the migration's commit and abort counters.
     Read {
         /// The commit and abort counters that the request wrote.
-        written: Ballot,
+        written: CommitVoteCounters,
         /// The maximum of each counter over the nodes' replies and `written`.
-        merged: Ballot,
+        merged: CommitVoteCounters,
         /// The time for which a quorum has stored the migration's routing table.
         quorum_age: Duration,
         /// The longest time for which any of these nodes has stored that table.
@@ -90,38 +90,40 @@ pub enum BallotReading {
 }
 
 #[derive(Clone, Copy)]
-enum NodeBallot {
+enum NodeCommitVote {
     NoReply,
     Missing,
-    Stored(Ballot, Duration),
+    Stored(CommitVoteCounters, Duration),
 }
 
 /// A collector for the source group's replies to one request that updates a migration's commit and
-/// abort counters (a [`Ballot`]).
-pub struct BallotTally {
+/// abort counters (a [`CommitVoteCounters`]).
+pub struct CommitVoteTally {
     number: u64,
-    written: Ballot,
-    replies: VoteTally<NodeBallot>,
+    written: CommitVoteCounters,
+    replies: VoteTally<NodeCommitVote>,
 }
 
-impl BallotTally {
+impl CommitVoteTally {
     /// Creates an empty collector for the replies to a request that writes the commit and abort
     /// counters `written`.
     ///
     /// `number` identifies the migration: it is the version of the routing table that started the
     /// migration.
-    pub fn new(quorum: Quorum, number: u64, written: Ballot) -> Self {
-        Self { number, written, replies: VoteTally::new(quorum, NodeBallot::NoReply) }
+    pub fn new(quorum: Quorum, number: u64, written: CommitVoteCounters) -> Self {
+        Self { number, written, replies: VoteTally::new(quorum, NodeCommitVote::NoReply) }
     }
 
     /// Records a node's reply, which counts only if `vote` is `Some`.
     pub fn record(&mut self, node: NodeIndex, reply: &Reply, vote: Option<MembershipProof>) {
-        let stored = match Ballot::from_reply(reply) {
-            Some((number, ballot, age)) if number == self.number => NodeBallot::Stored(ballot, age),
+        let stored = match CommitVoteCounters::from_reply(reply) {
+            Some((number, ballot, age)) if number == self.number => {
+                NodeCommitVote::Stored(ballot, age)
+            }
             // A later migration has replaced the ballot, so this proxy's table is outdated.
-            Some((number, ..)) if number > self.number => NodeBallot::NoReply,
-            _ if matches!(reply, Reply::Notes(_)) => NodeBallot::Missing,
-            _ => NodeBallot::NoReply,
+            Some((number, ..)) if number > self.number => NodeCommitVote::NoReply,
+            _ if matches!(reply, Reply::Notes(_)) => NodeCommitVote::Missing,
+            _ => NodeCommitVote::NoReply,
         };
         self.replies.record(node, stored, vote);
     }
@@ -131,21 +133,21 @@ impl BallotTally {
         self.stored().count()
     }
 
-    fn stored(&self) -> impl Iterator<Item = (Ballot, Duration)> {
-        let voters = self.replies.voters(|reply| matches!(reply, NodeBallot::Stored(..)));
+    fn stored(&self) -> impl Iterator<Item = (CommitVoteCounters, Duration)> {
+        let voters = self.replies.voters(|reply| matches!(reply, NodeCommitVote::Stored(..)));
         voters.iter().filter_map(|node| match self.replies[node] {
-            NodeBallot::Stored(ballot, age) => Some((ballot, age)),
+            NodeCommitVote::Stored(ballot, age) => Some((ballot, age)),
             _ => None,
         })
     }
 
     /// Returns the migration's commit and abort counters according to the replies so far, or the
     /// reason why they cannot be read.
-    pub fn reading(&self) -> BallotReading {
+    pub fn reading(&self) -> CommitVoteReading {
         let mut ages: Vec<Duration> = self.stored().map(|(_, age)| age).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));
         match ages.get(self.replies.quorum().size() - 1) {
-            Some(quorum_age) => BallotReading::Read {
+            Some(quorum_age) => CommitVoteReading::Read {
                 written: self.written,
                 merged: self
                     .stored()
@@ -153,10 +155,10 @@ impl BallotTally {
                 quorum_age: *quorum_age,
                 longest_age: ages[0],
             },
-            None if self.replies.has_quorum(|reply| !matches!(reply, NodeBallot::NoReply)) => {
-                BallotReading::Lost
+            None if self.replies.has_quorum(|reply| !matches!(reply, NodeCommitVote::NoReply)) => {
+                CommitVoteReading::Lost
             }
-            None => BallotReading::Unavailable,
+            None => CommitVoteReading::Unavailable,
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::routing_table::{MigrationPhase, MigrationTransition};
 
 mod commit_consensus;
 
-pub use commit_consensus::{Ballot, BallotReading, BallotTally};
+pub use commit_consensus::{CommitVoteCounters, CommitVoteReading, CommitVoteTally};
 
 /// How long a proxy waits for an unusable destination group before it aborts the migration.
 ///
@@ -36,7 +36,7 @@ pub struct MigrationState {
     /// The counters that decide whether the migration commits or aborts, as the latest
     /// [`MigrationStep::Exchange`] read them. `None` if that step has not run since the fields
     /// above were read.
-    pub ballot: Option<BallotReading>,
+    pub ballot: Option<CommitVoteReading>,
     /// Whether [`MigrationStep::RaiseCounter`] has succeeded since the fields above were read.
     pub counter_is_raised: bool,
 }
@@ -46,10 +46,10 @@ pub struct MigrationState {
 pub enum MigrationStep {
     /// Do nothing until the next poll.
     Wait,
-    /// Send this [`Ballot`], the two counters that decide whether the migration commits or aborts,
+    /// Send this [`CommitVoteCounters`], the two counters that decide whether the migration commits or aborts,
     /// to the source group's nodes. Each node keeps the maximum of each counter and returns the
     /// result.
-    Exchange(Ballot),
+    Exchange(CommitVoteCounters),
     /// Raise the destination group's fencing counter above every token of the source group.
     RaiseCounter,
     /// Switch to the routing table that follows from this transition.
@@ -88,15 +88,17 @@ fn after_raise(state: &MigrationState, step: MigrationStep) -> MigrationStep {
 
 fn next_ballot_step(state: &MigrationState) -> MigrationStep {
     let (written, ballot, quorum_age) = match state.ballot {
-        None => return MigrationStep::Exchange(Ballot::default()),
-        Some(BallotReading::Read { written, merged, quorum_age, .. }) => {
+        None => return MigrationStep::Exchange(CommitVoteCounters::default()),
+        Some(CommitVoteReading::Read { written, merged, quorum_age, .. }) => {
             (written, merged, quorum_age)
         }
         // Either outcome may have been published. The forward-only phases are safe after both.
-        Some(BallotReading::Lost) if state.destination_is_ready => {
+        Some(CommitVoteReading::Lost) if state.destination_is_ready => {
             return MigrationStep::Publish(MigrationTransition::Restart);
         }
-        Some(BallotReading::Lost | BallotReading::Unavailable) => return MigrationStep::Wait,
+        Some(CommitVoteReading::Lost | CommitVoteReading::Unavailable) => {
+            return MigrationStep::Wait;
+        }
     };
     if state.wants_abort && mutant!("abort-without-ballot") {
         return MigrationStep::Publish(MigrationTransition::Abort);
@@ -108,7 +110,9 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
     if let Some(outcome) = ballot.outcome() {
         return MigrationStep::Publish(outcome);
     }
-    if ballot != Ballot::default() || (state.wants_abort && !mutant!("migration-never-aborts")) {
+    if ballot != CommitVoteCounters::default()
+        || (state.wants_abort && !mutant!("migration-never-aborts"))
+    {
         return MigrationStep::Exchange(ballot.next_round());
     }
     // Every lease that the destination lacks has expired once a quorum has copied for this long.
@@ -119,7 +123,7 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
     }
     match state.phase {
         MigrationPhase::Frozen => {
-            after_raise(state, MigrationStep::Exchange(Ballot { commit: 1, abort: 0 }))
+            after_raise(state, MigrationStep::Exchange(CommitVoteCounters { commit: 1, abort: 0 }))
         }
         _ => MigrationStep::Publish(MigrationTransition::Advance),
     }

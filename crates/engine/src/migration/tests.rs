@@ -22,16 +22,20 @@ fn ready(phase: MigrationPhase) -> MigrationState {
     }
 }
 
-fn open(age: Duration) -> BallotReading {
-    BallotReading::Read {
-        written: Ballot::default(),
-        merged: Ballot::default(),
+fn open(age: Duration) -> CommitVoteReading {
+    CommitVoteReading::Read {
+        written: CommitVoteCounters::default(),
+        merged: CommitVoteCounters::default(),
         quorum_age: age,
         longest_age: 2 * WINDOW,
     }
 }
 
-fn stored(number: u64, Ballot { commit, abort }: Ballot, age: Duration) -> Reply {
+fn stored(
+    number: u64,
+    CommitVoteCounters { commit, abort }: CommitVoteCounters,
+    age: Duration,
+) -> Reply {
     Reply::Notes(vec![(Arc::from(format!("{number} {commit} {abort}")), age.as_millis() as u64)])
 }
 
@@ -42,7 +46,10 @@ fn a_commit_needs_the_full_age_both_groups_and_a_raised_counter() {
     let frozen = ready(MigrationPhase::Frozen);
     assert_eq!(next_step(&frozen), MigrationStep::RaiseCounter);
     let raised = MigrationState { counter_is_raised: true, ..frozen };
-    assert_eq!(next_step(&raised), MigrationStep::Exchange(Ballot { commit: 1, abort: 0 }));
+    assert_eq!(
+        next_step(&raised),
+        MigrationStep::Exchange(CommitVoteCounters { commit: 1, abort: 0 })
+    );
     for state in [ready(MigrationPhase::Copying), raised] {
         assert_eq!(
             next_step(&MigrationState { ballot: Some(open(WINDOW / 2)), ..state }),
@@ -66,13 +73,16 @@ fn an_abort_needs_nothing_from_the_destination() {
         wants_abort: true,
         ..ready(MigrationPhase::Copying)
     };
-    assert_eq!(next_step(&state), MigrationStep::Exchange(Ballot { commit: 0, abort: 1 }));
+    assert_eq!(
+        next_step(&state),
+        MigrationStep::Exchange(CommitVoteCounters { commit: 0, abort: 1 })
+    );
 }
 
 #[test]
 fn a_lost_ballot_restarts_the_migration_only_with_the_destination() {
     let state = MigrationState {
-        ballot: Some(BallotReading::Lost),
+        ballot: Some(CommitVoteReading::Lost),
         wants_abort: true,
         ..ready(MigrationPhase::Frozen)
     };
@@ -93,35 +103,36 @@ fn a_forced_move_waits_for_old_leases_but_not_for_the_source() {
 #[test]
 fn only_voters_with_this_ballot_count() {
     let reading = |replies: [(u64, bool); 3]| {
-        let mut tally = BallotTally::new(Quorum::of(3).unwrap(), 5, Ballot::default());
+        let mut tally =
+            CommitVoteTally::new(Quorum::of(3).unwrap(), 5, CommitVoteCounters::default());
         for (node, (number, votes)) in replies.into_iter().enumerate() {
             tally.record(
                 node,
-                &stored(number, Ballot::default(), WINDOW * node as u32),
+                &stored(number, CommitVoteCounters::default(), WINDOW * node as u32),
                 votes.then(MembershipProof::default),
             );
         }
         tally.reading()
     };
     assert_eq!(reading([(5, true); 3]), open(WINDOW));
-    assert_eq!(reading([(5, true), (0, true), (5, false)]), BallotReading::Lost);
-    assert_eq!(reading([(5, true), (9, true), (5, false)]), BallotReading::Unavailable);
+    assert_eq!(reading([(5, true), (0, true), (5, false)]), CommitVoteReading::Lost);
+    assert_eq!(reading([(5, true), (9, true), (5, false)]), CommitVoteReading::Unavailable);
 }
 
 /// A proxy that sends its current ballot request to one node at a time.
 struct Proposer {
     state: MigrationState,
-    request: Option<(Ballot, BallotTally)>,
+    request: Option<(CommitVoteCounters, CommitVoteTally)>,
     outcome: Option<MigrationTransition>,
 }
 
 impl Proposer {
-    fn advance(&mut self, nodes: &mut [Ballot], node: usize) {
+    fn advance(&mut self, nodes: &mut [CommitVoteCounters], node: usize) {
         let quorum = Quorum::of(nodes.len()).unwrap();
         let Some((written, tally)) = &mut self.request else {
             match next_step(&self.state) {
                 MigrationStep::Exchange(ballot) => {
-                    self.request = Some((ballot, BallotTally::new(quorum, 1, ballot)))
+                    self.request = Some((ballot, CommitVoteTally::new(quorum, 1, ballot)))
                 }
                 MigrationStep::Publish(outcome) => self.outcome = Some(outcome),
                 step => panic!("unexpected step {step:?}"),
@@ -144,7 +155,7 @@ proptest! {
         nodes in prop::sample::select(vec![1, 3, 5]),
         schedule in prop::collection::vec((0_usize..4, 0_usize..15, 1_usize..8), 0..40),
     ) {
-        let mut ballots = vec![Ballot::default(); nodes];
+        let mut ballots = vec![CommitVoteCounters::default(); nodes];
         let mut proxies = [false, true, false, true].map(|wants_abort| Proposer {
             state: MigrationState { wants_abort, counter_is_raised: true, ballot: None, ..ready(MigrationPhase::Frozen) },
             request: None,

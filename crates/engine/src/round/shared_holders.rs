@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::lease_identity::{LeaseIdentity, LeaseKey};
+use crate::lease_identity::{LeaseIdentity, LeaseSecret};
 use crate::node_incarnation::NodeSet;
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reply::{Reply, StoredLock};
@@ -81,7 +81,7 @@ impl SharedHolderQuery {
             return None;
         }
         let (mut leases, mut guarded) =
-            (BTreeMap::<LeaseKey, HolderCopies>::new(), NodeSet::default());
+            (BTreeMap::<LeaseSecret, HolderCopies>::new(), NodeSet::default());
         for node in voters.iter() {
             for stored in self.replies[node].iter().flatten().flatten() {
                 if stored.is_guard() {

@@ -27,7 +27,7 @@ const MAX_DELAY: Duration = Duration::from_millis(600);
 
 /// The next step of a request whose attempt was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SplitVoteStep {
+pub enum SplitVoteAction {
     /// Report that another caller holds the lock, or might hold it.
     Contended,
     /// Report that the votes stayed split between competing callers, so that none got the lock.
@@ -70,24 +70,24 @@ impl SplitVoteRetries {
         round: &AcquireRound,
         elapsed: Duration,
         may_have_free_slot: bool,
-    ) -> SplitVoteStep {
+    ) -> SplitVoteAction {
         if round.refused_by_first {
             self.retries += 1;
-            return SplitVoteStep::RetryAll;
+            return SplitVoteAction::RetryAll;
         }
         let refusals =
             Vec::from_iter(round.refusals_by_node().map(|(node, stored)| (node, stored.clone())));
         let may_be_held = round.is_settled() || self.shows_lasting_holder(round, &refusals);
         self.earlier = refusals;
         if may_be_held && (!may_have_free_slot || self.retries >= MIN_RETRIES) {
-            return SplitVoteStep::Contended;
+            return SplitVoteAction::Contended;
         }
         if self.retries >= MAX_RETRIES || (self.retries >= MIN_RETRIES && elapsed >= RETRY_TIMEOUT)
         {
-            return SplitVoteStep::Unsettled;
+            return SplitVoteAction::Unsettled;
         }
         self.retries += 1;
-        if may_be_held { SplitVoteStep::RetryAll } else { SplitVoteStep::RetryOneFirst }
+        if may_be_held { SplitVoteAction::RetryAll } else { SplitVoteAction::RetryOneFirst }
     }
 
     /// Returns whether the refusals might come from a real holder rather than from a competing
@@ -136,9 +136,9 @@ fn may_be_one_holder(one: &StoredLock, other: &StoredLock) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::SplitVoteStep::*;
+    use super::SplitVoteAction::*;
     use super::*;
-    use crate::node_incarnation::IncarnationView;
+    use crate::node_incarnation::KnownIncarnations;
     use crate::quorum::Quorum;
     use crate::reply::{NodeError, NodeErrorKind, Reply};
     use crate::vote_tally::MembershipProof;
@@ -166,13 +166,13 @@ mod tests {
             round.record(
                 node,
                 reply,
-                Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }),
+                Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
             );
         }
         round
     }
 
-    fn steps(rounds: &str) -> Vec<SplitVoteStep> {
+    fn steps(rounds: &str) -> Vec<SplitVoteAction> {
         let mut retries = SplitVoteRetries::default();
         rounds.split(' ').map(|nodes| retries.next(&round(nodes), Duration::ZERO, false)).collect()
     }
@@ -216,7 +216,7 @@ mod tests {
         one_first.record(
             0,
             refusal,
-            Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }),
+            Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
         );
         let mut retries = SplitVoteRetries::default();
         retries.next(&round("aby"), Duration::ZERO, false);

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::node_incarnation::IncarnationView;
+use crate::node_incarnation::KnownIncarnations;
 
 fn quorum(nodes: usize) -> Quorum {
     Quorum::of(nodes).unwrap()
@@ -458,7 +458,7 @@ fn one_node_is_asked_before_the_others() {
 #[test]
 fn votes_with_different_incarnation_ids_do_not_add_up() {
     let [before, after] = [[1, 1, 1, 1, 1], [2, 1, 1, 1, 1]]
-        .map(|names| MembershipProof { names: IncarnationView::new(names), block_end: 0 });
+        .map(|names| MembershipProof { names: KnownIncarnations::new(names), block_end: 0 });
     let mut round = sent(5);
     assert_eq!(round.on_reply(0, Reply::Yes, before), AcquireStep::Wait);
     assert_eq!(round.on_reply(3, Reply::Yes, after), AcquireStep::Wait);
@@ -488,7 +488,7 @@ fn a_refusal_from_a_node_without_a_vote_is_not_contention() {
 #[test]
 fn a_stored_block_does_not_add_up_with_a_voter_that_has_restarted() {
     let vote = |incarnations: [u32; 3], block_end| {
-        Some(MembershipProof { names: IncarnationView::new(incarnations), block_end })
+        Some(MembershipProof { names: KnownIncarnations::new(incarnations), block_end })
     };
     let mut round = sent(3);
     round.record(0, Reply::Yes, vote([1, 1, 1], 7));
@@ -518,7 +518,7 @@ fn a_token_is_valid_if_a_quorum_stores_its_block_and_no_voter_a_later_one() {
     restarted.on_block_stored(
         2,
         7,
-        Some(MembershipProof { names: IncarnationView::new([0, 0, 5]), block_end: 7 }),
+        Some(MembershipProof { names: KnownIncarnations::new([0, 0, 5]), block_end: 7 }),
     );
     assert_eq!(restarted.check_token(7), FencingTokenVerdict::Tell(vec![]));
     let mut round = granted([3, 7, 3]);

@@ -93,7 +93,7 @@ pub enum MigrationPhase {
     /// No locks are granted, while the destination group's fencing counter is raised.
     ///
     /// This phase and the next cannot be aborted. They are used only if an older release started
-    /// the migration, or if the [decision to commit or abort](crate::migration::Ballot) was lost.
+    /// the migration, or if the [decision to commit or abort](crate::migration::CommitVoteCounters) was lost.
     Paused,
     /// The destination group issues the tokens, and every lease is stored in both groups.
     DualWrite,
@@ -318,7 +318,7 @@ impl RoutingTable {
     /// if the migration cannot be aborted.
     ///
     /// The version identifies the migration's
-    /// [commit and abort counters](crate::migration::Ballot).
+    /// [commit and abort counters](crate::migration::CommitVoteCounters).
     pub fn ballot_number(&self, prefix: &str) -> Option<u64> {
         match self.phase(prefix)? {
             MigrationPhase::Copying => Some(self.number),

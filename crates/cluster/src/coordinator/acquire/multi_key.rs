@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, join, join_all};
 use redlockd_engine::backoff::RETRY;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{HoldMode, LockName};
-use redlockd_engine::lease_identity::{LeaseKey, lease_id};
+use redlockd_engine::lease_identity::{LeaseSecret, lease_id};
 use redlockd_engine::multi_key::{KeyToLock, is_requested, sole_owner};
 use redlockd_engine::mutant;
 use redlockd_engine::reply::NodeErrorKind;
@@ -189,8 +189,8 @@ pub(super) async fn run(
     let (request, wait_ends) =
         (request_of_keys(spec, keys), spec.wait_ends(coordinator.settings.drift));
     let requested: Vec<&LockName> = spec.names().collect();
-    let by_name: Vec<LeaseKey> =
-        requested.iter().map(|_| LeaseKey::from_nonce(coordinator.env.secret())).collect();
+    let by_name: Vec<LeaseSecret> =
+        requested.iter().map(|_| LeaseSecret::from_nonce(coordinator.env.secret())).collect();
     let lease_keys =
         keys.iter().map(|key| sole_owner(key, &requested).map(|name| by_name[name])).collect();
     let acquisition =
@@ -211,7 +211,7 @@ struct MultiKeyAcquisition<'a> {
     /// The secret part of the lock value for each of `keys`. All keys of one hierarchical name such
     /// as `//a/b` share a secret. The entry is `None` for a non-hierarchical key, or a key that
     /// several names have in common.
-    lease_keys: Vec<Option<LeaseKey>>,
+    lease_keys: Vec<Option<LeaseSecret>>,
     /// The idempotency key and the client's attempt number. The key is a hash of all lock names and
     /// the client's request ID.
     request: Option<(Vec<u8>, u32)>,

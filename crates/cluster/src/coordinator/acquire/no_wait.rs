@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redlockd_engine::mutant;
-use redlockd_engine::round::split_vote::{SplitVoteRetries, SplitVoteStep, retry_delay};
+use redlockd_engine::round::split_vote::{SplitVoteAction, SplitVoteRetries, retry_delay};
 use tokio::sync::oneshot;
 
 use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};
@@ -86,14 +86,14 @@ async fn retry(
             spec.is_semaphore() && !is_full,
         );
         let order = match step {
-            SplitVoteStep::Contended => break,
-            SplitVoteStep::Unsettled => {
+            SplitVoteAction::Contended => break,
+            SplitVoteAction::Unsettled => {
                 let error =
                     coordinator.no_quorum(collector.lock().round.report()).into_split_vote();
                 return AttemptResult::Failed(AcquireFailure::NoQuorum(error));
             }
-            SplitVoteStep::RetryOneFirst => FanOutOrder::OneFirst,
-            SplitVoteStep::RetryAll => FanOutOrder::AllAtOnce,
+            SplitVoteAction::RetryOneFirst => FanOutOrder::OneFirst,
+            SplitVoteAction::RetryAll => FanOutOrder::AllAtOnce,
         };
         collector = start_attempt(coordinator, spec, collector.name.clone(), order);
         result = attempt::finish(coordinator, spec, collector.clone(), answer).await;

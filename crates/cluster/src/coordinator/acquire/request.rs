@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redlockd_engine::deadlock::DeadlockCycle;
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::lease_identity::LeaseKey;
+use redlockd_engine::lease_identity::LeaseSecret;
 use redlockd_engine::multi_key::{KeyToLock, is_requested};
 use redlockd_engine::mutant;
 use redlockd_engine::validity::{self, DriftFactor};
@@ -126,7 +126,7 @@ pub(crate) struct KeyRequest {
     pub abandon: bool,
     /// The secret part of the lock value, shared by all keys of one hierarchical lock name. `None`
     /// generates a random secret for each attempt.
-    pub lease_key: Option<LeaseKey>,
+    pub lease_key: Option<LeaseSecret>,
     /// Whether to retry when competing callers split the votes. If `false`, a split vote fails the
     /// request as `Contended` with `settled: false`.
     pub retries_split_vote: bool,

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::fencing::{QuorumTokenRound, QuorumTokenStep, Token};
+use redlockd_engine::fencing::{QuorumTokenRound, Token, TokenRoundAction};
 use redlockd_engine::lease::{AcquireAttemptId, HoldMode, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::membership::MembershipProof;
 use redlockd_engine::mutant;
@@ -234,9 +234,9 @@ impl VoteCollector {
 
     /// Performs the next step of deriving a fencing token from the nodes' counters. The step
     /// delivers the token, reports a failure, or raises the counters that are too low.
-    fn advance_quorum_counter(self: &Arc<Self>, count: QuorumTokenStep) {
+    fn advance_quorum_counter(self: &Arc<Self>, count: TokenRoundAction) {
         match count {
-            QuorumTokenStep::Token(number) => {
+            TokenRoundAction::Token(number) => {
                 let out_of_range = || {
                     NodeErrorKind::ServerError(
                         format!("the fencing counter value {number} is not a valid fencing token")
@@ -246,13 +246,13 @@ impl VoteCollector {
                 self.coordinator.metrics.tokens(1, number);
                 self.conclude(VoteResult::Quorum(Token::new(number).ok_or_else(out_of_range)));
             }
-            QuorumTokenStep::Failed => {
+            TokenRoundAction::Failed => {
                 self.coordinator.metrics.tokens_unavailable(1);
                 let why = "a quorum granted the lock, but one of its nodes failed before it stored \
                     the fencing token";
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
-            QuorumTokenStep::Raise(nodes) => {
+            TokenRoundAction::Raise(nodes) => {
                 let (now, bucket) = (self.coordinator.env.now(), bucket(self.name.as_str()));
                 for (node, token) in nodes {
                     let (key, value) = (self.coordinator.key(&self.name), self.value.clone());

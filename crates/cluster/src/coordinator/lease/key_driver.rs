@@ -1,4 +1,4 @@
-//! Performs the I/O of a lease operation on one key: sends the requests of a [`KeyMachine`] to the
+//! Performs the I/O of a lease operation on one key: sends the requests of a [`KeyStateMachine`] to the
 //! nodes and passes their replies back to it.
 //!
 //! Replies are processed where they arrive, so an operation continues if its caller goes away. Only
@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use redlockd_engine::lease::{HoldMode, LockValue};
 use redlockd_engine::lease_machine::{
-    Action, GroupRole, KeyMachine, LeaseEntry, LeaseOperation, NodeRequest, NodeResponse, Outcome,
-    Step, Verdict,
+    DriverAction, GroupRole, KeyStateMachine, LeaseOperation, LeaseOperationStep, LeasedKey,
+    NodeRequest, NodeResponse, Outcome, Verdict,
 };
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
@@ -36,10 +36,10 @@ pub(crate) struct KeyNodeGroups<'a> {
     /// marked as part of a migration.
     pub is_migrating: bool,
     /// Whether a migration might still copy the key to some node. See
-    /// [`LeaseEntry::may_receive_copies`].
+    /// [`LeasedKey::may_receive_copies`].
     pub may_receive_copies: bool,
     /// Whether the group that serves the key has already applied the operation in an earlier run.
-    /// See [`KeyMachine::resume`].
+    /// See [`KeyStateMachine::resume`].
     pub is_applied: bool,
     /// Whether to count votes against the node list from before a node was added or removed,
     /// provided that this list can still form a quorum.
@@ -61,8 +61,8 @@ impl<'a> KeyNodeGroups<'a> {
 }
 
 /// A running operation on one key of a lease. It also handles the replies to the operation's main
-/// request (`Step::Primary`).
-pub(super) struct KeyDriver {
+/// request (`LeaseOperationStep::Primary`).
+pub(super) struct KeyOperationDriver {
     pub(super) id: LockId,
     pub(super) serving: Arc<Coordinator>,
     destination: Option<Arc<Coordinator>>,
@@ -70,7 +70,7 @@ pub(super) struct KeyDriver {
     /// The lock's Redis key in the group that serves it.
     key: Key,
     trace: Trace,
-    state: Mutex<DriverState>,
+    state: Mutex<KeyOperationDriverState>,
     /// Notified when a quorum of the key's own group has applied the operation, or when the
     /// operation's result is final.
     applied: Notify,
@@ -78,8 +78,8 @@ pub(super) struct KeyDriver {
     this: Weak<Self>,
 }
 
-struct DriverState {
-    machine: KeyMachine,
+struct KeyOperationDriverState {
+    machine: KeyStateMachine,
     /// The first waiter at this proxy, if the release did not pass the lock to it so that waiters
     /// at other proxies can go first.
     yielding: Option<Arc<Waiter>>,
@@ -90,9 +90,9 @@ struct DriverState {
 }
 
 /// The reply handler for an operation's additional requests, such as storing a tombstone.
-struct StepReplyHandler(Arc<KeyDriver>, Step);
+struct AuxiliaryReplyHandler(Arc<KeyOperationDriver>, LeaseOperationStep);
 
-impl ReplyHandler for StepReplyHandler {
+impl ReplyHandler for AuxiliaryReplyHandler {
     fn is_half(&self) -> bool {
         self.0.is_migrating
     }
@@ -102,17 +102,17 @@ impl ReplyHandler for StepReplyHandler {
     }
 }
 
-impl ReplyHandler for KeyDriver {
+impl ReplyHandler for KeyOperationDriver {
     fn is_half(&self) -> bool {
         self.is_migrating
     }
 
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
-        self.record(Step::Primary, node, reply, metadata);
+        self.record(LeaseOperationStep::Primary, node, reply, metadata);
     }
 }
 
-impl Drop for KeyDriver {
+impl Drop for KeyOperationDriver {
     fn drop(&mut self) {
         let operation = self.state.get_mut().machine.operation();
         if operation.ttl().is_some() {
@@ -121,11 +121,11 @@ impl Drop for KeyDriver {
     }
 }
 
-fn has_quorum_or_verdict(machine: &KeyMachine) -> bool {
+fn has_quorum_or_verdict(machine: &KeyStateMachine) -> bool {
     machine.is_applied() || machine.verdict().is_some()
 }
 
-impl KeyDriver {
+impl KeyOperationDriver {
     /// Sends the first requests of `operation` for the single-key lock ID `id`.
     pub(super) fn start(
         id: LockId,
@@ -149,7 +149,7 @@ impl KeyDriver {
             || matches!(operation, LeaseOperation::Downgrade(_)))
         .then(|| serving.lease_cache.remove(&id))
         .flatten();
-        let entry = LeaseEntry {
+        let entry = LeasedKey {
             value: id.value.clone(),
             mode: id.mode,
             serving: uses_previous_list
@@ -159,7 +159,7 @@ impl KeyDriver {
             destination: destination.map(|group| group.quorum()),
             may_receive_copies,
         };
-        let (mut machine, mut actions) = (KeyMachine::new(operation, entry), Vec::new());
+        let (mut machine, mut actions) = (KeyStateMachine::new(operation, entry), Vec::new());
         let primary = if is_applied {
             machine.resume(&mut actions);
             None
@@ -173,7 +173,7 @@ impl KeyDriver {
             destination: destination.cloned(),
             is_migrating,
             trace: Trace::current(),
-            state: Mutex::new(DriverState {
+            state: Mutex::new(KeyOperationDriverState {
                 machine,
                 yielding: None,
                 others_wait: false,
@@ -198,7 +198,7 @@ impl KeyDriver {
     pub(super) async fn verdict(&self) -> Verdict {
         loop {
             self.finished.notified().await;
-            if let Some(verdict) = self.inspect(KeyMachine::verdict) {
+            if let Some(verdict) = self.inspect(KeyStateMachine::verdict) {
                 return verdict;
             }
         }
@@ -211,14 +211,14 @@ impl KeyDriver {
         }
     }
 
-    /// Stops waiting for slow nodes to end the lease. See [`KeyMachine::skip_slow_nodes`].
+    /// Stops waiting for slow nodes to end the lease. See [`KeyStateMachine::skip_slow_nodes`].
     pub(super) fn skip_slow_nodes(&self) {
         let mut actions = Vec::new();
         self.state.lock().machine.skip_slow_nodes(&mut actions);
         actions.into_iter().for_each(|action| self.perform(action));
     }
 
-    pub(super) fn inspect<T>(&self, read: impl FnOnce(&KeyMachine) -> T) -> T {
+    pub(super) fn inspect<T>(&self, read: impl FnOnce(&KeyStateMachine) -> T) -> T {
         read(&self.state.lock().machine)
     }
 
@@ -245,7 +245,7 @@ impl KeyDriver {
 
     /// Builds the error for an operation that got no quorum in the group `role`.
     pub(super) fn no_quorum(&self, role: GroupRole) -> NoQuorum {
-        let mut error = self.group(role).no_quorum(self.inspect(KeyMachine::report));
+        let mut error = self.group(role).no_quorum(self.inspect(KeyStateMachine::report));
         if role == GroupRole::Destination {
             error.nodes.iter_mut().for_each(|node| {
                 node.said.push_str(" (in the destination group of a running migration)")
@@ -261,12 +261,18 @@ impl KeyDriver {
             .unwrap_or(&self.serving)
     }
 
-    fn record(&self, step: Step, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
+    fn record(
+        &self,
+        step: LeaseOperationStep,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) {
         let (mut actions, mut state) = (Vec::new(), self.state.lock());
-        if state.yielding.is_some() && step == Step::Primary {
+        if state.yielding.is_some() && step == LeaseOperationStep::Primary {
             state.others_wait |= self.notified_other_proxies(node, &reply);
         }
-        if step == Step::Destination
+        if step == LeaseOperationStep::Destination
             && matches!(state.machine.operation(), LeaseOperation::Release(_))
         {
             state.is_deleted_in_destination |= matches!(reply, Reply::Yes | Reply::Released { .. });
@@ -311,18 +317,18 @@ impl KeyDriver {
         }
     }
 
-    fn perform(&self, action: Action) {
+    fn perform(&self, action: DriverAction) {
         match action {
-            Action::Send(step, request) => {
+            DriverAction::Send(step, request) => {
                 // The upgrade succeeds because the caller holds a reference to the driver.
                 let Some(this) = self.this.upgrade() else { return };
-                self.send(step.group(), &Arc::new(StepReplyHandler(this, step)), request);
+                self.send(step.group(), &Arc::new(AuxiliaryReplyHandler(this, step)), request);
             }
-            Action::Notify(role, request) => {
+            DriverAction::Notify(role, request) => {
                 self.send(role, &Arc::new(DiscardReplyHandler), request)
             }
-            Action::Repair { node, mode, ends_at_us } => {
-                let value = self.inspect(KeyMachine::new_value);
+            DriverAction::Repair { node, mode, ends_at_us } => {
+                let value = self.inspect(KeyStateMachine::new_value);
                 let op = Op::repair(
                     mode,
                     self.key.clone(),
@@ -338,7 +344,7 @@ impl KeyDriver {
                 };
                 self.serving.renewals.unless_released(&value, post);
             }
-            Action::WakeWaiters => self.serving.wait_queues.on_freed(&self.id.name),
+            DriverAction::WakeWaiters => self.serving.wait_queues.on_freed(&self.id.name),
         }
     }
 
@@ -356,7 +362,7 @@ impl KeyDriver {
 
     fn to_op(&self, request: NodeRequest, group: &Coordinator, key: Key) -> Op {
         let (value, new) =
-            (self.id.value.clone(), || -> LockValue { self.inspect(KeyMachine::new_value) });
+            (self.id.value.clone(), || -> LockValue { self.inspect(KeyStateMachine::new_value) });
         match request {
             NodeRequest::Check => Op::Check { key, value },
             NodeRequest::Renew(ttl) => Op::renew(HoldMode::Exclusive, key, value, ttl),

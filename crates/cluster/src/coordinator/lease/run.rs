@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::lease_machine::{
-    KeyMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
+    KeyStateMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
 };
 use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::{self, RequestTimeSpent, ceil_millis};
 use tokio::time::Instant;
 
-use super::key_driver::{KeyDriver, KeyNodeGroups};
+use super::key_driver::{KeyNodeGroups, KeyOperationDriver};
 use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
@@ -79,9 +79,9 @@ impl LeaseRequest<'_> {
 
 /// A request that is running on all keys of a lease. Dropping it does not cancel the request.
 pub(crate) struct RunningLeaseRequest {
-    first: Arc<KeyDriver>,
+    first: Arc<KeyOperationDriver>,
     /// The other keys. Most leases have none, and then need no allocation.
-    rest: Vec<Arc<KeyDriver>>,
+    rest: Vec<Arc<KeyOperationDriver>>,
     started: Instant,
     suspend_count: u32,
 }
@@ -98,14 +98,14 @@ impl RunningLeaseRequest {
         let start = |(index, key): (usize, LockId)| {
             let groups = groups_of(index);
             let operation = request.operation(lease, index, &key, groups.serving);
-            KeyDriver::start(key, operation, groups)
+            KeyOperationDriver::start(key, operation, groups)
         };
         let mut keys = lease.parts().unwrap_or_default().into_iter().enumerate();
         let first = start(keys.next().unwrap_or_else(|| (0, lease.clone())));
         Self { first, rest: keys.map(start).collect(), started, suspend_count }
     }
 
-    fn keys(&self) -> impl Iterator<Item = &Arc<KeyDriver>> {
+    fn keys(&self) -> impl Iterator<Item = &Arc<KeyOperationDriver>> {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
@@ -151,8 +151,8 @@ impl RunningLeaseRequest {
         let Outcome::Undecided(role) = verdict.outcome else {
             return Ok(verdict.outcome == Outcome::Held);
         };
-        let is_cause = |key: &&Arc<KeyDriver>| {
-            key.inspect(KeyMachine::verdict).is_some_and(|own| own.outcome == verdict.outcome)
+        let is_cause = |key: &&Arc<KeyOperationDriver>| {
+            key.inspect(KeyStateMachine::verdict).is_some_and(|own| own.outcome == verdict.outcome)
         };
         Err(self.keys().find(is_cause).unwrap_or(&self.first).no_quorum(role))
     }
@@ -162,7 +162,7 @@ impl RunningLeaseRequest {
         if !self.is_held(verdict)? {
             return Ok(ReleaseOutcome::NotHeld);
         }
-        let KeyDriver { serving, id, .. } = &*self.first;
+        let KeyOperationDriver { serving, id, .. } = &*self.first;
         if let Ok(held) = serving.env.wall_clock().duration_since(id.granted_at) {
             serving.metrics.released(held);
         }
@@ -238,9 +238,11 @@ impl RunningLeaseRequest {
         self.keys().any(|key| key.id.mode == HoldMode::Exclusive && is_shared(key))
     }
 
-    fn on_extended(&self, key: &KeyDriver, ttl: Ttl) {
-        let (coordinator, id) =
-            (&key.serving, LockId { value: key.inspect(KeyMachine::new_value), ..key.id.clone() });
+    fn on_extended(&self, key: &KeyOperationDriver, ttl: Ttl) {
+        let (coordinator, id) = (
+            &key.serving,
+            LockId { value: key.inspect(KeyStateMachine::new_value), ..key.id.clone() },
+        );
         if !is_shared(key) {
             let handovers = coordinator
                 .lease_cache
@@ -256,7 +258,7 @@ impl RunningLeaseRequest {
             coordinator.wait_queues.on_freed(&id.name);
         }
         let left_ms = key
-            .inspect(KeyMachine::verdict)
+            .inspect(KeyStateMachine::verdict)
             .and_then(|verdict| verdict.left_ms)
             .unwrap_or_default();
         let before = Some(&key.id.value).filter(|before| **before != id.value);
@@ -301,13 +303,13 @@ impl RunningLeaseRequest {
     }
 }
 
-fn is_shared(key: &KeyDriver) -> bool {
-    key.inspect(KeyMachine::verdict).is_some_and(|verdict| verdict.is_shared)
+fn is_shared(key: &KeyOperationDriver) -> bool {
+    key.inspect(KeyStateMachine::verdict).is_some_and(|verdict| verdict.is_shared)
 }
 
 /// Returns whether an older proxy version has moved the lease to a new lock ID. Such versions
 /// replace the secret in the lock value, so the lease otherwise appears to be missing.
-fn is_adopted_by_older_proxy(key: &KeyDriver) -> bool {
+fn is_adopted_by_older_proxy(key: &KeyOperationDriver) -> bool {
     let request = adoption_request_hash(&key.id.value);
     let value = |reply: &Reply| match reply {
         Reply::Other(stored) => {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use redlockd_engine::long_hold::{Hold, KeyReading};
+use redlockd_engine::long_hold::{Hold, LockValuesByNode};
 use redlockd_engine::membership::RecoveringNode;
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
@@ -114,7 +114,7 @@ impl NodeRecovery {
         );
         let nodes = (self.membership.quorum(), self.reachable_nodes().with(recovering.node));
         let store = HoldStore::open(&self.links, &*self.env, prefix, nodes).await?;
-        let hold_of = |reading: &KeyReading<'_>| match stage {
+        let hold_of = |reading: &LockValuesByNode<'_>| match stage {
             QuarantineStage::Running => reading.surviving_copy(),
             QuarantineStage::Over => reading.surviving_copy().map(Hold::without_lease),
         };

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::{FencingCounterKind, RecoveringNode, RecoveryAction};
-use redlockd_engine::migration::Ballot;
+use redlockd_engine::migration::CommitVoteCounters;
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 use super::fanout::{ask, latest_time};
 use super::hold_repair::is_denied;
-use super::migration_ballot::BallotAction;
+use super::migration_ballot::CommitVoteAction;
 use super::rollout_detection;
 use super::token::counter_sync;
 use super::token::quorum_counter::NodeTokenCounters;
@@ -197,7 +197,7 @@ impl NodeRecovery {
                 {
                     return Ok(None);
                 }
-                self.write_ballot(recovering, BallotAction::ClockStep(&recovering.mark), None)
+                self.write_ballot(recovering, CommitVoteAction::ClockStep(&recovering.mark), None)
                     .await?;
                 0
             }
@@ -213,7 +213,8 @@ impl NodeRecovery {
             }
             RecoveryAction::Counters => {
                 // A ballot from a snapshot may lack rounds, so the node must abstain.
-                self.write_ballot(recovering, BallotAction::Resync(&recovering.mark), None).await?;
+                self.write_ballot(recovering, CommitVoteAction::Resync(&recovering.mark), None)
+                    .await?;
                 self.reseed_counters(recovering).await?;
                 if !mutant!("quarantine-drops-holds") {
                     self.restore_holds(recovering).await?;
@@ -342,22 +343,24 @@ impl NodeRecovery {
     ) -> Result<(), RecoveryError> {
         let mut ballots = Vec::new();
         for source in sources.iter() {
-            let (reply, metadata) =
-                self.ask(source, BallotAction::Read.to_op(0, Ballot::default())).await;
-            let Some((number, ballot, _)) = Ballot::from_reply(&reply) else {
+            let (reply, metadata) = self
+                .ask(source, CommitVoteAction::Read.to_op(0, CommitVoteCounters::default()))
+                .await;
+            let Some((number, ballot, _)) = CommitVoteCounters::from_reply(&reply) else {
                 return Err(unexpected(reply));
             };
             verify_source(recovering, metadata)?;
             ballots.push(Some((number, ballot)).filter(|_| !mutant!("ballot-is-not-resynced")));
         }
-        let merge = |one: Option<(u64, Ballot)>, other: Option<(u64, Ballot)>| {
+        let merge = |one: Option<(u64, CommitVoteCounters)>,
+                     other: Option<(u64, CommitVoteCounters)>| {
             one.zip(other)
                 .filter(|(one, other)| one.0 == other.0)
                 .map(|(one, other)| (one.0, one.1.merge(other.1)))
         };
         self.write_ballot(
             recovering,
-            BallotAction::Resync(&recovering.mark),
+            CommitVoteAction::Resync(&recovering.mark),
             ballots.into_iter().reduce(merge).flatten(),
         )
         .await
@@ -366,8 +369,8 @@ impl NodeRecovery {
     async fn write_ballot(
         &self,
         recovering: &RecoveringNode,
-        action: BallotAction<'_>,
-        ballot: Option<(u64, Ballot)>,
+        action: CommitVoteAction<'_>,
+        ballot: Option<(u64, CommitVoteCounters)>,
     ) -> Result<(), RecoveryError> {
         let (number, ballot) = ballot.unwrap_or_default();
         match self.ask(recovering.node, action.to_op(number, ballot)).await.0 {

@@ -12,7 +12,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
-use crate::coordinator::hold_repair::{HoldRepairRole, HoldStore, is_denied};
+use crate::coordinator::hold_repair::{GroupRoleInRepair, HoldStore, is_denied};
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
 use crate::node::Op;
 use crate::node::link::NodeLink;
@@ -37,7 +37,7 @@ pub(crate) async fn run(
         let repair = |prefix| async move {
             HoldStore::open(links, env, prefix, nodes)
                 .await?
-                .repair(|_| HoldRepairRole::Undecided)
+                .repair(|_| GroupRoleInRepair::Undecided)
                 .await
         };
         match repair("").await {

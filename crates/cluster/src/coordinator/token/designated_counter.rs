@@ -77,7 +77,7 @@ pub trait TokenReceiver: Send + Sync {
 
 /// A client for the counter server, which issues fencing tokens. It batches token requests and
 /// reserves token blocks for the server.
-pub struct DesignatedCounter {
+pub struct CounterServerClient {
     link: Arc<NodeLink>,
     blocks: TokenBlockAllocator,
     membership: Arc<SharedMembershipState>,
@@ -119,7 +119,7 @@ struct TokenBatch {
     owner: Arc<str>,
 }
 
-impl DesignatedCounter {
+impl CounterServerClient {
     /// Creates a client for the counter server behind `link`.
     pub fn new(
         link: Arc<NodeLink>,
@@ -465,7 +465,7 @@ fn tokens_to_request(receivers: &[Arc<dyn TokenReceiver>]) -> usize {
 
 /// An in-flight request for a batch of tokens.
 struct TokenRequest {
-    fence: Arc<DesignatedCounter>,
+    fence: Arc<CounterServerClient>,
     /// The grants that wait for these fencing tokens, in the order in which they reached their
     /// quorums. Empty after the first reply.
     receivers: Mutex<Vec<Arc<dyn TokenReceiver>>>,

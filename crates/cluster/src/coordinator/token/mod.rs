@@ -8,12 +8,12 @@ pub(super) mod counter_sync;
 pub mod designated_counter;
 pub mod quorum_counter;
 
-use designated_counter::DesignatedCounter;
+use designated_counter::CounterServerClient;
 
 /// The source of fencing tokens.
 pub enum FencingCounter {
     /// One dedicated Redis server, the counter server, issues all fencing tokens.
-    Designated(Arc<DesignatedCounter>),
+    Designated(Arc<CounterServerClient>),
     /// Each lock node increments a counter with its vote, and the highest value is the token.
     Quorum,
 }

@@ -98,11 +98,11 @@ fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerE
 /// The known members of a Redis Cluster, which can be queried for the primary of a hash slot.
 pub(super) struct ClusterMembers {
     seeds: Vec<ServerEndpoint>,
-    state: Mutex<MembersState>,
+    state: Mutex<ClusterMembersState>,
 }
 
 #[derive(Default)]
-struct MembersState {
+struct ClusterMembersState {
     /// The slot assignment that the latest lookup of the primary returned.
     map: SlotMap,
     /// The primary that the latest lookup found.

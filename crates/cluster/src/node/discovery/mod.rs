@@ -20,7 +20,7 @@ use super::pipeline::CommandTransport;
 use super::resp::RespReply;
 use super::socket::RedisConnection;
 use super::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, Placement,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Op,
     PubSubConnection, ServerInfo,
 };
 
@@ -122,7 +122,7 @@ struct DiscoveredConnection {
     socket: RedisConnection,
     kind: Arc<NodeKind>,
     server: ServerEndpoint,
-    placement: OnceLock<Placement>,
+    placement: OnceLock<DiscoveredPrimary>,
     current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
     ended: CancellationToken,
 }
@@ -171,7 +171,7 @@ impl Connection for DiscoveredConnection {
         Box::pin(self.run_probe())
     }
 
-    fn placement(&self) -> Option<&Placement> {
+    fn placement(&self) -> Option<&DiscoveredPrimary> {
         self.placement.get()
     }
 

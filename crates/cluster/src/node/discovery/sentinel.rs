@@ -19,7 +19,7 @@ use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
 use crate::node::socket::RedisConnection;
 use crate::node::time_and_random::{Env, SystemEnv};
-use crate::node::{ConnectionError, Placement};
+use crate::node::{ConnectionError, DiscoveredPrimary};
 
 /// The interval at which each Sentinel is queried for the primary.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -97,12 +97,12 @@ impl SentinelNode {
         Ok(poll.sentinels[0].announced(&primary.host, primary.port, None))
     }
 
-    pub(super) fn placement(&self, server: &ServerEndpoint) -> Placement {
+    pub(super) fn placement(&self, server: &ServerEndpoint) -> DiscoveredPrimary {
         let states = self.poll.states.borrow();
         let known = states.iter().map(|state| state.peers + 1).max().unwrap_or_default();
-        Placement {
+        DiscoveredPrimary {
             unlisted_sentinels: known.saturating_sub(states.len()),
-            ..Placement::on(&server.address)
+            ..DiscoveredPrimary::on(&server.address)
         }
     }
 
@@ -158,7 +158,7 @@ impl SentinelQueries {
         };
         let answers: Vec<String> = states.iter().enumerate().map(describe).collect();
         ConnectionError::Closed(
-            format!("{} ({})", Placement::NO_SENTINEL_MAJORITY, answers.join("; ")).into(),
+            format!("{} ({})", DiscoveredPrimary::NO_SENTINEL_MAJORITY, answers.join("; ")).into(),
         )
     }
 

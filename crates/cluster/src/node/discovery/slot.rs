@@ -19,7 +19,7 @@ use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
 use crate::node::server_info::{config_value, field};
 use crate::node::socket::RedisConnection;
-use crate::node::{ConnectionError, Placement, PlacementProblem};
+use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem};
 
 const MIGRATION_SCRIPT: &str = include_str!("../../../../../lua/slot_migration.lua");
 
@@ -32,14 +32,14 @@ const SLOT_SCAN_MAJOR_VERSION: u32 = 8;
 
 /// An error with which a cluster member refuses to serve a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SlotRefusal {
+enum HashSlotError {
     /// Another server owns the slot.
     Moved,
     Migrating,
     ClusterDown,
 }
 
-impl SlotRefusal {
+impl HashSlotError {
     fn of(error: &[u8]) -> Option<Self> {
         match error.split(|byte| *byte == b' ').next()? {
             b"MOVED" | b"READONLY" => Some(Self::Moved),
@@ -113,15 +113,15 @@ impl SlotNode {
         write(&mut pipeline);
         let replies =
             socket.exchange(commands, |out| exec = self.commands.rewrite(&pipeline, out)).await?;
-        let refusal = SlotRefusal::all_in(&replies, exec)
-            .max_by_key(|refusal| *refusal == SlotRefusal::Migrating);
+        let refusal = HashSlotError::all_in(&replies, exec)
+            .max_by_key(|refusal| *refusal == HashSlotError::Migrating);
         match refusal.filter(|_| !mutant!("redirects-are-ignored")) {
             None => Ok(replies),
-            Some(SlotRefusal::Moved) => Err(self.moved()),
-            Some(SlotRefusal::ClusterDown) => Err(closed(PlacementProblem::ClusterDown)),
-            Some(SlotRefusal::Migrating) => {
+            Some(HashSlotError::Moved) => Err(self.moved()),
+            Some(HashSlotError::ClusterDown) => Err(closed(HashSlotProblem::ClusterDown)),
+            Some(HashSlotError::Migrating) => {
                 *self.migrated_from.lock() = socket.planner.monitor.run_id.get().cloned();
-                Err(closed(PlacementProblem::Migrating))
+                Err(closed(HashSlotProblem::Migrating))
             }
         }
     }
@@ -136,7 +136,7 @@ impl SlotNode {
         &self,
         socket: &RedisConnection,
         server: &ServerEndpoint,
-    ) -> Result<Placement, ConnectionError> {
+    ) -> Result<DiscoveredPrimary, ConnectionError> {
         let mut replies = socket
             .exchange(4 + self.slots.len(), |out| {
                 resp::write_command(out, &["INFO"]);
@@ -158,14 +158,17 @@ impl SlotNode {
             Ok(_) => return Err(closed("the reply to INFO is not a string")),
             Err(error) => return Err(closed(resp::format_error(&error))),
         };
-        let mut placement = Placement::on(&server.address);
+        let mut placement = DiscoveredPrimary::on(&server.address);
         let version = field(&info, "valkey_version").or(field(&info, "redis_version"));
         let major = version.and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         if field(&info, "cluster_enabled") != Some("1") {
-            return Ok(Placement { problem: Some(PlacementProblem::NotACluster), ..placement });
+            return Ok(DiscoveredPrimary {
+                problem: Some(HashSlotProblem::NotACluster),
+                ..placement
+            });
         }
         if major < Some(MIN_MAJOR_VERSION) {
-            return Ok(Placement { problem: Some(PlacementProblem::TooOld), ..placement });
+            return Ok(DiscoveredPrimary { problem: Some(HashSlotProblem::TooOld), ..placement });
         }
         let map = SlotMap::parse(next(), server).map_err(closed)?;
         if !self.members.is_same_cluster(&map) {
@@ -194,20 +197,20 @@ impl SlotNode {
         &self,
         records: impl Iterator<Item = RespReply>,
         run_id: &str,
-    ) -> Result<Option<PlacementProblem>, ConnectionError> {
+    ) -> Result<Option<HashSlotProblem>, ConnectionError> {
         let mut owned = Vec::new();
         for ((slot, _), reply) in self.slots.iter().zip(records) {
             match reply {
                 Ok(values) => owned.push((*slot, has_run_id(&values, run_id))),
                 Err(_) if *slot != self.slot => {}
                 Err(error) => {
-                    return match SlotRefusal::of(error.as_bytes()) {
+                    return match HashSlotError::of(error.as_bytes()) {
                         None => Err(closed(resp::format_error(&error))),
-                        Some(SlotRefusal::Moved) => Err(self.moved()),
-                        Some(SlotRefusal::ClusterDown) => Ok(Some(PlacementProblem::ClusterDown)),
-                        Some(SlotRefusal::Migrating) => {
+                        Some(HashSlotError::Moved) => Err(self.moved()),
+                        Some(HashSlotError::ClusterDown) => Ok(Some(HashSlotProblem::ClusterDown)),
+                        Some(HashSlotError::Migrating) => {
                             *self.migrated_from.lock() = Some(run_id.into());
-                            Ok(Some(PlacementProblem::Migrating))
+                            Ok(Some(HashSlotProblem::Migrating))
                         }
                     };
                 }
@@ -215,7 +218,7 @@ impl SlotNode {
         }
         let other =
             voting_slot(owned).filter(|slot| *slot != self.slot && !mutant!("each-slot-votes"));
-        Ok(other.map(|voting_slot| PlacementProblem::SharedPrimary { voting_slot }))
+        Ok(other.map(|voting_slot| HashSlotProblem::SharedPrimary { voting_slot }))
     }
 
     /// Invalidates the node's membership record if its hash slot was seen migrating, because a
@@ -262,14 +265,14 @@ mod tests {
     #[test]
     fn refusals_are_found_in_replies_and_in_the_results_of_a_transaction() {
         for (error, expected) in [
-            ("MOVED 5000 127.0.0.1:7001", SlotRefusal::Moved),
-            ("READONLY You can't write against a read only replica.", SlotRefusal::Moved),
-            ("ASK 5000 127.0.0.1:7001", SlotRefusal::Migrating),
-            ("TRYAGAIN Multiple keys request during rehashing of slot", SlotRefusal::Migrating),
-            ("CLUSTERDOWN The cluster is down", SlotRefusal::ClusterDown),
+            ("MOVED 5000 127.0.0.1:7001", HashSlotError::Moved),
+            ("READONLY You can't write against a read only replica.", HashSlotError::Moved),
+            ("ASK 5000 127.0.0.1:7001", HashSlotError::Migrating),
+            ("TRYAGAIN Multiple keys request during rehashing of slot", HashSlotError::Migrating),
+            ("CLUSTERDOWN The cluster is down", HashSlotError::ClusterDown),
         ] {
             let found = |replies: &[RespReply], exec| {
-                SlotRefusal::all_in(replies, exec).collect::<Vec<_>>()
+                HashSlotError::all_in(replies, exec).collect::<Vec<_>>()
             };
             assert_eq!(found(&[Ok(RespValue::Done), Err(error.into())], None), [expected]);
             let results = [Ok(RespValue::List(vec![RespValue::Bytes(error.as_bytes().into())]))];
@@ -277,6 +280,6 @@ mod tests {
             // Outside a transaction, the same text is a stored value.
             assert_eq!(found(&results, None), []);
         }
-        assert_eq!(SlotRefusal::of(b"EXECABORT Transaction discarded"), None);
+        assert_eq!(HashSlotError::of(b"EXECABORT Transaction discarded"), None);
     }
 }

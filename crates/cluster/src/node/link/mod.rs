@@ -23,7 +23,7 @@ use crate::node::operation_queue::{
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
-use crate::node::{Connection, Node, Op, Placement, ReplyMetadata, ServerInfo};
+use crate::node::{Connection, DiscoveredPrimary, Node, Op, ReplyMetadata, ServerInfo};
 
 mod call_execution;
 mod concurrent_batches;
@@ -498,7 +498,7 @@ impl NodeLink {
         Ok(connection)
     }
 
-    fn validate_placement(&self, placement: &Placement) -> Result<(), Reachability> {
+    fn validate_placement(&self, placement: &DiscoveredPrimary) -> Result<(), Reachability> {
         self.state().primary = Some(placement.primary.clone());
         self.membership.iter().for_each(MembershipHandle::on_discovered);
         match placement.problem {

@@ -7,8 +7,8 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
 
 use super::{
-    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands,
-    ScriptEvalMode, has_other_identity, is_plain_set,
+    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner,
+    RoundTripCommands, ScriptEvalMode, has_other_identity, is_plain_set,
 };
 use crate::node::acquire_transaction::{self, AcquireResult, bucket_of};
 use crate::node::lua_scripts::{
@@ -27,7 +27,7 @@ pub(super) struct BatchProgress<'a> {
     batch: &'a [&'a Op],
     replies: Vec<Option<Reply>>,
     /// The latest reading of the node's membership data and clock during this batch.
-    state: Option<NodeSnapshot>,
+    state: Option<MembershipSnapshot>,
     /// The earlier readings of the node's clock in this call, excluding the latest.
     earlier: Vec<NodeTimestamp>,
     round_trip: RoundTripCommands,
@@ -328,7 +328,7 @@ impl<'a> BatchProgress<'a> {
                         }
                     }
                 }
-                self.record_snapshot(NodeSnapshot {
+                self.record_snapshot(MembershipSnapshot {
                     round_trip: self.sequence,
                     record,
                     block,
@@ -372,7 +372,12 @@ impl<'a> BatchProgress<'a> {
         let time = time.ok_or_else(|| {
             ConnectionError::Server("the node's reply to TIME is malformed".into())
         })?;
-        self.record_snapshot(NodeSnapshot { round_trip: self.sequence, record, block, time })?;
+        self.record_snapshot(MembershipSnapshot {
+            round_trip: self.sequence,
+            record,
+            block,
+            time,
+        })?;
         // As in `listeners.lua`: without PUBSUB permission, assume waiters but no watchers.
         let (has_watchers, has_waiters) = match &listeners {
             Ok(RespValue::List(list)) => match list[..] {
@@ -393,7 +398,7 @@ impl<'a> BatchProgress<'a> {
     ///
     /// More precisely, it fails if the identity in the membership record has changed, which
     /// invalidates the node's earlier votes. For other changes, the later membership record wins.
-    fn record_snapshot(&mut self, now: NodeSnapshot) -> Result<(), ConnectionError> {
+    fn record_snapshot(&mut self, now: MembershipSnapshot) -> Result<(), ConnectionError> {
         if self.state.as_ref().is_some_and(|seen| has_other_identity(&seen.record, &now.record)) {
             return Err(ConnectionError::Server(MEMBERSHIP_CHANGED.into()));
         }
@@ -416,7 +421,7 @@ impl<'a> BatchProgress<'a> {
         match (self.state, replies) {
             (Some(snapshot), Some(replies)) => {
                 self.planner.check_order(&snapshot)?;
-                let NodeSnapshot { record, block, time, .. } = snapshot;
+                let MembershipSnapshot { record, block, time, .. } = snapshot;
                 Ok(BatchReplies { time, earlier: self.earlier, record, block, replies })
             }
             _ => Err(ConnectionError::Server(

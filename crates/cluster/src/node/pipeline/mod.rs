@@ -93,7 +93,7 @@ pub struct PipelinePlanner {
     /// The number of round trips started so far.
     round_trips: AtomicU64,
     /// The newest reading of the node's state that a call has returned.
-    newest_snapshot: Mutex<Option<NodeSnapshot>>,
+    newest_snapshot: Mutex<Option<MembershipSnapshot>>,
 }
 
 impl PipelinePlanner {
@@ -213,7 +213,7 @@ impl PipelinePlanner {
     ///
     /// That can happen because a call with several round trips can finish after a call that started
     /// later.
-    fn check_order(&self, snapshot: &NodeSnapshot) -> Result<(), ConnectionError> {
+    fn check_order(&self, snapshot: &MembershipSnapshot) -> Result<(), ConnectionError> {
         let mut newest = self.newest_snapshot.lock();
         match newest.as_ref().filter(|newest| newest.round_trip > snapshot.round_trip) {
             Some(newest) if newest.record != snapshot.record || newest.block != snapshot.block => {
@@ -392,7 +392,7 @@ impl RoundTripCommands {
 
 /// One reading of a node's cluster membership data, highest reserved fencing token and clock.
 #[derive(Clone, Debug)]
-struct NodeSnapshot {
+struct MembershipSnapshot {
     /// The sequence number of the round trip that took the reading, counted per connection.
     round_trip: u64,
     record: Arc<str>,

@@ -73,7 +73,7 @@ fn planner_after(record: Option<&str>) -> PipelinePlanner {
     let planner = PipelinePlanner::new(Arc::new(Scripts::with_hasher(name)), true);
     planner.release_script_cached.store(true, Ordering::Relaxed);
     let time = NodeTimestamp { micros: 0 };
-    *planner.newest_snapshot.lock() = record.map(|record| NodeSnapshot {
+    *planner.newest_snapshot.lock() = record.map(|record| MembershipSnapshot {
         round_trip: 0,
         record: record.into(),
         block: "b".into(),
