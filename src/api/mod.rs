@@ -12,7 +12,7 @@
 
 mod acquire;
 mod acquire_options;
-mod confirm_stopped;
+mod confirm_primary_stopped;
 pub mod convert;
 pub mod error;
 pub mod field_error;

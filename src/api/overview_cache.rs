@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use redlockd_cluster::coordinator::background_scan::ScanConsumer;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::lock_summary::{LockFilter, LockSummary, ScannedLock};
-use redlockd_engine::lock_survey::LockSummaryBuilder;
+use redlockd_engine::lock_summary_builder::LockSummaryBuilder;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -27,7 +27,7 @@ use crate::json::JsonObject;
 use crate::output::WriteOutcome;
 
 pub mod acquire;
-mod confirm_stopped;
+mod confirm_primary_stopped;
 pub mod duration_flag;
 pub mod format;
 pub mod get;

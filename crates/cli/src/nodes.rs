@@ -8,7 +8,7 @@ use redlock_proto::{GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, 
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, wall_clock};
-use crate::confirm_stopped::{self, ConfirmStoppedArgs};
+use crate::confirm_primary_stopped::{self, ConfirmStoppedArgs};
 use crate::format::duration::{format_proto_duration, from_proto};
 use crate::format::health::word;
 use crate::format::settings;
@@ -39,7 +39,9 @@ enum NodesSubcommand {
 pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
     match args.action {
         Some(NodesSubcommand::Set(args)) => return set_nodes(args).await,
-        Some(NodesSubcommand::ConfirmStopped(args)) => return confirm_stopped::run(args).await,
+        Some(NodesSubcommand::ConfirmStopped(args)) => {
+            return confirm_primary_stopped::run(args).await;
+        }
         None => {}
     }
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;

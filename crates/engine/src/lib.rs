@@ -13,12 +13,12 @@
 //! | Names, leases and time | [`lease`], [`validity`], [`renewal_schedule`], [`fencing`] |
 //! | Operations on a lease | [`lease_identity`], [`lease_machine`], [`migration`] |
 //! | Voting | [`quorum`], [`reply`], [`round`], [`node_incarnation`] |
-//! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`], `placement` |
+//! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`], `primary_selection` |
 //! | Recovery | [`resync_writes`], [`tombstone`], [`clock_step`], [`cluster_clocks`] |
 //! | Waiting | [`wait_queue`], [`wait_report`], [`deadlock`], [`backoff`] |
 //! | Lock types | [`semaphore`], [`semaphore_slot_cache`], [`multi_key`], [`long_hold`] |
 //! | Admission and routing | [`permissions`], [`attempt_backlog`], [`rate_limit`], [`routing_table`] |
-//! | Inspection | [`lock_listing`], [`listing_progress`], [`lock_summary`], [`lock_survey`], [`lock_history`], [`lease_metadata`] |
+//! | Inspection | [`lock_listing`], [`listing_progress`], [`lock_summary`], [`lock_summary_builder`], [`lock_history`], [`lease_metadata`] |
 //!
 //! # Invariants
 //!
@@ -72,18 +72,18 @@ pub mod listing_progress;
 pub mod lock_history;
 pub mod lock_listing;
 pub mod lock_summary;
-pub mod lock_survey;
+pub mod lock_summary_builder;
 pub mod long_hold;
 pub mod membership;
 pub mod membership_record;
 pub mod migration;
 pub mod multi_key;
 pub mod node_incarnation;
+mod operator_overrides;
 pub mod permissions;
-mod pinned_settings;
-#[doc(hidden)]
-pub mod placement;
 pub mod preflight;
+#[doc(hidden)]
+pub mod primary_selection;
 pub mod quorum;
 pub mod rate_limit;
 pub mod reconfiguration;

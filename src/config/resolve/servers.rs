@@ -6,7 +6,7 @@ use crate::config::{Fencing, Nodes, TlsFiles};
 use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
 use redlockd_cluster::node::address::{Password, RedisAddress};
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::placement::MIN_SENTINEL_MARGIN;
+use redlockd_engine::primary_selection::MIN_SENTINEL_MARGIN;
 use redlockd_engine::quorum::{MAX_NODES, Quorum};
 use redlockd_engine::validity::DriftFactor;
 use std::sync::Arc;

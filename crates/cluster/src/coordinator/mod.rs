@@ -44,7 +44,7 @@ mod lease_metadata;
 pub mod listing;
 pub mod lock_id;
 pub(crate) mod long_hold;
-pub(crate) mod migration_ballot;
+pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
 mod readiness;

@@ -16,9 +16,9 @@ use tracing::{info, warn};
 
 use super::fanout::ask;
 use crate::node::Op;
-use crate::node::announcements::{ANNOUNCEMENT_TTL, MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY};
 use crate::node::link::NodeLink;
 use crate::node::membership::SharedMembershipState;
+use crate::node::settings_in_use::{ANNOUNCEMENT_TTL, MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY};
 use crate::node::time_and_random::Env;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

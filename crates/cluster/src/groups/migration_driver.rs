@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::NoQuorum;
-use crate::coordinator::migration_ballot::CommitVoteAction;
+use crate::coordinator::migration_commit_vote::CommitVoteAction;
 
 /// The interval between checks of a migration's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -7,7 +7,7 @@
 //! `lock_routing` routes acquires and reads, `lease_routing` routes operations on granted leases,
 //! and `scatter_gather` and `watch` merge results from several groups. [`prefix_migration`],
 //! `migration_driver` and `dual_write` move a prefix to another group. `long_holds` maintains lock
-//! keys that outlive their lease. `stored_settings` and `table_restore` write the settings and the
+//! keys that outlive their lease. `stored_settings` and `routing_table_restore` write the settings and the
 //! routing table that the nodes store.
 
 use std::sync::Arc;
@@ -35,9 +35,9 @@ mod long_holds;
 mod migration_driver;
 mod node_group;
 pub mod prefix_migration;
+mod routing_table_restore;
 mod scatter_gather;
 mod stored_settings;
-mod table_restore;
 mod watch;
 
 pub use node_group::{NodeGroup, WorkerConnections};

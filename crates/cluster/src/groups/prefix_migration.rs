@@ -12,7 +12,7 @@ use redlockd_engine::routing_table::{MigrationPhase, PrefixMigrationError, Routi
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::migration_ballot::CommitVoteAction;
+use crate::coordinator::migration_commit_vote::CommitVoteAction;
 use crate::coordinator::{NoQuorum, NodeDiagnostic, ServerStatusSnapshot};
 use crate::node::membership::SharedMembershipState;
 

@@ -9,11 +9,11 @@ use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::resync_writes::ResyncOp;
 
-use super::operation_view::{Operation, WRITE_PROBE};
+use super::operation_codec::{Operation, WRITE_PROBE};
 use super::{Op, channel_number};
 
-pub(crate) use super::operation_view::HoldCopyCondition;
-pub use super::operation_view::pack;
+pub(crate) use super::operation_codec::HoldCopyCondition;
+pub use super::operation_codec::pack;
 pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 
 /// A Lua script with its SHA-1 hash.

@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 mod acquire_transaction;
 pub mod address;
-pub(crate) mod announcements;
 mod data_loss_detection;
 mod discovered_primary;
 #[doc(hidden)]
@@ -28,8 +27,8 @@ pub mod link;
 pub mod lua_scripts;
 pub mod membership;
 pub mod operation;
+mod operation_codec;
 pub mod operation_queue;
-mod operation_view;
 pub mod pipeline;
 pub mod redis;
 mod reserved_keys;
@@ -37,6 +36,7 @@ pub mod resp;
 pub mod routing;
 pub mod script_replies;
 mod server_info;
+pub(crate) mod settings_in_use;
 pub mod socket;
 mod stream;
 pub mod subscription;

@@ -15,12 +15,12 @@ use crate::lease_identity::LeaseForm;
 
 mod copy_comparison;
 mod index;
-mod node_update;
+mod replication_write;
 mod requester_metadata;
 
 pub use copy_comparison::LockValuesByNode;
 pub use index::{HoldIndex, is_tombstone};
-pub use node_update::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
+pub use replication_write::{DesiredHoldState, HoldWrite, NodeHoldUpdate};
 pub use requester_metadata::HoldRequestMetadata;
 
 /// The default of `limits.max_hold`, which covers a monthly job.

@@ -29,7 +29,7 @@ use crate::fencing::TokenBlockEnd;
 use crate::lease::Ttl;
 use crate::membership_record::{IncarnationId, MembershipRecord};
 use crate::node_incarnation::{KnownIncarnations, NodeSet};
-use crate::pinned_settings::OperatorOverrides;
+use crate::operator_overrides::OperatorOverrides;
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;

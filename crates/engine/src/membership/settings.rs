@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::MembershipView;
 use super::next_node_list::ListChangeBlocker;
 use crate::lease::Ttl;
-use crate::pinned_settings::VersionedSetting;
+use crate::operator_overrides::VersionedSetting;
 use crate::quorum::{MAX_NODES, Quorum};
 use crate::reconfiguration::{self, is_same};
 

@@ -1,7 +1,7 @@
 //! Operations on a granted lease in one group of nodes.
 //!
-//! `redlockd_engine::lease_machine` makes every decision. `key_driver` performs the I/O for one
-//! key, and `run` starts a driver for each key of a lease. The `groups` module also uses both for
+//! `redlockd_engine::lease_machine` makes every decision. `key_operation_driver` performs the I/O for one
+//! key, and `request_execution` starts a driver for each key of a lease. The `groups` module also uses both for
 //! leases that span several groups.
 
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use crate::node::lua_scripts::pack;
 use crate::node::{Key, Op};
 
 mod in_flight_renewals;
-mod key_driver;
-mod run;
+mod key_operation_driver;
+mod request_execution;
 
 pub(super) use in_flight_renewals::InFlightRenewals;
-pub(crate) use key_driver::KeyNodeGroups;
-pub(crate) use run::{LeaseRequest, RunningLeaseRequest};
+pub(crate) use key_operation_driver::KeyNodeGroups;
+pub(crate) use request_execution::{LeaseRequest, RunningLeaseRequest};
 
 /// The exclusive upper bound of the random number that goes into a lease's new lock value when the
 /// lease moves to a new lock ID. The value has room for 16 digits.

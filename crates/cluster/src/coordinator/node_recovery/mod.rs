@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 use super::fanout::{ask, latest_time};
 use super::hold_repair::is_denied;
-use super::migration_ballot::CommitVoteAction;
+use super::migration_commit_vote::CommitVoteAction;
 use super::rollout_detection;
 use super::token::counter_sync;
 use super::token::quorum_counter::NodeTokenCounters;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::node::Op;
 use crate::node::lua_scripts::MAX_BATCH;
-use crate::node::operation_view::Operation;
+use crate::node::operation_codec::Operation;
 
 /// The round-trip time at or above which a server counts as distant, so that several batches can be
 /// in flight to it.

@@ -14,18 +14,18 @@ use redlockd_engine::reply::Reply;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::node::announcements::SettingsInUseAnnouncer;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 use crate::node::membership::{ClockEstimate, MembershipHandle};
 use crate::node::operation_queue::{
     DiscardReplyHandler, OperationQueue, QueuePermit, Reachability, ReplyHandler,
 };
+use crate::node::settings_in_use::SettingsInUseAnnouncer;
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
 use crate::node::{Connection, DiscoveredPrimary, Node, Op, ReplyMetadata, ServerInfo};
 
-mod call_execution;
+mod batch_execution;
 mod concurrent_batches;
 mod dispatch;
 mod reply_delivery;

@@ -9,7 +9,7 @@ use std::iter::repeat_n;
 use redlockd_engine::reply::Reply;
 
 use crate::node::Op;
-use crate::node::operation_view::Operation;
+use crate::node::operation_codec::Operation;
 
 /// A batch in which consecutive tombstone operations with the same TTL have been merged into one.
 pub(super) struct MergedTombstones<'a> {

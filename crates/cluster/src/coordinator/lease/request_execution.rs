@@ -14,7 +14,7 @@ use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::{self, RequestTimeSpent, ceil_millis};
 use tokio::time::Instant;
 
-use super::key_driver::{KeyNodeGroups, KeyOperationDriver};
+use super::key_operation_driver::{KeyNodeGroups, KeyOperationDriver};
 use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
