@@ -100,7 +100,7 @@ impl ObservedLockValue {
         Some(self)
     }
 
-    /// Returns the key by which equal locks are grouped: the lease key for a redlockd value, and
+    /// Returns the key by which equal locks are grouped: the lease secret for a redlockd value, and
     /// the whole text for any other value.
     fn group(&self) -> (Option<LeaseSecret>, Option<&str>) {
         match self.identity.filter(|_| !mutant!("resync-compares-whole-values")) {

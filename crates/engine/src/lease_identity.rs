@@ -4,7 +4,7 @@
 //! and when it is released before its minimum hold time. The replacement can reach only some nodes,
 //! so one lease can have several values at once. Each value consists of:
 //!
-//! - The *lease key*: the first 96 bits of the nonce, which all values of the lease share.
+//! - The *lease secret*: the first 96 bits of the nonce, which all values of the lease share.
 //! - The *version*: the last 32 bits of the nonce, which each adoption increments.
 //! - The *form*: active, revoked or minimum hold.
 //!
@@ -16,18 +16,19 @@ use sha1::{Digest as _, Sha1};
 
 use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
 
-/// The secret that identifies a lease. It is the part of the lock value's random nonce that stays
-/// the same when the lease is adopted, revoked or released.
+/// The secret that identifies a lease. It consists of random bits in the lock value's nonce.
+/// These bits do not change when another session takes over (adopts) the lease, or when the lease
+/// is revoked or released.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseSecret(u128);
 
 impl LeaseSecret {
-    /// Takes the lease key from a nonce or from 128 random bits.
+    /// Takes the lease secret from a nonce or from 128 random bits.
     pub fn from_nonce(nonce: u128) -> Self {
         Self(nonce >> 32)
     }
 
-    /// Returns the nonce that consists of this lease key and `version`.
+    /// Returns the nonce that consists of this lease secret and `version`.
     pub fn nonce(self, version: u32) -> u128 {
         self.0 << 32 | u128::from(version)
     }

@@ -67,8 +67,8 @@ pub enum Reply {
         base: u64,
         /// The cursor for the next page. `0` after the last page.
         next: Arc<str>,
-        /// The fencing token counters that this step of the scan found, as pairs of bucket number
-        /// and value.
+        /// The fencing token counters on this page, as `(bucket, value)` pairs. Lock names are
+        /// hashed into buckets, and each bucket has one counter.
         numbers: Vec<(u16, u64)>,
     },
     /// One page of a scan of the locks with a given key prefix.

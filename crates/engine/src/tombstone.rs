@@ -106,8 +106,9 @@ impl Tombstones {
         self.has_overflowed
     }
 
-    /// Returns the state of a stored lease once the tombstones are applied: active, revoked or in
-    /// its minimum hold. Returns `None` if the lease has ended and must not be restored.
+    /// Returns the state of a stored lease, updated with the releases and revocations that the
+    /// tombstones record: active, revoked, or released but still blocking the lock for a minimum
+    /// time. Returns `None` if the lease has ended and must not be restored.
     pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
         if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
             return Some(copy.form);

@@ -409,7 +409,7 @@ pub fn lock_parts(id: &LockId) -> Vec<LockId> {
     id.parts().unwrap_or_else(|| vec![id.clone()])
 }
 
-/// Returns the lease key of a lock value, which adoption and revocation do not change.
+/// Returns the lease secret of a lock value, which adoption and revocation do not change.
 pub fn lease_of(value: &str) -> &str {
     let nonce =
         value.split(';').next().and_then(|secret| secret.rsplit('.').next()).unwrap_or(value);

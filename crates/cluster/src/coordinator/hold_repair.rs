@@ -197,8 +197,8 @@ impl<'a> HoldStore<'a> {
         Ok(readings)
     }
 
-    /// Builds the target state for copying one lock's long hold to the nodes. See [`DesiredHoldState`] for
-    /// the meaning of `hold` and `witness`.
+    /// Builds the target state for copying one lock's long hold to the nodes. See
+    /// [`DesiredHoldState`] for the meaning of `hold` and `witness`.
     pub(crate) fn goal<'r>(
         &self,
         hold: Option<Hold>,

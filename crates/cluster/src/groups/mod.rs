@@ -7,8 +7,8 @@
 //! `lock_routing` routes acquires and reads, `lease_routing` routes operations on granted leases,
 //! and `scatter_gather` and `watch` merge results from several groups. [`prefix_migration`],
 //! `migration_driver` and `dual_write` move a prefix to another group. `long_holds` maintains lock
-//! keys that outlive their lease. `stored_settings` and `routing_table_restore` write the settings and the
-//! routing table that the nodes store.
+//! keys that outlive their lease. `stored_settings` and `routing_table_restore` write the settings
+//! and the routing table that the nodes store.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,17 +1,19 @@
 //! The state machine for every operation on a granted lease (protocol sections 3 and 12).
 //!
 //! A lease occupies one or more keys. Each key is stored in one group of nodes, or in two while its
-//! prefix migrates. A [`KeyStateMachine`] runs an operation on one key: it consumes node replies and
-//! returns the requests to send, until it has a [`Verdict`]. [`Verdict::and`] then combines the
+//! prefix migrates. A [`KeyStateMachine`] runs an operation on one key: it consumes node replies
+//! and returns the requests to send, until it has a [`Verdict`]. [`Verdict::and`] then combines the
 //! keys.
 //!
 //! An operation takes up to four steps:
 //!
 //! 1. [`LeaseOperationStep::Primary`] sends the operation to the group that serves the key.
-//! 2. [`LeaseOperationStep::Fallback`] follows if that fails, and also finds the lease if it was revoked, adopted
-//!    or downgraded.
-//! 3. [`LeaseOperationStep::Tombstone`] makes the end of a lease final, unless every node has executed it.
-//! 4. [`LeaseOperationStep::Destination`] repeats the result in the destination group of a migration.
+//! 2. [`LeaseOperationStep::Fallback`] follows if that fails, and also finds the lease if it was
+//!    revoked, adopted or downgraded.
+//! 3. [`LeaseOperationStep::Tombstone`] makes the end of a lease final, unless every node has
+//!    executed it.
+//! 4. [`LeaseOperationStep::Destination`] repeats the result in the destination group of a
+//!    migration.
 
 use crate::lease::{HoldMode, LockValue};
 use crate::lease_identity::LeaseForm;
@@ -72,7 +74,8 @@ pub struct KeyStateMachine {
     /// [`LeaseOperationStep::Fallback`]).
     votes: LeaseVotes,
     /// The replies to the latest follow-up request, which either records that the lease has ended
-    /// ([`LeaseOperationStep::Tombstone`]) or goes to a migration's destination group ([`LeaseOperationStep::Destination`]).
+    /// ([`LeaseOperationStep::Tombstone`]) or goes to a migration's destination group
+    /// ([`LeaseOperationStep::Destination`]).
     later_votes: Option<Box<LeaseVotes>>,
     verdict: Verdict,
     /// Whether a quorum of the group that serves the key has applied the operation.

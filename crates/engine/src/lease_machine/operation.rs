@@ -103,7 +103,8 @@ impl LeaseOperationStep {
     }
 }
 
-/// Work that the caller of a [`KeyStateMachine`](super::KeyStateMachine) must do, in the given order.
+/// Work that the caller of a [`KeyStateMachine`](super::KeyStateMachine) must do, in the given
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DriverAction {
     /// Send the request to every node of the step's group, and record the replies.

@@ -4,8 +4,8 @@
 //! its lease has been released or has expired. Nothing renews it. Node recovery, node list changes
 //! and migrations can wait for ordinary leases to expire, but not for a hold.
 //!
-//! Proxies therefore copy holds explicitly, always in the same way. A [`LockValuesByNode`] collects what
-//! the nodes store under one key and selects the authoritative copy, called the *best copy*.
+//! Proxies therefore copy holds explicitly, always in the same way. A [`LockValuesByNode`] collects
+//! what the nodes store under one key and selects the authoritative copy, called the *best copy*.
 //! [`LockValuesByNode::step`] then returns the write that brings one node into line with it.
 
 use std::time::Duration;

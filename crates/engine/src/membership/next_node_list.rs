@@ -22,7 +22,7 @@ pub(super) enum ListChangeBlocker {
     Migration,
     /// The previous change is too recent. Contains the time until the next one is allowed.
     Interval(Duration),
-    /// The named node must be reachable and up to date first.
+    /// The node list cannot change until the named node is reachable and up to date.
     Node(Arc<str>),
     /// Too few nodes could vote or serve as resync sources during the change.
     TooFewVoters,

@@ -46,7 +46,7 @@ pub struct MigrationState {
 pub enum MigrationStep {
     /// Do nothing until the next poll.
     Wait,
-    /// Send this [`CommitVoteCounters`], the two counters that decide whether the migration commits or aborts,
+    /// Send these [`CommitVoteCounters`], which decide whether the migration commits or aborts,
     /// to the source group's nodes. Each node keeps the maximum of each counter and returns the
     /// result.
     Exchange(CommitVoteCounters),

@@ -377,8 +377,8 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "resync-copies-the-earlier-version",
-        "node recovery copies a lease's value from before a takeover, so the old \
-         session can release it",
+        "node recovery restores a lease as it was before another session took it over, \
+         so the old session can release it",
     ),
     (
         "no-tombstones",
@@ -403,8 +403,8 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "destination-gets-no-tombstone",
-        "a migration's destination group does not record a release, so a delayed \
-         write restores the lease",
+        "the node group that a lock is moving to does not record a release, so a \
+         delayed write restores the lease",
     ),
     (
         "late-copy-is-accepted",

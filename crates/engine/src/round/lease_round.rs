@@ -10,7 +10,7 @@ use crate::vote_tally::{MembershipProof, VoteTally, VoterEligibility};
 pub enum LeaseVerdict {
     /// A quorum stored the lease. A release or renewal has succeeded.
     Held,
-    /// A quorum does not store the lease.
+    /// A quorum of nodes replied that they do not have the lease.
     NotHeld,
     /// Too few nodes confirmed or denied the lease to form a quorum.
     Unknown,

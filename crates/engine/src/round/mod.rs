@@ -139,7 +139,8 @@ impl AcquireRound {
         round
     }
 
-    /// Returns the nodes to ask after [`AcquireStep::AskTheOthers`].
+    /// Returns every node except the one that was asked first. They receive the request after
+    /// [`AcquireStep::AskTheOthers`].
     pub fn others(&self) -> impl Iterator<Item = NodeIndex> + use<> {
         let first = self.first;
         (0..self.quorum.nodes()).filter(move |node| Some(*node) != first)

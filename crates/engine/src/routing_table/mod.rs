@@ -60,8 +60,8 @@ impl PrefixPlacement {
         group
     }
 
-    /// Returns whether `group` serves the locks, or is the source or destination of their
-    /// migration.
+    /// Returns whether `group` serves the prefix, or is the source or destination of the
+    /// prefix's migration.
     pub fn involves(&self, group: &str) -> bool {
         match self {
             Self::In(place) => **place == *group,
@@ -93,7 +93,8 @@ pub enum MigrationPhase {
     /// No locks are granted, while the destination group's fencing counter is raised.
     ///
     /// This phase and the next cannot be aborted. They are used only if an older release started
-    /// the migration, or if the [decision to commit or abort](crate::migration::CommitVoteCounters) was lost.
+    /// the migration, or if the [decision to commit or abort](crate::migration::CommitVoteCounters)
+    /// was lost.
     Paused,
     /// The destination group issues the tokens, and every lease is stored in both groups.
     DualWrite,

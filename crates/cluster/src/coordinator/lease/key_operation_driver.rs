@@ -1,5 +1,5 @@
-//! Performs the I/O of a lease operation on one key: sends the requests of a [`KeyStateMachine`] to the
-//! nodes and passes their replies back to it.
+//! Performs the I/O of a lease operation on one key: sends the requests of a [`KeyStateMachine`] to
+//! the nodes and passes their replies back to it.
 //!
 //! Replies are processed where they arrive, so an operation continues if its caller goes away. Only
 //! the reply that decides the result wakes the caller.

@@ -1,8 +1,8 @@
 //! Operations on a granted lease in one group of nodes.
 //!
-//! `redlockd_engine::lease_machine` makes every decision. `key_operation_driver` performs the I/O for one
-//! key, and `request_execution` starts a driver for each key of a lease. The `groups` module also uses both for
-//! leases that span several groups.
+//! `redlockd_engine::lease_machine` makes every decision. `key_operation_driver` performs the I/O
+//! for one key, and `request_execution` starts a driver for each key of a lease. The `groups`
+//! module also uses both for leases that span several groups.
 
 use std::sync::Arc;
 use std::time::Duration;
