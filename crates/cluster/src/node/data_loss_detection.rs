@@ -48,11 +48,6 @@ impl SharedDataLossState {
     pub(super) fn new(label: String, checks_eviction: bool) -> Arc<Self> {
         Arc::new(Self { label, checks_eviction, may_fail_over: AtomicBool::new(false) })
     }
-
-    /// Makes every round trip check for a failover, even if the server has no replica yet.
-    pub(super) fn assume_failover(&self) {
-        self.may_fail_over.store(true, Ordering::Relaxed);
-    }
 }
 
 /// The failover and eviction detector of one connection.

@@ -86,7 +86,6 @@ impl Discovery {
         let socket = self.dialer.open(&server, &self.login).await.map_err(|error| {
             ConnectionError::Closed(format!("primary {}: {error}", server.address).into())
         })?;
-        detection.assume_failover();
         Ok(Box::new(DiscoveredConnection {
             socket: socket.with_endpoint(detection),
             kind: self.kind.clone(),
