@@ -22,6 +22,12 @@ from .state import LeaseState
 # Longest wait of one request in seconds. Load balancers commonly time out after 30 s or more.
 _MAX_WAIT_SLICE = 20.0
 
+# Largest `furtherWait` in seconds. A proxy treats this value, ten years, as no time limit.
+_MAX_FURTHER_WAIT = 315_360_000.0
+
+# The request fields that older proxies reject, and without which a request still works.
+_OPTIONAL_FIELDS = ("waited", "furtherWait", "abandon")
+
 # Seconds to wait for the response to a cancelled request before sending an abandon request.
 _ABANDON_DELAY = 1.0
 
@@ -48,6 +54,8 @@ class Acquisition:
         self._lingering: set[int] = set()
         #: The error that rejected the stretched TTL, once this acquire has switched to a long hold.
         self._ttl_error: Invalid | None = None
+        #: The optional fields that were rejected since the last proxy failure.
+        self._unsupported_fields: set[str] = set()
 
     async def run(self, on_grant: Callable[[LeaseState], None]) -> LeaseState:
         """Acquires the lock and passes it to `on_grant`. After a failure, no attempt holds it."""
@@ -79,8 +87,9 @@ class Acquisition:
             can_wait = began < wait_deadline and len(manager.waiters) < MAX_WAITERS
             wait = min(wait_deadline - began, _MAX_WAIT_SLICE) if can_wait else 0.0
             try:
-                outcome = await self._try_at(proxy, wait)
+                outcome = await self._try_at(proxy, wait, wait_deadline - began - wait)
             except Unavailable as error:
+                self._unsupported_fields.clear()  # The next proxy may be newer.
                 retry_at = clock.now() + failover.record_failure(proxy, error)
                 if retry_at >= wait_deadline + manager.retry_timeout:
                     raise
@@ -96,12 +105,14 @@ class Acquisition:
                 early_refusals += 1
                 await Wait(min(clock.now() + backoff(early_refusals), wait_deadline))
 
-    async def _try_at(self, proxy: Proxy, wait: float) -> LeaseState | Contended:
+    async def _try_at(self, proxy: Proxy, wait: float, further_wait: float) -> LeaseState | Contended:
         fields: Message = {}
         if wait:
             fields["wait"] = format_duration(wait)
             if self._attempt:
                 fields["waited"] = format_duration(clock.now() - self._started)
+            if round(further_wait, 6) > 0:  # A rounding error must not be sent as a zero duration.
+                fields["furtherWait"] = format_duration(min(further_wait, _MAX_FURTHER_WAIT))
             self._manager.waiters.add(self)
         try:
             sent, response = await self._send(proxy, fields, wait)
@@ -126,13 +137,17 @@ class Acquisition:
             self._attempt, self._proxy = self._attempt + 1, proxy
             self._response_deadline = clock.now() + wait + CALL_TIMEOUT
             message = {**self._message, "attempt": self._attempt, **fields}
+            for field in self._unsupported_fields:
+                message.pop(field, None)
             try:
                 return await proxy.call(
                     ACQUIRE, message, wait + CALL_TIMEOUT, self._on_unknown_result, self._has_healthy_proxy
                 )
             except Invalid as error:
-                if error._field in ("waited", "abandon") and error._field in fields:
-                    del fields[error._field]  # An older proxy does not know the field.
+                if error._field in _OPTIONAL_FIELDS and error._field in message:
+                    self._unsupported_fields.add(error._field)
+                    if wait:  # The rejected attempt counts towards the caller's queue position.
+                        fields["waited"] = format_duration(clock.now() - self._started)
                 elif error._field == "ttl" and not self._ttl_error and self._request.first_ttl > self._request.ttl:
                     self._ttl_error = error
                     self._message.update(self._request.long_hold_fields())
@@ -167,6 +182,7 @@ class Acquisition:
             await poll_until(lambda: not self._lingering or self._manager.is_closing, clock.now() + _ABANDON_DELAY)
             # A hung proxy must not delay the requests to responsive ones.
             for proxy in sorted(set(self._unresolved.values()), key=lambda proxy: proxy.is_avoided):
+                self._unsupported_fields.clear()
                 with contextlib.suppress(Error):  # A lease that remains expires after its TTL.
                     _, response = await self._send(proxy, {"abandon": True}, 0.0)
                     self._manager.release_unwanted(proxy, response)

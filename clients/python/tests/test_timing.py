@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import unittest
 from typing import Any
 from unittest.mock import patch
@@ -249,6 +250,29 @@ class LongWaits(TimingTestCase):
         self.assertEqual(["waited" in each for each in self.messages("Acquire")], [False, True, False])
         self.assertEqual(self.times("first", "Acquire"), [0, 20, 20])
 
+    def test_further_wait_is_sent_unless_it_is_zero_or_the_proxy_rejects_it(self) -> None:
+        timeout, granted = (20, CONTENDED), (0, GRANTED)
+        slow_rejection = 1, rejected("furtherWait")[1]
+        cases: list[tuple[float, list[Reply], list[tuple[str | None, float]]]] = [
+            (0, [granted], [(None, 0)]),
+            (20, [granted], [(None, 0)]),
+            (45, [timeout, timeout, granted], [("25.000000s", 0), ("5.000000s", 20), (None, 40)]),
+            (math.inf, [granted], [("315360000.000000s", 0)]),
+            # The last request goes to the second proxy.
+            (90, [slow_rejection, timeout, NO_QUORUM], [("70.000000s", 0), (None, 1), (None, 21), ("49.000000s", 21)]),
+        ]
+        # The leases of earlier cases are still renewed.
+        self.first["RenewBatch"] = self.second["RenewBatch"] = 0, {"code": "unimplemented"}
+        for wait, replies, expected in cases:
+            with self.subTest(wait=wait):
+                self.calls.clear()
+                self.first["Acquire"] = replies
+                self.acquire(wait=wait)
+                sent = [
+                    (each.get("furtherWait"), parse_duration(each.get("waited"))) for each in self.messages("Acquire")
+                ]
+                self.assertEqual(sent, expected)
+
 
 class LongHolds(TimingTestCase):
     def test_rejected_ttl_is_repeated_as_a_hold(self) -> None:
@@ -292,7 +316,7 @@ class Cancellation(TimingTestCase):
         self.advance(5)
         self.assertEqual((self.connections[0].shut_down_at, self.times("first", "Acquire")), (1, [0, 2]))
         cancelled, abandon = self.messages("Acquire")
-        del cancelled["wait"]
+        del cancelled["wait"], cancelled["furtherWait"]
         self.assertEqual(abandon, {**cancelled, "attempt": 2, "abandon": True})
         self.assertEqual(len(self.messages("Release")), 1)
 
