@@ -127,8 +127,8 @@ this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,se
 const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();try{const{response}=await proxy.call("Release",keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId});
 if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.now()>=until);
 throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){mayHaveReleased=clock2.
-now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","abandon"];var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(
-256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
+now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
+var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
 randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait}async acquire(){try{return await this.#waitForGrant()}catch(error){
 for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#abandon(proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,
@@ -146,10 +146,11 @@ slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0
 OCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+
 1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
 ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
-this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(
-error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.
-ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade\\
- the proxies to use an atMostEvery beyond their maximum TTL\`)}else{throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
+const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
+now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
+includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
+error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an\\
+ atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
 fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a va\\
 lid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(clock2,sent,granted);if(expiry-this.#spec.
 notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,

@@ -16,12 +16,14 @@ import { failureDetails, formatDuration, parseDuration } from "./response.js";
 
 /** The longest wait of one request, which is below the default timeouts of load balancers. */
 const MAX_REQUEST_WAIT = 20_000;
+/** The largest `furtherWait`. A proxy treats this value, ten years, as no time limit. */
+const MAX_FURTHER_WAIT = 315_360_000_000;
 /** The shortest wait after which the next request follows without a backoff. */
 const MIN_QUEUED_TIME = 1_000;
 /** How long a cancelled request may stay unanswered before the client sends `abandon`. */
 const ABANDON_DELAY = 1_000;
 /** The request fields that older proxies reject, and without which a request still works. */
-const OPTIONAL_FIELDS = ["waited", "abandon"];
+const OPTIONAL_FIELDS = ["waited", "furtherWait", "abandon"];
 const REQUEST_ID_BYTES = 16;
 
 /** Random bytes for request IDs. Each call to the generator is slow, whatever its size. */
@@ -51,7 +53,10 @@ export class AcquireRequest {
    * @type {Error | undefined}
    */
   #ttlError;
-  /** @type {string[]} */
+  /**
+   * The optional fields that were rejected since the last proxy failure.
+   * @type {string[]}
+   */
   #unsupportedFields = [];
   /**
    * The proxies with attempts that got no response in time. Each promise resolves to whether all of
@@ -160,6 +165,8 @@ export class AcquireRequest {
     if (isAbandon) message.abandon = true;
     else message.wait = formatDuration(wait);
     if (wait > 0 && this.#firstSent !== undefined) message.waited = formatDuration(now - this.#firstSent);
+    const furtherWait = Math.min(Math.round(this.#waitDeadline - now - wait), MAX_FURTHER_WAIT);
+    if (wait > 0 && furtherWait > 0) message.furtherWait = formatDuration(furtherWait);
     this.#firstSent ??= now;
     for (const field of this.#unsupportedFields) delete message[field];
     return message;
@@ -179,6 +186,8 @@ export class AcquireRequest {
     } else if (message.holdFor && isLongHoldUnknown(field, error)) {
       throw new Invalid(`${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL`);
     } else {
+      // The next proxy may be newer.
+      this.#unsupportedFields = [];
       throw error;
     }
   }

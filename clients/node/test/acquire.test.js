@@ -71,6 +71,23 @@ test("a wait continues without `waited` at a proxy that rejects it", async () =>
   assert.deepEqual(sim.times("Acquire"), [0, 20_000, 20_000, 40_000]);
 });
 
+const olderProxy = (message) => {
+  if (message.furtherWait) return invalidField("furtherWait");
+  return sim.now < 20_000 ? timeOut(message) : refused(503, "unavailable");
+};
+for (const [name, wait, Acquire, expected] of [
+  ["is omitted without a wait", 0, () => granted(), [undefined]],
+  ["is omitted if one request covers the wait", 20_000, () => granted(), [undefined]],
+  ["is the rest of a long wait", 45_000, (message) => (message.attempt < 3 ? timeOut(message) : granted()), ["25.000s", "5.000s", undefined]],
+  ["is ten years for an unlimited wait", Infinity, () => granted(), ["315360000.000s"]],
+  ["is omitted after a rejection, until the proxy fails", 90_000, olderProxy, ["70.000s", undefined, undefined, "50.000s"]],
+]) {
+  test(`\`furtherWait\` ${name}`, async () => {
+    await acquire({ wait }, { Acquire }, {});
+    assert.deepEqual(sent("furtherWait"), expected);
+  });
+}
+
 for (const [name, failure] of [["`unavailable`", refused(503, "unavailable")], ["a gateway error", { http: 504, text: "<html>" }]]) {
   test(`a wait moves to the next proxy after ${name}`, async () => {
     await acquire({ wait: 60_000 }, { Acquire: () => sim.sleep(500).then(() => failure) }, {});
@@ -83,7 +100,7 @@ test("a cancelled request that stays open is abandoned after 1 s, and a grant is
   await cancelled({ and: ["b"] }, { Acquire: ({ abandon }) => (abandon ? granted({ lockId: "rl1_found" }) : HANG) }, {});
   await sim.advance(30_000);
   const [first, second, ...more] = sim.calls("Acquire");
-  const { wait, ...same } = first.message;
+  const { wait, furtherWait, ...same } = first.message;
   assert.deepEqual([second.proxy, second.at, second.message, more], [0, 1_100, { ...same, attempt: 2, abandon: true }, []]);
   assert.deepEqual(releasedIds(), ["rl1_found"]);
 });
