@@ -15,6 +15,8 @@ const (
 	// maxRequestWait is the longest wait of one request. It is below the default timeouts of common
 	// load balancers. A longer wait takes several requests.
 	maxRequestWait = 20 * time.Second
+	// maxFurtherWait is the largest furtherWait. A proxy treats this value as no time limit.
+	maxFurtherWait = 10 * 365 * 24 * time.Hour
 )
 
 // grant is a newly granted lease and the proxy that granted it.
@@ -35,8 +37,8 @@ type acquisition struct {
 	attempts atomic.Int32
 	// ttlError is the rejection of the stretched TTL that caused the switch to a long hold.
 	ttlError *Invalid
-	// omitsWaited is set once an older proxy has rejected the waited field.
-	omitsWaited bool
+	// unsupportedFields holds the optional fields that were rejected since the last proxy failure.
+	unsupportedFields []string
 	// unanswered holds, for each proxy, an attempt that may still be queued or hold the lock.
 	unanswered map[*proxy]*attempt
 }
@@ -98,7 +100,8 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 				return nil, errClosed()
 			}
 			delay = errs.add(proxy, failed)
-			proxy = c.passOver(proxy)
+			// The next proxy may be newer.
+			proxy, a.unsupportedFields = c.passOver(proxy), nil
 			if now()+delay >= deadline || c.skipsRetries && now() >= waitDeadline {
 				return nil, errs.combined()
 			}
@@ -123,18 +126,36 @@ func (a *acquisition) nextRequest(remaining, elapsed time.Duration) acquireReque
 	request := a.request
 	request.Attempt = a.attempts.Add(1)
 	request.Wait = jsonDuration(ceilMillis(atMost(maxRequestWait, atLeast(0, remaining))))
-	if request.Attempt > 1 && request.Wait > 0 && !a.omitsWaited {
+	if request.Attempt > 1 && request.Wait > 0 {
 		request.Waited = jsonDuration(elapsed.Truncate(time.Millisecond))
 	}
+	if further := remaining - time.Duration(request.Wait); further > 0 {
+		request.FurtherWait = jsonDuration(atMost(maxFurtherWait, further).Truncate(time.Millisecond))
+	}
+	for _, field := range a.unsupportedFields {
+		request.omit(field)
+	}
 	return request
+}
+
+// omit clears an optional field, given its JSON name, and reports whether the field was set. A field
+// is optional if older proxies reject it and a waiting request also works without it.
+func (r *acquireRequest) omit(field string) (wasSet bool) {
+	switch field {
+	case "waited":
+		wasSet, r.Waited = r.Waited > 0, 0
+	case "furtherWait":
+		wasSet, r.FurtherWait = r.FurtherWait > 0, 0
+	}
+	return wasSet
 }
 
 // fallBack changes the following attempts so that they avoid a rejected field. It returns the error
 // for the caller if there is no alternative.
 func (a *acquisition) fallBack(rejected acquireRequest, failed *Invalid) error {
 	switch {
-	case failed.field == "waited" && rejected.Waited > 0:
-		a.omitsWaited = true
+	case rejected.omit(failed.field):
+		a.unsupportedFields = append(a.unsupportedFields, failed.field)
 	case failed.field == "ttl" && time.Duration(rejected.TTL) > a.options.TTL:
 		a.ttlError = failed
 		a.request.Mode, a.request.HoldFor = modeHold, jsonDuration(a.options.AtMostEvery)

@@ -107,6 +107,42 @@ func TestLongWaitOmitsWaitedForAnOlderProxy(t *testing.T) {
 	})
 }
 
+func TestFurtherWaitIsSentUnlessZeroOrRejected(t *testing.T) {
+	grantsAtOnce := func(recordedRequest) http.HandlerFunc { return grants("10s", "0s") }
+	olderProxy := func(request recordedRequest) http.HandlerFunc {
+		switch {
+		case request.fields["furtherWait"] != nil:
+			return rejects("furtherWait")
+		case request.at > 0:
+			return respondWith(http.StatusServiceUnavailable, `{"code": "unavailable"}`)
+		}
+		return staysContended(request)
+	}
+	for _, test := range []struct {
+		wait    time.Duration
+		respond func(recordedRequest) http.HandlerFunc
+		want    string
+	}{
+		{0, staysContended, "[<nil>]"},
+		{20 * time.Second, staysContended, "[<nil>]"},
+		{45 * time.Second, staysContended, "[25.000000000s 5.000000000s <nil>]"},
+		{Forever, grantsAtOnce, "[315360000.000000000s]"},
+		// The last request goes to the second proxy.
+		{90 * time.Second, olderProxy, "[70.000000000s <nil> <nil> 50.000000000s]"},
+	} {
+		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+			first.onAcquire(test.respond)
+			_, _, err := client.Lock(context.Background(), "a", Options{Wait: test.wait})
+			expectEqual(t, "granted or contended", err == nil || errors.As(err, new(*Contended)), true)
+			var got []any
+			for _, request := range append(first.requests("Acquire"), second.requests("Acquire")...) {
+				got = append(got, request.fields["furtherWait"])
+			}
+			expectEqual(t, "furtherWait", fmt.Sprint(got), test.want)
+		})
+	}
+}
+
 // The in-memory connections cannot be half-closed, like a load balancer that hides the disconnect.
 func TestCanceledWaitIsAbandoned(t *testing.T) {
 	for _, isOlderProxy := range []bool{false, true} {
@@ -125,6 +161,7 @@ func TestCanceledWaitIsAbandoned(t *testing.T) {
 			waiting, abandon := proxy.requests("Acquire")[0], proxy.requests("Acquire")[1]
 			expectEqual(t, "abandon time", abandon.at, 2*time.Second)
 			expectEqual(t, "fields", fmt.Sprint(abandon.fields["abandon"], abandon.fields["attempt"], abandon.fields["wait"]), "true 2 <nil>")
+			expectEqual(t, "has furtherWait", abandon.fields["furtherWait"] != nil, false)
 			for _, field := range []string{"name", "moreNames", "mode", "requestId"} {
 				expectEqual(t, field, fmt.Sprint(abandon.fields[field]), fmt.Sprint(waiting.fields[field]))
 			}

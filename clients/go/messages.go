@@ -36,9 +36,10 @@ type acquireRequest struct {
 	RequestID []byte `json:"requestId"`
 	Attempt   int32  `json:"attempt"`
 	// Older proxies reject the fields below as unknown.
-	HoldFor jsonDuration `json:"holdFor,omitempty"`
-	Waited  jsonDuration `json:"waited,omitempty"`
-	Abandon bool         `json:"abandon,omitempty"`
+	HoldFor     jsonDuration `json:"holdFor,omitempty"`
+	Waited      jsonDuration `json:"waited,omitempty"`
+	FurtherWait jsonDuration `json:"furtherWait,omitempty"`
+	Abandon     bool         `json:"abandon,omitempty"`
 }
 
 const modeHold = "LOCK_MODE_HOLD"
