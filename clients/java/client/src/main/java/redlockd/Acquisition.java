@@ -20,6 +20,9 @@ final class Acquisition {
   /** The longest wait of one request, which is below the usual timeouts of load balancers. */
   private static final long MAX_WAIT = 20 * SECOND;
 
+  /** The largest {@code further_wait}. A proxy treats this value, ten years, as no time limit. */
+  private static final long MAX_FURTHER_WAIT = 315_360_000 * SECOND;
+
   /** An allowance for corrections of the nodes' clocks. */
   private static final long CLOCK_STEP_MARGIN = 20 * MILLISECOND;
 
@@ -108,14 +111,24 @@ final class Acquisition {
     return startedAt + options.waitFor - LeaseClock.now();
   }
 
+  /** Increments the request's attempt number, and clears the previous attempt's wait fields. */
+  private AcquireRequest.Builder prepareNextAttempt() {
+    request.clearWait().clearWaited().clearFurtherWait();
+    return request.setAttempt(request.getAttempt() + 1);
+  }
+
   private void attempt() {
     if (result.isDone()) {
       return;
     }
-    long wait = Math.min(MAX_WAIT, waitLeft());
-    request.setAttempt(request.getAttempt() + 1).setWait(Durations.proto(wait)).clearWaited();
+    long left = waitLeft();
+    long wait = Math.min(MAX_WAIT, left);
+    prepareNextAttempt().setWait(Durations.proto(wait));
     if (wait > 0 && request.getAttempt() > 1) {
       request.setWaited(Durations.proto(LeaseClock.now() - startedAt));
+    }
+    if (left > wait) {
+      request.setFurtherWait(Durations.proto(Math.min(MAX_FURTHER_WAIT, left - wait)));
     }
     call = proxy.acquire(request.build());
     call.whenComplete(
@@ -239,7 +252,7 @@ final class Acquisition {
 
   /** Removes earlier attempts from a proxy's wait queue, and releases the lock if one holds it. */
   private CompletableFuture<Boolean> abandon(Proxy at) {
-    request.setAttempt(request.getAttempt() + 1).clearWait().clearWaited().setAbandon(true);
+    prepareNextAttempt().setAbandon(true);
     return at.acquire(request.build())
         .thenCompose(
             reply -> {

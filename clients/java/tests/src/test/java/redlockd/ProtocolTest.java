@@ -71,6 +71,25 @@ class ProtocolTest {
   }
 
   @Test
+  void sendsFurtherWaitOnlyIfTheWaitOutlastsTheRequest() throws Exception {
+    client.lock("a", LONG).close();
+    client.lock("a", LONG.waitFor(Duration.ofSeconds(20))).close();
+    client.lock("a", LONG.waitFor(Duration.ofHours(1))).close();
+    client.lead("a", LONG, lease -> {});
+    locks.hold("a", "other");
+    CompletableFuture<Lease> pending = client.lockAsync("a", LONG.waitFor(LockOptions.FOREVER));
+    Await.until("the wait", () -> first.requests(AcquireRequest.class).size() == 5);
+    pending.cancel(false);
+    Await.until("the abandon request", () -> first.requests(AcquireRequest.class).size() == 6);
+    List<AcquireRequest> requests = first.requests(AcquireRequest.class);
+    assertThat(requests)
+        .extracting(AcquireRequest::hasFurtherWait)
+        .containsExactly(false, false, true, true, true, false);
+    assertThat(requests.get(2).getFurtherWait().getSeconds()).isBetween(3_570L, 3_580L);
+    assertThat(requests.get(3).getFurtherWait().getSeconds()).isEqualTo(315_360_000);
+  }
+
+  @Test
   void cancellationReleasesGrantWhoseResponseWasLost() throws Exception {
     first.dropResponse = ProtocolTest::isPlainAcquire;
     CompletableFuture<Lease> pending = client.lockAsync("a", LONG.waitFor(Await.TIMEOUT));
@@ -78,8 +97,8 @@ class ProtocolTest {
     pending.cancel(false);
     Await.until("the release", () -> !locks.isLocked("a"));
     List<AcquireRequest> requests = first.requests(AcquireRequest.class);
-    assertThat(requests.get(1))
-        .isEqualTo(requests.get(0).toBuilder().setAttempt(2).clearWait().setAbandon(true).build());
+    AcquireRequest.Builder expected = requests.get(0).toBuilder().clearWait().clearFurtherWait();
+    assertThat(requests.get(1)).isEqualTo(expected.setAttempt(2).setAbandon(true).build());
   }
 
   @Test
