@@ -15,7 +15,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-all test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-all test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
@@ -31,6 +31,7 @@ Run and test
   test-page        Test the status page in a browser; screenshots go to target/page
   test-connect     Call a proxy with the official Connect libraries
   test-packages    Install the Debian package and run one cron job on two hosts
+  test-production  Run docs/production.md as written, on real servers
 
 Develop
   lint             Run rustfmt, clippy, rustdoc and lint-tools
@@ -180,6 +181,11 @@ test-compose:
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
 	tests/deployment/compose/run $(BUILT)/redlockd
 
+test-production:
+	@tools/need openssl=openssl redis-server=redis-server redis-cli=redis-tools
+	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	tests/deployment/production/run $(BUILT)/redlockd
+
 # The earlier name of `test-systemd`.
 test-unit: test-systemd
 
@@ -227,8 +233,8 @@ record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
 
 lint-tools: $(VENV)/ready
-	$(VENV)/bin/ruff format --no-cache --check tools
-	$(VENV)/bin/ruff check --no-cache tools
+	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run
+	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run
 	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py
 
 lint: lint-tools

@@ -3,9 +3,11 @@
 #
 # Some thresholds assume default proxy settings. If you change a setting, adjust its rules:
 #   nodes.timeout = 50ms        RedlockNodeSlow (le must be a bucket boundary)
-#                               RedlockWaitsInVain (10 times the timeout)
 #   nodes.drift_factor = 0.002  RedlockClockDrift (half the factor)
 #   limits.max_ttl = 5m         RedlockNodeQuarantined, RedlockNodeForeign (twice the TTL)
+#
+# The node rules compare with `offset 30s`, so that the resync of a newly added node does not make
+# them pending.
 #
 # Severities: critical means that locks are being refused or lost now, warning needs attention
 # today, and info needs no action.
@@ -75,7 +77,7 @@ groups:
         annotations:
           summary: Proxy {{ $labels.instance }} cannot load its changed {{ $labels.file }} file
           description: >-
-            {{ $labels.instance }} still uses the previous version, and would fail to start with the
+            {{ $labels.instance }} still uses the previous version, and may fail to start with the
             current one. First step: read the error in the proxy's log, and fix the file.
 
       - alert: RedlockAuditGap
@@ -123,10 +125,11 @@ groups:
       # suppressed if only such groups have that margin.
       - alert: RedlockQuorumAtRisk
         expr: >-
-          redlock_quorum_margin == 0
+          redlock_quorum_margin == 0 and redlock_quorum_margin offset 30s <= 0
           unless count without (group) (redlock_group_quorum_margin == 0)
-          == count without (group) (redlock_group_quorum_margin == 0 and redlock_group_nodes < 3)
-        for: 2m
+          == count without (group) (redlock_group_quorum_margin == 0
+          and (redlock_group_nodes < 3 or redlock_group_nodes offset 30s < 3))
+        for: 1m
         labels:
           severity: warning
         annotations:
@@ -138,8 +141,10 @@ groups:
             why.
 
       - alert: RedlockNodeDown
-        expr: redlock_node_up == 0
-        for: 2m
+        expr: >-
+          redlock_node_up == 0 and redlock_node_up offset 30s == 0
+          unless (redlock_node_standby == 1 or redlock_node_standby offset 30s == 1)
+        for: 1m
         labels:
           severity: warning
         annotations:
@@ -148,12 +153,14 @@ groups:
             As seen from {{ $labels.instance }}, {{ $labels.node }} (a lock node or the designated
             counter's server) is down, is unresponsive, rejects writes or cannot vote. First step:
             run curl 'http://{{ $labels.instance }}/readyz?verbose' for the reason. If other proxies
-            reach the server, check this proxy's network. Otherwise start the server.
+            reach the server, check this proxy's network. Otherwise start or replace the server.
 
       # Drop the reason label, so that a change of reason does not restart the timer.
       - alert: RedlockNodeQuarantined
-        expr: max without (reason) (redlock_node_quarantined{reason!="foreign"}) == 1
-        for: 10m
+        expr: >-
+          max without (reason) (redlock_node_quarantined{reason!="foreign"}) == 1
+          and max without (reason) (redlock_node_quarantined{reason!="foreign"} offset 30s) == 1
+        for: 9m
         labels:
           severity: warning
         annotations:
@@ -164,9 +171,13 @@ groups:
             for the reason and the remaining time. If that time does not decrease, the node keeps
             restarting or its clock keeps stepping. Check its log and its time synchronization.
 
+      # The label value `foreign` belongs to the state that the commands call `unfit`.
       - alert: RedlockNodeForeign
-        expr: redlock_node_quarantined{reason="foreign"} == 1
-        for: 10m
+        expr: >-
+          redlock_node_quarantined{reason="foreign"} == 1
+          and redlock_node_quarantined{reason="foreign"} offset 30s == 1
+          unless ignoring (reason) (redlock_node_standby == 1 or redlock_node_standby offset 30s == 1)
+        for: 9m
         labels:
           severity: warning
         annotations:
@@ -301,15 +312,15 @@ groups:
             redlock_inflight_requests with limits.max_inflight. Then add proxies, raise the limit,
             or find the source of the load.
 
-      # This counts attempts, not clients: the first waiter in a queue makes many, and the others
-      # none. Services that elect a leader by retrying forever always trigger it, so raise the
-      # threshold for them. Rates of up to 6 attempts per minute are ignored.
+      # This counts only a client's first attempt, so a standby job that waits does not trigger it.
+      # Clients that poll without `wait` do. Rates of up to 6 attempts per minute are ignored.
       - alert: RedlockContention
         expr: >-
-          sum without (outcome) (rate(redlock_attempts_total{outcome="contended"}[5m]))
-          / sum without (outcome) (rate(redlock_attempts_total[5m]))
+          (sum without (outcome) (rate(redlock_attempts_total{outcome="contended"}[5m]))
+          - rate(redlock_wait_retries_total[5m]))
+          / (sum without (outcome) (rate(redlock_attempts_total[5m]))
+          - rate(redlock_wait_retries_total[5m]) > 0.1)
           > 0.5
-          and sum without (outcome) (rate(redlock_attempts_total[5m])) > 0.1
         for: 15m
         labels:
           severity: warning
@@ -321,19 +332,9 @@ groups:
             since metrics contain no lock names. `redlockd get NAME` shows a lock's holder and
             number of waiters. Check redlock_hold_duration_seconds for longer hold times.
 
-      # No metric counts unsuccessful waits directly. An Acquire that takes longer than 0.5 s must
-      # have waited, because the node and counter timeouts bound a single attempt. Shorter waits and
-      # those that end with UNAVAILABLE are not detected. Clients that disconnect at their deadline
-      # count as `cancelled`.
       - alert: RedlockWaitsInVain
         expr: >-
-          (
-          sum without (outcome)
-          (rate(redlock_acquire_duration_seconds_count{outcome=~"contended|deadline_exceeded|cancelled"}[10m]))
-          - sum without (outcome, le)
-          (rate(redlock_acquire_duration_seconds_bucket{outcome=~"contended|deadline_exceeded|cancelled",le="0.5"}[10m]))
-          )
-          / rate(redlock_wait_duration_seconds_count[10m])
+          rate(redlock_waits_given_up_total[10m]) / rate(redlock_wait_duration_seconds_count[10m])
           > 0.1
         for: 15m
         labels:
@@ -342,9 +343,9 @@ groups:
           summary: Many waiters at {{ $labels.instance }} give up without the lock
           description: >-
             {{ $value | humanizePercentage }} of the clients that waited for a lock at
-            {{ $labels.instance }} gave up after more than 0.5 s, because their wait or deadline
-            expired or they cancelled. First step: compare redlock_hold_duration_seconds with the
-            clients' wait timeouts. `redlockd get NAME` shows a lock's holder and number of waiters.
+            {{ $labels.instance }} gave up, because their wait or deadline expired or they
+            cancelled. First step: compare redlock_hold_duration_seconds with the clients' wait
+            timeouts. `redlockd get NAME` shows a lock's holder and number of waiters.
 
       - alert: RedlockRenewalsFailing
         expr: >-

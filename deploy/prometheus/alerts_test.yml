@@ -186,7 +186,7 @@ tests:
             exp_annotations:
               summary: Proxy p1:9464 cannot load its changed access file
               description: >-
-                p1:9464 still uses the previous version, and would fail to start with the current
+                p1:9464 still uses the previous version, and may fail to start with the current
                 one. First step: read the error in the proxy's log, and fix the file.
       - { eval_time: 8m, alertname: RedlockFileRejected, exp_alerts: [] }
 
@@ -390,7 +390,7 @@ tests:
                 As seen from p1:9464, r1:6379 (a lock node or the designated counter's server) is
                 down, is unresponsive, rejects writes or cannot vote. First step: run curl
                 'http://p1:9464/readyz?verbose' for the reason. If other proxies reach the server,
-                check this proxy's network. Otherwise start the server.
+                check this proxy's network. Otherwise start or replace the server.
 
   - name: "RedlockNodeDown: ignores outages shorter than 2 minutes"
     interval: 1m
@@ -402,6 +402,28 @@ tests:
       - { eval_time: 3m, alertname: RedlockNodeDown, exp_alerts: [] }
       - { eval_time: 5m, alertname: RedlockNodeDown, exp_alerts: [] }
       - { eval_time: 6m, alertname: RedlockNodeDown, exp_alerts: [] }
+
+  - name: "Adding a third node makes no alert pending, on standby or during its resync"
+    interval: 15s
+    input_series:
+      - series: 'redlock_node_up{job="redlockd",instance="p1:9464",node="r3:6379"}'
+        values: '0x61 1x5'
+      - series: 'redlock_node_standby{job="redlockd",instance="p1:9464",node="r3:6379"}'
+        values: '1x60 0x6'
+      - series: 'redlock_node_quarantined{job="redlockd",instance="p1:9464",node="r3:6379",reason="foreign"}'
+        values: '1x60 0x6'
+      - series: 'redlock_node_quarantined{job="redlockd",instance="p1:9464",node="r3:6379",reason="missing"}'
+        values: '0x60 1 0x5'
+      - series: 'redlock_quorum_margin{job="redlockd",instance="p1:9464"}'
+        values: '0x61 1x5'
+      - series: 'redlock_group_quorum_margin{job="redlockd",instance="p1:9464",group="default"}'
+        values: '0x61 1x5'
+      - series: 'redlock_group_nodes{job="redlockd",instance="p1:9464",group="default"}'
+        values: '2x60 3x6'
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname=~"RedlockNode.*|RedlockQuorumAtRisk"}[17m])
+        eval_time: 16m30s
+        exp_samples: []
 
   - name: "RedlockNodeQuarantined: fires after 10 minutes although the reason changes"
     interval: 1m
@@ -849,6 +871,8 @@ tests:
         values: '0+60x20'
       - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
         values: '0+40x20'
+      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
+        values: '0x25'
     alert_rule_test:
       - { eval_time: 15m, alertname: RedlockContention, exp_alerts: [] }
       - eval_time: 16m
@@ -872,6 +896,8 @@ tests:
       - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="contended"}'
         values: '0+7x25'
       - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
+        values: '0x25'
+      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
         values: '0x25'
     alert_rule_test:
       - { eval_time: 14m, alertname: RedlockContention, exp_alerts: [] }
@@ -905,32 +931,32 @@ tests:
         values: '0+5x20'
       - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="granted"}'
         values: '0x20'
+      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
+        values: '0x25'
+      - series: 'redlock_wait_retries_total{job="redlockd",instance="p2:9464"}'
+        values: '0x25'
+      - series: 'redlock_wait_retries_total{job="redlockd",instance="p3:9464"}'
+        values: '0x25'
     alert_rule_test:
       - { eval_time: 14m, alertname: RedlockContention, exp_alerts: [] }
       - { eval_time: 16m, alertname: RedlockContention, exp_alerts: [] }
       - { eval_time: 20m, alertname: RedlockContention, exp_alerts: [] }
 
-  - name: "RedlockWaitsInVain: fires when 11 of 100 waits fail among many short attempts"
+  - name: "RedlockContention: ignores a standby job that keeps waiting"
     interval: 1m
     input_series:
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="contended",le="0.5"}'
-        values: '0+300x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="contended"}'
-        values: '0+305x20'
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="contended",le="1"}'
-        values: '0+302x20'
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="deadline_exceeded",le="0.5"}'
-        values: '0+1x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="deadline_exceeded"}'
-        values: '0+5x20'
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="cancelled",le="0.5"}'
-        values: '0+1x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="cancelled"}'
-        values: '0+3x20'
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="granted",le="0.5"}'
-        values: '0+80x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="granted"}'
-        values: '0+89x20'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="contended"}'
+        values: '1+60x25'
+      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
+        values: '0+60x25'
+    alert_rule_test:
+      - { eval_time: 25m, alertname: RedlockContention, exp_alerts: [] }
+
+  - name: "RedlockWaitsInVain: fires when 11 of 100 waits fail"
+    interval: 1m
+    input_series:
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p1:9464"}'
+        values: '0+11x20'
       - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
         values: '0+100x20'
     alert_rule_test:
@@ -945,26 +971,16 @@ tests:
             exp_annotations:
               summary: Many waiters at p1:9464 give up without the lock
               description: >-
-                11% of the clients that waited for a lock at p1:9464 gave up after more than 0.5 s,
+                11% of the clients that waited for a lock at p1:9464 gave up,
                 because their wait or deadline expired or they cancelled. First step: compare
                 redlock_hold_duration_seconds with the clients' wait timeouts. `redlockd get NAME`
                 shows a lock's holder and number of waiters.
 
-  - name: "RedlockWaitsInVain: ignores 9 of 100 waits, and long waits that were granted or unavailable"
+  - name: "RedlockWaitsInVain: ignores 9 of 100 waits"
     interval: 1m
     input_series:
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="contended",le="0.5"}'
-        values: '0+300x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="contended"}'
-        values: '0+309x20'
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="granted",le="0.5"}'
-        values: '0+20x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="granted"}'
-        values: '0+80x20'
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="unavailable",le="0.5"}'
-        values: '0x20'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="unavailable"}'
-        values: '0+20x20'
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p1:9464"}'
+        values: '0+9x20'
       - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
         values: '0+100x20'
     alert_rule_test:
@@ -974,9 +990,7 @@ tests:
   - name: "RedlockWaitsInVain: ignores a single failed wait"
     interval: 1m
     input_series:
-      - series: 'redlock_acquire_duration_seconds_bucket{job="redlockd",instance="p1:9464",outcome="contended",le="0.5"}'
-        values: '0x25'
-      - series: 'redlock_acquire_duration_seconds_count{job="redlockd",instance="p1:9464",outcome="contended"}'
+      - series: 'redlock_waits_given_up_total{job="redlockd",instance="p1:9464"}'
         values: '0x2 1x22'
       - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
         values: '0x2 1x22'

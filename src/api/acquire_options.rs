@@ -122,8 +122,8 @@ fn holds(id: &LockId) -> Vec<HeldLease> {
     id.parts().map_or_else(|| vec![one(id)], |parts| parts.iter().map(one).collect())
 }
 
-/// Validates the `hold_for`, `waited` and `abandon` fields of an acquire request. `max_hold` is the
-/// proxy's upper limit for `hold_for`.
+/// Validates the `hold_for`, `waited`, `further_wait` and `abandon` fields of an acquire request.
+/// `max_hold` is the proxy's upper limit for `hold_for`.
 pub(super) fn parse(
     message: &proto::AcquireRequest,
     max_hold: Duration,
@@ -136,6 +136,9 @@ pub(super) fn parse(
     }
     if let Some(waited) = message.waited {
         options.waited = duration("waited", waited)?.min(MAX_HOLD_LIMIT);
+    }
+    if let Some(further_wait) = message.further_wait {
+        options.further_wait = duration("further_wait", further_wait)?.min(proto::UNLIMITED_WAIT);
     }
     options.abandon = message.abandon;
     if message.attempt < 2 && (options.abandon || !options.waited.is_zero()) {

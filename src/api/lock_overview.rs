@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use redlock_types::owner::is_on_host;
+use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::lease::OwnerLabel;
 use redlockd_engine::lock_summary::{LockFilter, owner_without_pid};
@@ -30,11 +31,20 @@ impl Api {
     }
 
     /// Returns the sorted addresses of the default group's lock nodes, which identify the cluster.
-    pub(crate) fn cluster_addresses(&self) -> Vec<String> {
+    fn cluster_addresses(&self) -> Vec<String> {
         let nodes = self.coordinator.iter().take(1).flat_map(|group| group.nodes());
         let mut addresses: Vec<String> = nodes.map(|node| node.address.to_string()).collect();
         addresses.sort();
         addresses
+    }
+
+    /// Returns the names in the default group's node list. Added nodes come last, so the first name
+    /// identifies the cluster while it grows.
+    pub(crate) fn node_list(&self) -> Vec<String> {
+        let list = |group: &NodeGroup| {
+            group.stored_settings().map_or_else(|| group.node_names(), |settings| settings.nodes)
+        };
+        self.coordinator.iter().take(1).flat_map(list).map(|name| name.to_string()).collect()
     }
 
     /// Handles `Overview`: returns the cluster's readiness and a summary of the held locks.
@@ -57,7 +67,8 @@ impl Api {
                 .identity()
                 .is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.operate))
             {
-                response.cluster = self.cluster_addresses();
+                (response.cluster, response.node_list) =
+                    (self.cluster_addresses(), self.node_list());
             }
             Ok((response, RequestOutcome::Ok))
         };

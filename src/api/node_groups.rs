@@ -31,9 +31,14 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
             group: group.name.to_string(),
             ..node_status(node, role)
         };
-        nodes.extend(group.nodes().into_iter().zip(group.primaries()).map(|(node, primary)| {
+        let labels = group.node_names().into_iter().zip(group.primaries());
+        nodes.extend(group.nodes().into_iter().zip(labels).map(|(node, (name, primary))| {
             let primary = primary.as_deref().unwrap_or_default().to_owned();
-            proto::NodeStatus { primary, ..status(node, proto::NodeRole::Lock) }
+            proto::NodeStatus {
+                primary,
+                name: name.to_string(),
+                ..status(node, proto::NodeRole::Lock)
+            }
         }));
         nodes.extend(group.fence().map(|fence| status(fence, proto::NodeRole::Fence)));
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.

@@ -8,6 +8,7 @@ use prost_types::Duration as ProtoDuration;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLease};
 use redlockd_cluster::coordinator::{ServerHealth, ServerStatusSnapshot};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_cluster::node::operation_queue::Reachability;
 use redlockd_engine::lease::{LeaseId, OwnerLabel};
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::permissions::Permission;
@@ -209,6 +210,9 @@ pub(crate) fn node_status(
     };
     let quarantine_left =
         status.vote_status.as_ref().and_then(VoteStatus::left).map(proto_duration);
+    let standby = condition == ServerHealth::Unfit
+        && status.reach == Reachability::Up
+        && status.vote_status.as_ref().is_some_and(VoteStatus::is_standby);
     let probe = status.probe.as_ref();
     proto::NodeStatus {
         node: address.to_string(),
@@ -217,7 +221,9 @@ pub(crate) fn node_status(
         detail,
         version: probe.map(|probe| probe.version.to_string()).unwrap_or_default(),
         run_id: probe.map(|probe| probe.run_id.to_string()).unwrap_or_default(),
-        uptime: probe.map(|probe| proto_duration(probe.uptime)),
+        uptime: probe
+            .filter(|_| condition != ServerHealth::Down)
+            .map(|probe| proto_duration(probe.uptime)),
         round_trip: status.round_trip.map(proto_duration),
         queued: u32::try_from(status.queued).unwrap_or(u32::MAX),
         in_flight: u32::try_from(status.in_flight).unwrap_or(u32::MAX),
@@ -228,6 +234,8 @@ pub(crate) fn node_status(
         votes_lost: status.votes_lost,
         group: String::new(),
         primary: String::new(),
+        name: String::new(),
+        standby,
     }
 }
 

@@ -193,14 +193,22 @@ pub(super) fn stored_settings(settings: &StoredSettings, group: &str) -> proto::
         } else {
             None
         },
+        ..Default::default()
     };
+    let steps_left = settings.steps_left();
+    let list_change = settings.list_change.as_ref().map(|wait| proto::PendingChange {
+        // A list has at most `MAX_NODES` nodes, so the cast cannot truncate.
+        steps_left: steps_left as u32,
+        ends_in: settings.last_step_in().map(proto_duration),
+        ..pending(wait)
+    });
     proto::StoredSettings {
         nodes: texts(&settings.nodes),
         pinned_nodes: texts(settings.pinned_nodes.as_deref().unwrap_or_default()),
         max_ttl: Some(proto_duration(settings.max_ttl)),
         pinned_max_ttl: settings.pinned_max_ttl.map(proto_duration),
         grant_limit: Some(proto_duration(settings.grant_limit)),
-        list_change: settings.list_change.as_ref().map(pending),
+        list_change,
         max_ttl_change: settings.max_ttl_change.as_ref().map(pending),
         differences: differences(settings, group)
             .into_iter()

@@ -250,6 +250,10 @@ impl ServeArgs {
     pub fn layers(&self) -> Layers {
         layers(self.config.as_ref(), &self.keys.0)
     }
+
+    pub(super) fn config_file(&self) -> Option<&std::path::Path> {
+        self.config.as_deref()
+    }
 }
 
 impl CheckArgs {

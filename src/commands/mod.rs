@@ -17,6 +17,7 @@ pub mod access;
 pub mod args;
 pub mod bootstrap;
 pub mod check;
+mod config_reload;
 pub mod dev;
 mod help;
 pub mod man_and_completions;

@@ -12,11 +12,12 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
+use tracing::{error, warn};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
+use super::config_reload::{ConfigReloader, ConfigSource};
 use super::{UNAVAILABLE, runtime};
 use crate::commands::preflight;
 use crate::config::{Config, Layers, LogFormat};
@@ -29,24 +30,21 @@ use crate::proxy;
 /// small if the system's hard limit is unlimited.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 
-/// A callback that rereads the configuration sources on SIGHUP.
-type ConfigLoader = Box<dyn Fn() -> Layers + Send + Sync>;
-
 /// A configured proxy process with logging initialised, ready to serve.
 pub(super) struct ProxyProcess {
     config: Config,
     layers: Layers,
-    reread: Option<ConfigLoader>,
+    reread: Option<ConfigSource>,
     filter: reload::Handle<Targets, Registry>,
 }
 
 impl ProxyProcess {
-    /// Initialises logging and prepares the process to serve. `reread` reloads the configuration on
-    /// SIGHUP.
+    /// Initialises logging and prepares the process to serve. `reread` is the source of later
+    /// versions of the configuration.
     ///
     /// Without `reread`, SIGHUP shuts the proxy down, as expected of a process that is tied to a
     /// terminal.
-    pub(super) fn new(config: Config, layers: Layers, reread: Option<ConfigLoader>) -> Self {
+    pub(super) fn new(config: Config, layers: Layers, reread: Option<ConfigSource>) -> Self {
         let (filter, handle) = reload::Layer::new(filter(&config));
         // Any non-empty `NO_COLOR` value disables colours (see no-color.org).
         let in_colour = std::io::stderr().is_terminal()
@@ -91,7 +89,16 @@ impl ProxyProcess {
         let addresses = (grpc.local_addr()?, http.local_addr()?);
         let shutdown = CancellationToken::new();
         let reload = Arc::new(Notify::new());
-        tokio::spawn(self.handle_signals(signals, shutdown.clone(), reload.clone()));
+        let log_filter = self.filter;
+        let reloader = self.reread.map(|source| ConfigReloader {
+            source,
+            initial: self.layers,
+            // This fails only if the log subscriber has been dropped.
+            set_log_filter: Box::new(move |config| drop(log_filter.reload(filter(config)))),
+            requested: Arc::default(),
+        });
+        let on_hangup = reloader.as_ref().map(|it| [it.requested.clone(), reload.clone()]);
+        tokio::spawn(handle_signals(signals, shutdown.clone(), on_hangup));
         let (ready, is_ready) = tokio::sync::oneshot::channel();
         match cluster {
             None => {
@@ -111,61 +118,34 @@ impl ProxyProcess {
                 });
             }
         }
-        proxy::serve_with((config, extra), grpc, http, shutdown, reload, ready).await
+        let on_start = |proxy| drop(reloader.map(|reloader| tokio::spawn(reloader.run(proxy))));
+        proxy::serve_with((config, extra), grpc, http, shutdown, reload, ready, on_start).await
     }
+}
 
-    async fn handle_signals(
-        mut self,
-        signals: [std::io::Result<Signal>; 3],
-        shutdown: CancellationToken,
-        reload: Arc<Notify>,
-    ) {
-        let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
-            return error!("cannot install signal handlers; use SIGKILL to stop this process");
-        };
-        loop {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-                _ = hangup.recv() => if self.reread.is_some() {
-                    self.reload_config();
-                    reload.notify_one();
-                    continue;
-                },
-            }
-            if shutdown.is_cancelled() {
-                std::process::exit(1);
-            }
-            shutdown.cancel();
+/// Cancels `shutdown` on the first signal, and exits on the second. SIGHUP notifies `on_hangup`
+/// instead, if that is set.
+async fn handle_signals(
+    signals: [std::io::Result<Signal>; 3],
+    shutdown: CancellationToken,
+    on_hangup: Option<[Arc<Notify>; 2]>,
+) {
+    let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
+        return error!("cannot install signal handlers; use SIGKILL to stop this process");
+    };
+    loop {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            _ = hangup.recv() => if let Some(reloads) = &on_hangup {
+                reloads.iter().for_each(|reload| reload.notify_one());
+                continue;
+            },
         }
-    }
-
-    /// Reloads the configuration and applies the new log level. Other changed keys are logged as
-    /// needing a restart.
-    ///
-    /// Password files and certificates are reread for each new connection anyway.
-    fn reload_config(&mut self) {
-        let Some(layers) = self.reread.as_ref().map(|reread| reread()) else { return };
-        match layers.resolve() {
-            Err(errors) => {
-                errors.iter().for_each(
-                    |why| error!(%why, "cannot reload the configuration; keeping the previous one"),
-                );
-            }
-            Ok(config) => {
-                // This fails only if the log subscriber has been dropped.
-                let _ = self.filter.reload(filter(&config));
-                info!("configuration reloaded");
-                let others: Vec<&str> =
-                    layers.changed(&self.layers).filter(|path| *path != "log.level").collect();
-                if !others.is_empty() {
-                    warn!(
-                        "these changed settings take effect only after a restart: {}",
-                        others.join(", ")
-                    );
-                }
-            }
+        if shutdown.is_cancelled() {
+            std::process::exit(1);
         }
+        shutdown.cancel();
     }
 }
 

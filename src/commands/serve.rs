@@ -1,9 +1,11 @@
 //! The `redlockd serve` command, which runs the proxy.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use redlockd_cli::output;
 
+use super::config_reload::ConfigSource;
 use super::proxy_process::ProxyProcess;
 use super::{check_files, output_exit_code, report_config_errors};
 use crate::commands::args::ServeArgs;
@@ -31,7 +33,9 @@ pub fn run(args: ServeArgs) -> ExitCode {
         }
         // The running proxy logs the certificate expiry warning itself.
         Ok(_) => {
-            ProxyProcess::new(config, layers, Some(Box::new(move || args.layers()))).serve(None)
+            let has_file = args.config_file().is_some_and(Path::is_file);
+            let source = ConfigSource { read: Box::new(move || args.layers()), has_file };
+            ProxyProcess::new(config, layers, Some(source)).serve(None)
         }
     }
 }

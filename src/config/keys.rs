@@ -233,8 +233,8 @@ pub const KEYS: &[Key] = &[
         "nodes.names",
         "",
         ConfigValueKind::List,
-        "Node names, in the order of nodes.urls. Set them if proxies reach the same nodes at different \
-         addresses; default: host:port",
+        "Node names, in the order of nodes.urls. A node keeps its place in the cluster when its \
+         URL changes and its name does not; default: host:port",
     ),
     key(
         "nodes.key_prefix",

@@ -26,6 +26,7 @@ mod keys;
 mod layers;
 mod log_filter;
 mod opentelemetry;
+mod reload;
 mod resolve;
 pub(crate) mod stored_settings;
 mod trace_export;

@@ -47,7 +47,7 @@ impl Layers {
             |names: [&'static str; 2]| names.into_iter().find_map(|name| Some((name, get(name)?)));
         let is_off = get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"))
             || get("OTEL_TRACES_EXPORTER").is_some_and(|exporters| {
-                !exporters.split(',').any(|exporter| exporter.trim() == "otlp")
+                !exporters.split(',').any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
             });
         if let Some((name, endpoint)) =
             first(["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"])
@@ -55,7 +55,7 @@ impl Layers {
         {
             let protocol =
                 first(["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
-            match (protocol.filter(|(_, protocol)| protocol != "grpc"), check_endpoint(&endpoint)) {
+            match (protocol.filter(|(_, protocol)| !protocol.eq_ignore_ascii_case("grpc")), check_endpoint(&endpoint)) {
                 (Some((name, _)), _) => {
                     self.ignore(format!("{name}: only the grpc protocol is supported for trace export; no traces are sent"))
                 }

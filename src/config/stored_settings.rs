@@ -1,52 +1,66 @@
-//! Compares this proxy's configuration with the cluster settings stored on the Redis nodes: the
-//! node list and `max_ttl`.
+//! Compares this proxy's configuration with the settings that are in effect, which the Redis nodes
+//! store: the node list and `max_ttl`.
+
+use std::sync::Arc;
 
 use humantime::format_duration;
 use redlockd_engine::membership::StoredSettings;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-/// Compares the cluster settings stored on the Redis nodes of `group` with this proxy's
-/// configuration. Returns a description and a remedy for each difference.
-///
-/// If an operator set the stored value with a command, the remedy is always to update the
-/// configuration.
+/// Returns a description and a remedy for each setting of `group` whose value in effect differs
+/// from this proxy's configuration.
 pub(crate) fn differences(settings: &StoredSettings, group: &str) -> Vec<(String, String)> {
-    let describe = |what: &str,
-                    is_pinned: bool,
-                    [target, configured]: [String; 2],
-                    key: &str,
-                    command: &str| {
-        let difference = |verb: &str| {
-            format!("the {verb} {what} is {target}, but the configuration has {configured}")
-        };
-        match is_pinned {
-            true => (difference("set"), format!("Update {key} when the change is complete")),
-            false => (
-                difference("stored"),
-                format!("Correct {key}, or run `redlockd {command} {configured}`"),
-            ),
+    let nodes = settings.nodes_differ().then(|| node_list_difference(settings, group));
+    let max_ttl = settings.max_ttl_differs().then(|| max_ttl_difference(settings));
+    nodes.into_iter().chain(max_ttl).collect()
+}
+
+fn describe(setting: &str, is_changing: bool, target: &str, configured: &str) -> String {
+    let verb = if is_changing { "is changing to" } else { "is" };
+    format!("the {setting} in effect {verb} {target}, but this proxy's file has {configured}")
+}
+
+fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, String) {
+    let is_changing = settings.pinned_nodes.is_some() && settings.steps_left() > 0;
+    let (target, configured) = (settings.target_nodes(), settings.configured_nodes.join(","));
+    let option = match ["", DEFAULT_GROUP].contains(&group) {
+        true => String::new(),
+        false => format!("--group {group} "),
+    };
+    let command = format!("run `redlockd nodes set {option}{configured}`");
+    let remedy = match names_after_replacement(target, &settings.configured_nodes) {
+        _ if is_changing => "Update nodes.urls when the change is complete".to_owned(),
+        Some(names) => format!(
+            "If the new server replaces the missing one, set `names = {names:?}` beside the URLs. \
+             Otherwise correct nodes.urls, or {command}"
+        ),
+        None => format!("Correct nodes.urls, or {command}"),
+    };
+    (describe("node list", is_changing, &target.join(","), &configured), remedy)
+}
+
+/// Returns the value of `nodes.names` that puts the one new node of `configured` in the place of
+/// the one missing node of `listed`. `None` if the lists differ in another way.
+fn names_after_replacement<'a>(
+    listed: &'a [Arc<str>],
+    configured: &'a [Arc<str>],
+) -> Option<Vec<&'a str>> {
+    let missing: Vec<_> = listed.iter().filter(|name| !configured.contains(name)).collect();
+    let [missing] = missing[..] else { return None };
+    let name = |name: &'a Arc<str>| &**if listed.contains(name) { name } else { missing };
+    (listed.len() == configured.len()).then(|| configured.iter().map(name).collect())
+}
+
+fn max_ttl_difference(settings: &StoredSettings) -> (String, String) {
+    let is_changing = settings.pinned_max_ttl.is_some() && settings.max_ttl_change.is_some();
+    let [target, configured] =
+        [settings.pinned_max_ttl.unwrap_or(settings.max_ttl), settings.configured_max_ttl]
+            .map(|duration| format_duration(duration).to_string().replace(' ', ""));
+    let remedy = match is_changing {
+        true => "Update limits.max_ttl when the change is complete".to_owned(),
+        false => {
+            format!("Update limits.max_ttl, or run `redlockd limits set --max-ttl {configured}`")
         }
     };
-    let nodes = settings.nodes_differ().then(|| {
-        let command = if ["", DEFAULT_GROUP].contains(&group) {
-            "nodes set".to_owned()
-        } else {
-            format!("nodes set --group {group}")
-        };
-        let lists = [settings.target_nodes().join(","), settings.configured_nodes.join(",")];
-        describe("node list", settings.pinned_nodes.is_some(), lists, "nodes.urls", &command)
-    });
-    let max_ttl = settings.max_ttl_differs().then(|| {
-        let values =
-            [settings.pinned_max_ttl.unwrap_or(settings.max_ttl), settings.configured_max_ttl]
-                .map(|duration| format_duration(duration).to_string().replace(' ', ""));
-        describe(
-            "max_ttl",
-            settings.pinned_max_ttl.is_some(),
-            values,
-            "limits.max_ttl",
-            "limits set --max-ttl",
-        )
-    });
-    nodes.into_iter().chain(max_ttl).collect()
+    (describe("max_ttl", is_changing, &target, &configured), remedy)
 }

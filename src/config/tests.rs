@@ -558,6 +558,9 @@ fn otel_variables_are_a_fallback_and_never_prevent_startup() {
     for off in [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")] {
         assert_eq!(tracing(&[], &[all, off]), (String::new(), 0.01, 0));
     }
+    for upper in [("OTEL_TRACES_EXPORTER", "OTLP"), ("OTEL_EXPORTER_OTLP_PROTOCOL", "GRPC")] {
+        assert_eq!(tracing(&[], &[all, upper]), tracing(&[], &[all]), "{upper:?}");
+    }
     for odd in [
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
         ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "collector:4317"),

@@ -4,22 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::client_activity::ClientActivity;
-use redlockd_cluster::coordinator::node_observer::{NodeObserver, RequestMetricsObserver};
-use redlockd_cluster::coordinator::node_recovery::NodeRecovery;
-use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
-use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
-use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
-use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
-use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
-use redlockd_cluster::node::address::RedisAddress;
-use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
-use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
-use redlockd_cluster::node::redis::RedisNode;
-use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::tls::server::{AlpnProtocols, ServerTls};
 use redlockd_engine::preflight::PLAINTEXT_TOKENS;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -52,9 +40,14 @@ use crate::server::status_page::StatusPages;
 use crate::server::transport::{ConnectionAcceptor, UnixSocketListener};
 use crate::telemetry::otlp::{SamplingRule, Tracer};
 
+mod address_reload;
+mod node_groups;
 #[doc(hidden)]
 pub mod reload;
 mod threads;
+
+pub(crate) use address_reload::AddressReloader;
+pub(crate) use node_groups::start_on;
 
 /// How long a shutdown waits for the final responses to be sent and for client connections to
 /// close.
@@ -89,10 +82,11 @@ pub async fn serve(
     reload: Arc<Notify>,
     ready: oneshot::Sender<()>,
 ) -> Result<(), StartError> {
-    serve_with((config, ExtraConfig::default()), grpc, http, shutdown, reload, ready).await
+    serve_with((config, ExtraConfig::default()), grpc, http, shutdown, reload, ready, drop).await
 }
 
-/// Runs a proxy like [`serve`], with the additional settings in `extra`.
+/// Runs a proxy like [`serve`], with the additional settings in `extra`. `on_start` receives the
+/// handle that changes the proxy's Redis addresses.
 pub(crate) async fn serve_with(
     (config, extra): (Config, ExtraConfig),
     grpc: TcpListener,
@@ -100,6 +94,7 @@ pub(crate) async fn serve_with(
     shutdown: CancellationToken,
     reload: Arc<Notify>,
     ready: oneshot::Sender<()>,
+    on_start: impl FnOnce(AddressReloader),
 ) -> Result<(), StartError> {
     let registry = Arc::new(Registry::new()?);
     let mut background = JoinSet::new();
@@ -146,6 +141,15 @@ pub(crate) async fn serve_with(
         reload,
         coordinator.clone(),
     ));
+    on_start(AddressReloader {
+        running: config.clone(),
+        extra,
+        router: coordinator.clone(),
+        threads: threads.all().to_vec(),
+        registry: registry.clone(),
+        rules: rules.clone(),
+        background: JoinSet::new(),
+    });
     let (health, health_service) = tonic_health::server::health_reporter();
     background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()));
     background.spawn(notify_when_ready(coordinator.clone(), ready));
@@ -231,144 +235,6 @@ pub fn start(
     start_on(&[Handle::current()], (config, ExtraConfig::default()), registry, background)
 }
 
-/// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
-pub(crate) fn start_on(
-    threads: &[Handle],
-    (config, extra): (&Config, ExtraConfig),
-    registry: &Registry,
-    background: &mut JoinSet<()>,
-) -> Result<Arc<NodeGroupRouter>, StartError> {
-    let (activity, mut all) = (Arc::new(ClientActivity::new(Arc::new(SystemEnv))), Vec::new());
-    for config in config.each_group() {
-        config.nodes.stale_bootstrap.iter().for_each(|why| warn!("{why}"));
-        let mut shards = Vec::new();
-        for thread in threads {
-            let _runtime_guard = thread.enter();
-            shards.push(start_shard(
-                (&config, extra),
-                registry,
-                background,
-                &activity,
-                shards.is_empty(),
-            )?);
-        }
-        all.push(NodeGroup {
-            name: if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group },
-            shards,
-        });
-    }
-    let groups = NodeGroupRouter::new(all, config.first_routes());
-    background.spawn(groups.clone().run_migrations());
-    Ok(groups)
-}
-
-/// Starts the coordinator of one node group on the current thread, with its Redis connections.
-fn start_shard(
-    (config, extra): (&Config, ExtraConfig),
-    registry: &Registry,
-    background: &mut JoinSet<()>,
-    activity: &Arc<ClientActivity>,
-    is_first: bool,
-) -> Result<WorkerConnections, StartError> {
-    let env: Arc<dyn Env> = Arc::new(SystemEnv);
-    let (nodes, tls) = (&config.nodes, config.tls()?);
-    let metrics = shard_metrics(config, registry);
-    let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
-
-    let link = |index,
-                address: &RedisAddress,
-                timeout,
-                events: NodeMetrics,
-                membership: Option<MembershipHandle>| {
-        let timing = LinkConfig {
-            look: nodes.probe_interval,
-            ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
-        };
-        let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some());
-        let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
-        let observer: Box<dyn LinkObserver> = if is_first {
-            Box::new(NodeObserver::new(events))
-        } else {
-            Box::new(RequestMetricsObserver(events))
-        };
-        let label = address.label().into();
-        Arc::new(NodeLink::new(index, label, node, timing, env.clone(), observer, membership))
-    };
-    let addresses = nodes.addresses.iter().enumerate();
-    let membership =
-        SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
-    membership.set_failover_margin(extra.failover_margin);
-    let links: Vec<Arc<NodeLink>> = addresses
-        .map(|(i, address)| {
-            let handle = MembershipHandle::new(&membership, i);
-            link(i, address, nodes.timeout, metrics.node(i), Some(handle))
-        })
-        .collect();
-    let counter = match &config.fencing.address {
-        // The designated counter can share a server with a lock node, because its link does not
-        // vote.
-        Some(address) => {
-            // `shard_metrics` registers these whenever the counter has an address.
-            let events = metrics
-                .fence()
-                .expect("metrics for the fencing counter must exist when it has an address");
-            let fence = link(0, address, config.fencing.timeout, events, None);
-            spawn_link(background, &fence);
-            let blocks = TokenBlockAllocator::new(links.clone(), nodes.quorum, env.clone());
-            let fence = CounterServerClient::new(
-                fence,
-                blocks,
-                membership.clone(),
-                env.clone(),
-                metrics.clone(),
-            );
-            background.spawn(fence.clone().run(nodes.bootstrap));
-            FencingCounter::Designated(fence)
-        }
-        None => {
-            membership.on_counter(true);
-            FencingCounter::Quorum
-        }
-    };
-    let recovery = NodeRecovery::new(
-        links.clone(),
-        nodes.quorum,
-        membership.clone(),
-        env.clone(),
-        config.cluster().counter,
-        &nodes.key_prefix,
-    );
-    background.spawn(recovery.run());
-    links.iter().for_each(|link| spawn_link(background, link));
-    let coordinator = Coordinator::new(coordinator_settings(config), links, counter, env, metrics)
-        .with_client_activity(activity);
-    (0..coordinator.quorum().nodes())
-        .for_each(|node| drop(background.spawn(coordinator.clone().run_subscription(node))));
-    Ok(WorkerConnections { coordinator, membership: Some(membership) })
-}
-
-/// Registers the metrics of one lock coordinator. The label values are the addresses of its lock
-/// nodes and counter server, and the names of all node groups.
-fn shard_metrics(config: &Config, registry: &Registry) -> Arc<Metrics> {
-    let labels: Vec<Arc<str>> =
-        config.nodes.addresses.iter().map(|address| address.label().into()).collect();
-    let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
-    let groups: Vec<Arc<str>> = std::iter::once(DEFAULT_GROUP.into())
-        .chain(config.groups.iter().map(|group| group.name.clone()))
-        .collect();
-    Arc::new(registry.metrics_with_groups(&labels, fence_label.as_ref(), &groups))
-}
-
-fn coordinator_settings(config: &Config) -> CoordinatorSettings {
-    CoordinatorSettings {
-        quorum: config.nodes.quorum,
-        key_prefix: config.nodes.key_prefix.clone(),
-        drift: config.nodes.drift,
-        longest_line: config.limits.waiters.per_name,
-        handover_limit: config.limits.handover_limit,
-    }
-}
-
 /// Starts the OTLP tracer if a collector endpoint is configured.
 fn traces(
     config: &Tracing,
@@ -381,11 +247,6 @@ fn traces(
         .is_none_or(|sampler| sampler.is_parent_based);
     let sampling = SamplingRule { ratio: config.sample_ratio, follows_caller };
     Ok(Some(Tracer::start_with(endpoint, sampling, coordinator.name().to_owned(), env, metrics)?))
-}
-
-fn spawn_link(background: &mut JoinSet<()>, link: &Arc<NodeLink>) {
-    let link = link.clone();
-    background.spawn(async move { link.run().await });
 }
 
 async fn notify_when_ready(coordinator: Arc<NodeGroupRouter>, ready: oneshot::Sender<()>) {

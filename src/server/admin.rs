@@ -11,7 +11,8 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use redlockd_cluster::coordinator::{ServerHealth, ServerStatusSnapshot};
+use redlockd_cli::format::health::state_name;
+use redlockd_cluster::coordinator::ServerStatusSnapshot;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_engine::permissions::Permission;
@@ -22,6 +23,8 @@ use tracing::debug;
 
 use crate::access::authorization::{AccessRules, CallerAuthorizer};
 use crate::access::{AccessDenied, PeerCredentials};
+use crate::api::operators::node_status;
+use crate::proto::NodeRole;
 use crate::server::status_page::{StatusPages, auth};
 use crate::server::transport::{ClientStream, ConnectionAcceptor};
 
@@ -181,15 +184,12 @@ async fn ready(
 }
 
 fn describe(server: &ServerStatusSnapshot) -> String {
-    let (condition, why) = server.condition();
-    let state = match condition {
-        ServerHealth::Up => return "up".to_owned(),
-        ServerHealth::Quarantined => "quarantined",
-        ServerHealth::Silent => "silent",
-        ServerHealth::Suspended => "suspended",
-        ServerHealth::Down => "down",
-        ServerHealth::Unfit => "unfit",
-    };
+    let node = node_status(server.clone(), NodeRole::Unspecified);
+    let (state, why) = (state_name(&node), node.detail.as_str());
     // Most reasons already start with the state, so do not repeat it.
-    if why.starts_with(state) { why } else { format!("{state}: {why}") }
+    match why {
+        "" => state.to_owned(),
+        _ if why.starts_with(state) => why.to_owned(),
+        _ => format!("{state}: {why}"),
+    }
 }

@@ -115,9 +115,17 @@ impl Proxy {
         proxy
     }
 
+    /// Starts a proxy that reads its nodes from the configuration file at `path`, and waits until it
+    /// can grant locks.
+    pub async fn start_with_file(path: &Path, flags: &[&str]) -> Self {
+        let args = ["--config", path.to_str().unwrap(), "--nodes-timeout", NODES_TIMEOUT];
+        let args = args.iter().chain(flags).map(ToString::to_string).collect();
+        let proxy = Self::spawn(Path::new(PROGRAM), args).await;
+        proxy.ready().await;
+        proxy
+    }
+
     async fn launch(program: &Path, urls: &[String], flags: &[&str]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let log = directory.path().join("log");
         let mut args = vec!["--nodes-urls".to_owned(), urls.join(",")];
         for (flag, value) in [
             ("--nodes-timeout", NODES_TIMEOUT),
@@ -132,6 +140,12 @@ impl Proxy {
             }
         }
         args.extend(flags.iter().map(ToString::to_string));
+        Self::spawn(program, args).await
+    }
+
+    async fn spawn(program: &Path, args: Vec<String>) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
         let mut attempts = 1..MAX_START_ATTEMPTS;
         let (process, grpc, http) = loop {
             // With port 0, the OS could give the address of a stopped proxy to another server.

@@ -128,9 +128,18 @@ pub(crate) async fn send_acquire(
         // A takeover needs a wait, even at the last proxy.
         let wait =
             Some(proto_duration(left().min(slice.get()).max(wait.min(Duration::from_millis(1)))));
+        let further_wait = Some(left().saturating_sub(slice.get()).min(proto::UNLIMITED_WAIT))
+            .filter(|further| !further.is_zero())
+            .map(proto_duration);
         let waited = (attempt > 1).then(|| proto_duration(clock::now() - began));
         LockServiceClient::new(calls)
-            .acquire(proto::AcquireRequest { attempt, wait, waited, ..request.clone() })
+            .acquire(proto::AcquireRequest {
+                attempt,
+                wait,
+                waited,
+                further_wait,
+                ..request.clone()
+            })
             .await
     };
     loop {

@@ -40,7 +40,8 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
         return print_semaphore(&args, slots, response);
     }
     let fields = lock_json(&args.name, &response);
-    let GetResponse { state, votes, waiters, line, holders, leases_below, tree, .. } = response;
+    let waiters = response.total_waiters.max(response.waiters);
+    let GetResponse { state, votes, line, holders, leases_below, tree, .. } = response;
     let state = state.ok_or_else(unexpected_response)?;
     args.client.try_print(fields, || {
         let name = text::name(&args.name);
@@ -73,7 +74,8 @@ fn print_semaphore(
     response: GetResponse,
 ) -> Result<ExitCode, CliError> {
     let fields = semaphore_json(&args.name, slots, &response);
-    let GetResponse { state, holders, waiters, line, votes, .. } = response;
+    let waiters = response.total_waiters.max(response.waiters);
+    let GetResponse { state, holders, line, votes, .. } = response;
     // Only an older proxy that ignored `slots` returns per-node votes here.
     if !votes.is_empty() {
         let text =
@@ -245,12 +247,13 @@ fn tree_json(TreeHolder { name, holder }: &TreeHolder) -> JsonObject {
     JsonObject::new().text("name", name).merge(holder.as_ref().map(holder_json))
 }
 
-/// Formats the wait queue. `here` is the number of waiters at this proxy; `queue` lists waiters
-/// from all proxies.
-fn wait_queue_lines(here: u32, queue: &[Waiter]) -> Vec<String> {
-    let head = (here > 0).then(|| format!("clients waiting at this proxy: {here}"));
-    let more = queue.len().saturating_sub(MAX_WAITERS_SHOWN);
-    let more = (more > 0).then(|| format!("and {more} more waiters; see `redlockd waits`"));
+/// Formats the wait queue. `waiters` is the number of waiters at all proxies, and `queue` lists the
+/// first of them.
+fn wait_queue_lines(waiters: u32, queue: &[Waiter]) -> Vec<String> {
+    let waiters = queue.len().max(waiters as usize);
+    let head = (waiters > 0).then(|| format!("clients waiting: {waiters}"));
+    let more = waiters - queue.len().min(MAX_WAITERS_SHOWN);
+    let more = (more > 0).then(|| format!("and {more} more"));
     let shown = queue
         .iter()
         .take(MAX_WAITERS_SHOWN)

@@ -23,7 +23,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Arguments of `redlockd groups`.
 #[derive(Args, Debug)]
 #[command(
-    args_conflicts_with_subcommands = true,
     after_help = "A group is a set of Redis nodes with its own fencing token counter, defined by \
         `[groups.NAME]` in the proxy configuration. Each group is assigned lock name prefixes. A \
         lock is stored in the group with the longest prefix that matches its name."

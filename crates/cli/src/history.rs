@@ -5,6 +5,9 @@ use std::time::SystemTime;
 
 use clap::{Args, value_parser};
 use futures::future::join_all;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use redlock_proto::history_request::Scope;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{HistoryEvent, HistoryEventKind, HistoryRequest, HistoryResponse, duration};
@@ -33,8 +36,8 @@ pub struct HistoryArgs {
     /// Show all locks whose names have this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with = "name")]
     prefix: Option<String>,
-    /// Show only events since this time: a duration such as 15m, or a UTC time such as
-    /// 2026-12-23T03:35:00Z
+    /// Show only events since this time: a duration such as 15m, a date, or a time such as
+    /// 2026-12-23T03:35:00+01:00 (UTC without an offset)
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, wall_clock()))]
     since: Option<SystemTime>,
     /// Maximum number of events to fetch from each proxy, 1 to 1000 [default: 100, or 1000 with
@@ -45,19 +48,22 @@ pub struct HistoryArgs {
     client: ClientArgs,
 }
 
-/// Parses the value of `--since`: a duration before `now`, or a past time in UTC.
+/// Parses the value of `--since`: a duration before `now`, or a past date or time.
 fn parse_since(text: &str, now: SystemTime) -> Result<SystemTime, String> {
     if let Ok(ago) = crate::duration_flag::parse(text) {
         return Ok(now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
     }
-    match humantime::parse_rfc3339_weak(text) {
+    let in_utc = |_| Ok(text.parse::<DateTime>()?.to_zoned_datetime(TimeZone::UTC)?.timestamp());
+    let time: Result<Timestamp, jiff::Error> = text.parse().or_else(in_utc);
+    match time.and_then(SystemTime::try_from) {
         Ok(time) if time > now => Err(format!(
             "the time is in the future; it is now {}",
             humantime::format_rfc3339_seconds(now)
         )),
         Ok(time) => Ok(time),
         Err(_) => {
-            Err("use a duration such as 15m, or a UTC time such as 2026-12-23T03:35:00Z".to_owned())
+            Err("use a duration such as 15m, a date, or a time such as 2026-12-23T03:35:00Z"
+                .to_owned())
         }
     }
 }
@@ -346,7 +352,10 @@ mod tests {
     #[test]
     fn since_is_a_duration_or_a_past_time() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        for text in ["15m", "1970-01-01T00:45:00Z", "1970-01-01 00:45:00"] {
+        assert_eq!(parse_since("1970-01-02", at(90_000)), Ok(at(86_400)));
+        for text in
+            ["15m", "1970-01-01T00:45:00Z", "1970-01-01 00:45:00", "1970-01-01T01:45:00+01:00"]
+        {
             assert_eq!(parse_since(text, at(3_600)), Ok(at(2_700)), "{text}");
         }
         assert!(

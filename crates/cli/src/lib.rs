@@ -163,6 +163,9 @@ fn code_name(code: Code) -> String {
     })
 }
 
+/// The size limit for a lock ID on standard input. The ID of a multi-name lease is the longest.
+const MAX_STDIN_BYTES: u64 = 1024 * 1024;
+
 const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
 
 /// Command-line options for proxy addresses and client credentials.
@@ -170,23 +173,35 @@ const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
 pub struct ServerOptions {
     /// Proxy address (http://, https:// or unix:/path). With a comma-separated list, the first
     /// proxy that can serve the request is used
-    #[arg(long = "server", env = "REDLOCKD_SERVER", hide_env_values = true, default_value = DEFAULT_SERVER, value_name = "URL")]
+    #[arg(global = true, long = "server", env = "REDLOCKD_SERVER", hide_env_values = true, default_value = DEFAULT_SERVER, value_name = "URL")]
     written: Vec<String>,
     /// PEM file with the CA certificates used to verify https:// proxies [default: the system's
     /// CAs]
-    #[arg(long, env = "REDLOCKD_CA_FILE", value_name = "FILE")]
+    #[arg(global = true, long, env = "REDLOCKD_CA_FILE", value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// PEM file with the client certificate, for proxies that require authentication
-    #[arg(long, env = "REDLOCKD_CERT_FILE", value_name = "FILE")]
+    #[arg(global = true, long, env = "REDLOCKD_CERT_FILE", value_name = "FILE")]
     cert_file: Option<PathBuf>,
     /// PEM file with the private key of the client certificate
-    #[arg(long, env = "REDLOCKD_KEY_FILE", hide_env_values = true, value_name = "FILE")]
+    #[arg(
+        global = true,
+        long,
+        env = "REDLOCKD_KEY_FILE",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
     key_file: Option<PathBuf>,
     /// File with the bearer token, for proxies that require authentication
-    #[arg(long, env = "REDLOCKD_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
+    #[arg(
+        global = true,
+        long,
+        env = "REDLOCKD_TOKEN_FILE",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
     token_file: Option<PathBuf>,
     /// Host name to verify the proxy's certificate against [default: the host of --server]
-    #[arg(long, env = "REDLOCKD_SERVER_NAME", value_name = "NAME")]
+    #[arg(global = true, long, env = "REDLOCKD_SERVER_NAME", value_name = "NAME")]
     server_name: Option<String>,
 }
 
@@ -216,7 +231,7 @@ pub struct ClientArgs {
     #[command(flatten)]
     servers: ServerOptions,
     /// Output format; json prints one object per line, with durations in milliseconds
-    #[arg(short, long, value_enum, default_value = "text", value_name = "FORMAT")]
+    #[arg(global = true, short, long, value_enum, default_value = "text", value_name = "FORMAT")]
     output: OutputFormat,
 }
 
@@ -400,9 +415,18 @@ impl LockIdArg {
                     output::note("type or paste the lock ID, then press Ctrl-D");
                 }
                 let mut text = String::new();
-                std::io::stdin().read_to_string(&mut text).map_err(|error| {
-                    CliError::usage(format!("cannot read the lock ID from standard input: {error}"))
-                })?;
+                std::io::stdin().take(MAX_STDIN_BYTES + 1).read_to_string(&mut text).map_err(
+                    |error| {
+                        CliError::usage(format!(
+                            "cannot read the lock ID from standard input: {error}"
+                        ))
+                    },
+                )?;
+                if text.len() as u64 > MAX_STDIN_BYTES {
+                    return Err(CliError::usage(format!(
+                        "standard input has more than {MAX_STDIN_BYTES} bytes; pass only the lock ID"
+                    )));
+                }
                 Ok(text.trim().to_owned())
             }
             Some(lock_id) => Ok(lock_id.to_owned()),

@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use redlock_client::address::Calls;
 use redlock_proto::lock_service_client::LockServiceClient;
-use redlock_proto::{HeldLock, ListRequest};
+use redlock_proto::operator_service_client::OperatorServiceClient;
+use redlock_proto::{HeldLock, ListRequest, ListWaitsRequest};
 use redlock_types::owner::is_on_host;
 use redlock_types::text;
 use tonic::{Code, Status};
@@ -80,21 +81,22 @@ impl Listing {
 
 /// Prints the held locks, sorted by name.
 pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
-    let mut client =
-        LockServiceClient::new(args.client.connect(Duration::ZERO, PAGE_TIMEOUT).await?);
+    let calls = args.client.connect(Duration::ZERO, PAGE_TIMEOUT).await?;
+    let mut client = LockServiceClient::new(calls.clone());
     let limit = args.limit.unwrap_or(u32::MAX);
     let request = ListRequest {
-        prefix: args.prefix,
+        prefix: args.prefix.clone(),
         page_size: args.page_size.min(limit),
         page_token: String::new(),
         owner: args.owner,
         host: args.host,
         unordered: limit > MAX_SORTED_PAGES * args.page_size,
     };
-    let Listing { locks, is_restricted } = fetch(&mut client, request, limit as usize).await?;
+    let Listing { mut locks, is_restricted } = fetch(&mut client, request, limit as usize).await?;
     match args.client.output {
         OutputFormat::Json => output::objects(locks.values().map(|lock| lock_json(lock).into())),
         OutputFormat::Text => {
+            count_waiters_at_all_proxies(calls, args.prefix, &mut locks).await;
             let noun = if locks.len() == 1 { "lock" } else { "locks" };
             let more = if locks.len() == limit as usize {
                 "; stopped at --limit, so more locks may exist"
@@ -173,6 +175,22 @@ const TABLE: Table = Table::wrapping(&[
     (5, Alignment::Right),
     (7, Alignment::Right),
 ]);
+
+/// Raises each lock's number of waiters from this proxy's to that of all proxies. Changes nothing if
+/// the proxy cannot report its wait queues.
+async fn count_waiters_at_all_proxies(
+    calls: Calls,
+    prefix: String,
+    locks: &mut BTreeMap<String, HeldLock>,
+) {
+    let request = ListWaitsRequest { prefix, limit: u32::MAX };
+    let Ok(response) = OperatorServiceClient::new(calls).list_waits(request).await else { return };
+    for queue in response.into_inner().lines {
+        if let Some(lock) = locks.get_mut(&queue.name) {
+            lock.waiters = lock.waiters.max(queue.waiters);
+        }
+    }
+}
 
 fn header_row() -> String {
     TABLE.row(&["NAME", "OWNER", "LEFT", "NODES", "WAITERS"])

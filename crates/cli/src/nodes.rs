@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use redlock_proto::operator_service_client::OperatorServiceClient;
-use redlock_proto::{GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, NodeStatus};
+use redlock_proto::{
+    GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, NodeStatus, StoredSettings,
+};
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, wall_clock};
 use crate::confirm_primary_stopped::{self, ConfirmStoppedArgs};
 use crate::format::duration::{format_proto_duration, from_proto};
-use crate::format::health::word;
+use crate::format::health::{state_name, word};
 use crate::format::settings;
 use crate::json::{JsonObject, millis};
 use crate::output;
@@ -18,7 +20,6 @@ use crate::settings::{SetNodesArgs, set_nodes};
 
 /// Arguments of `redlockd nodes`.
 #[derive(Args, Debug)]
-#[command(args_conflicts_with_subcommands = true)]
 pub struct NodesArgs {
     #[command(subcommand)]
     action: Option<NodesSubcommand>,
@@ -48,7 +49,12 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
     let response =
         OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
     if args.client.output == OutputFormat::Json {
-        let written = output::objects(response.nodes.iter().map(|node| node_json(node).into()));
+        let with_settings = |node: &NodeStatus| {
+            let group = response.groups.iter().find(|group| group.name == node.group);
+            let settings = group.and_then(|group| group.settings.as_ref()).map(settings_json);
+            node_json(node).optional("settings", settings).into()
+        };
+        let written = output::objects(response.nodes.iter().map(with_settings));
         return written.map(|_| ExitCode::DONE).map_err(CliError::output);
     }
     output::lines(&nodes_text(&response)).map(|_| ExitCode::DONE).map_err(CliError::output)
@@ -147,7 +153,20 @@ fn node_json(node: &NodeStatus) -> JsonObject {
         .field("clock_drift_ratio", node.clock_drift_ratio)
         .field("votes_lost", node.votes_lost)
         .text("group", &node.group);
-    if node.primary.is_empty() { json } else { json.text("primary", &node.primary) }
+    json.unless_default("primary", node.primary.clone())
+        .unless_default("name", node.name.clone())
+        .unless_default("standby", node.standby)
+}
+
+/// Converts the settings that are in effect in a node group to JSON.
+fn settings_json(settings: &StoredSettings) -> JsonObject {
+    let change = settings.list_change.as_ref();
+    JsonObject::new()
+        .field("nodes", settings.nodes.as_slice())
+        .millis("max_ttl_ms", settings.max_ttl)
+        .field("target_nodes", change.map(|_| settings.pinned_nodes.as_slice()))
+        .field("change_ends_in_ms", change.and_then(|change| change.ends_in).map(millis))
+        .field("differences", settings.differences.as_slice())
 }
 
 /// Returns how far the node's clock is ahead of the proxy's clock, in milliseconds. The value is
@@ -162,7 +181,7 @@ fn rows(node: &NodeStatus) -> String {
     let round_trip = micros(node.round_trip).map(|us| format!("{us} us")).unwrap_or_default();
     let uptime = format_proto_duration(node.uptime);
     let row =
-        TABLE.row(&[&node.node, word(node.state()), &round_trip, &clock, &uptime, &node.version]);
+        TABLE.row(&[&node.node, state_name(node), &round_trip, &clock, &uptime, &node.version]);
     let restarted = if node.primary.is_empty() { "restarted" } else { "restarted or moved" };
     let seen = [(node.restarts, restarted, "times"), (node.votes_lost, "lost", "votes")];
     let seen = seen
@@ -171,7 +190,8 @@ fn rows(node: &NodeStatus) -> String {
         .map(|(count, did, what)| format!("{did} {count} {what}"));
     let primary = (!node.primary.is_empty()).then(|| format!("primary {}", node.primary));
     let detail = Some(detail(node)).filter(|detail| !detail.is_empty());
-    let more = primary.into_iter().chain(detail).chain(seen);
+    let name = (!["", &node.node].contains(&&*node.name)).then(|| format!("name: {}", node.name));
+    let more = name.into_iter().chain(primary).chain(detail).chain(seen);
     more.fold(row, |row, more| row + "\n  " + &wrapped(&more, 2))
 }
 
@@ -206,12 +226,15 @@ mod tests {
             votes_lost: 4,
             group: "g".into(),
             primary: "p".into(),
+            name: "m".into(),
+            standby: true,
         };
         assert_json(
             node_json(&node),
             r#"{"node":"n","role":"lock","state":"up","detail":"d","version":"7","run_id":"r","uptime_ms":5,
                 "round_trip_ms":2.0,"queued":1,"in_flight":2,"restarts":3,"quarantine_left_ms":6,
-                "clock_offset_ms":-1.5,"clock_drift_ratio":0.25,"votes_lost":4,"group":"g","primary":"p"}"#,
+                "clock_offset_ms":-1.5,"clock_drift_ratio":0.25,"votes_lost":4,"group":"g","primary":"p",
+                "name":"m","standby":true}"#,
         );
     }
 }

@@ -39,10 +39,12 @@ struct SettingsChangeArgs {
 /// Arguments of `redlockd nodes set`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "First give every proxy the URLs of all current and new nodes in nodes.urls. The \
-        proxies then add or remove one node at a time, twice limits.max_ttl apart, and continue if \
-        this command is interrupted. No lease is lost. To roll back, set the previous list. After \
-        this command, a change to nodes.urls no longer changes the stored list."
+    after_help = "First list all current and new nodes in nodes.urls, in the configuration file \
+        of every proxy. The proxies then add or remove one node at a time, twice max_ttl apart, \
+        and continue if this command is interrupted. No lease is lost. To roll back, set the \
+        previous list. After this command, nodes.urls alone no longer changes the list in effect. \
+        Replacing a dead node does not need this command: change its URL and keep its name in \
+        nodes.names."
 )]
 pub(crate) struct SetNodesArgs {
     /// All nodes of the new list, by name, address or URL
@@ -136,12 +138,12 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
     let [before, after] = [stored, max_ttl].map(format_duration);
     let plan = match max_ttl.cmp(&stored) {
         std::cmp::Ordering::Less => format!(
-            "step 1: limit leases to {after}\nstep 2, {before} later: lower the stored max_ttl \
+            "step 1: limit leases to {after}\nstep 2, {before} later: lower max_ttl \
              from {before} to {after}"
         ),
-        std::cmp::Ordering::Equal => format!("the stored max_ttl is already {after}"),
+        std::cmp::Ordering::Equal => format!("the max_ttl in effect is already {after}"),
         std::cmp::Ordering::Greater => {
-            format!("step 1: raise the stored max_ttl from {before} to {after} on every node")
+            format!("step 1: raise max_ttl from {before} to {after} on every node")
         }
     };
     let progress = |settings: &StoredSettings| match &settings.max_ttl_change {
@@ -250,7 +252,7 @@ impl SettingsChangeArgs {
 
 fn plan_text(plan: &SetNodesResponse) -> String {
     if plan.steps.is_empty() {
-        return format!("the stored node list is already {}", plan.stored.join(","));
+        return format!("the node list in effect is already {}", plan.stored.join(","));
     }
     let lists = std::iter::once(&plan.stored).chain(plan.steps.iter().map(|step| &step.nodes));
     let steps = lists.zip(&plan.steps).enumerate().map(|(index, (before, step))| {

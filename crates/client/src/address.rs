@@ -60,7 +60,13 @@ impl Proxy {
     /// Parses a proxy address: an `http://` or `https://` URL, `unix:` followed by an absolute
     /// path, or a bare host with an optional port. The client and all CLI commands use this parser.
     pub fn parse(url: &str, credentials: &Arc<Credentials>) -> Result<Self, ConnectError> {
-        let url = text::without_margin(url);
+        // A URL's scheme is case-insensitive.
+        let url = &match text::without_margin(url).split_once(':') {
+            Some((scheme, rest)) if rest.starts_with('/') => {
+                format!("{}:{rest}", scheme.to_ascii_lowercase())
+            }
+            _ => text::without_margin(url).to_owned(),
+        };
         let redacted = text::without_credentials(url);
         let invalid = |why: &str| {
             ConnectError::Invalid(format!(
@@ -123,9 +129,11 @@ impl Proxy {
 
     #[cfg(feature = "tls")]
     fn with_tls(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
+        /// The size limit of a PEM file. A system's whole CA bundle has about 250 KB.
+        const MAX_PEM_BYTES: u64 = 4 * 1024 * 1024;
         let Credentials { ca_file, cert_file, key_file, server_name, .. } = &*self.credentials;
         let read = |file: &Path| {
-            std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))
+            text::read_file(file, MAX_PEM_BYTES).map_err(|why| format!("{}: {why}", file.display()))
         };
         let mut tls = match ca_file {
             Some(file) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(file)?)),

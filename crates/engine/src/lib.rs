@@ -56,6 +56,8 @@
 #[macro_use]
 pub mod mutants;
 
+#[doc(hidden)]
+pub mod address_change;
 pub mod attempt_backlog;
 pub mod backoff;
 pub mod clock_step;

@@ -150,7 +150,8 @@ const MAX_CLOCK_OFFSET_US: i64 = 1_000_000;
 /// The shortest `repl-backlog-ttl` that causes no warning.
 const MIN_BACKLOG_TTL: Duration = Duration::from_secs(600);
 
-const GRANT_PERMISSION: &str = "Grant the missing permission to the Redis ACL user; docs/operations.md lists the required rules";
+const GRANT_PERMISSION: &str = "Grant the missing permission to the Redis ACL user; `ACL LOG` on \
+    the server names the denied command, and docs/operations.md lists the required rules";
 
 /// Runs all checks on the probed servers and returns the problems. `timeout` is the request timeout
 /// for nodes.

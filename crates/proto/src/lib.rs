@@ -12,6 +12,9 @@ include!("redlock.v1.rs");
 /// Encoded `FileDescriptorSet` of all messages and services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("redlock.descriptors");
 
+/// The value of `AcquireRequest.further_wait` for a wait without a time limit: ten years.
+pub const UNLIMITED_WAIT: std::time::Duration = std::time::Duration::from_secs(315_360_000);
+
 /// Converts a duration to its protobuf form, saturating at the largest representable value.
 pub fn proto_duration(duration: std::time::Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration)

@@ -98,6 +98,11 @@ pub struct AcquireRequest {
     /// Default: false.
     #[prost(bool, tag = "19")]
     pub abandon: bool,
+    /// Time for which the caller will keep waiting in later attempts, after `wait` has ended. It only
+    /// affects reporting: the proxy shows the attempts as one wait, and does not record the end of this
+    /// one as a refusal. Ten years (315,360,000 s) or more means no time limit. Default: 0.
+    #[prost(message, optional, tag = "20")]
+    pub further_wait: ::core::option::Option<::prost_types::Duration>,
 }
 /// Result of an Acquire call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -481,7 +486,8 @@ pub struct Waiter {
     /// Time spent waiting so far.
     #[prost(message, optional, tag = "2")]
     pub waited: ::core::option::Option<::prost_types::Duration>,
-    /// Time left until the wait times out.
+    /// Time left until the wait times out, including `AcquireRequest.further_wait`. A wait without a
+    /// time limit shows about ten years.
     #[prost(message, optional, tag = "3")]
     pub waits_still: ::core::option::Option<::prost_types::Duration>,
     /// Host and port of the proxy at which the caller is waiting.
@@ -2952,7 +2958,7 @@ pub struct NodeStatus {
     /// Redis `run_id` of the server process, which changes on every restart. Empty if unknown.
     #[prost(string, tag = "6")]
     pub run_id: ::prost::alloc::string::String,
-    /// Uptime of the server at its last reply. Absent if unknown.
+    /// Uptime of the server at its last reply. Absent if unknown, or if the server is down.
     #[prost(message, optional, tag = "7")]
     pub uptime: ::core::option::Option<::prost_types::Duration>,
     /// Round-trip time of the most recent call. Absent before the first call.
@@ -2989,6 +2995,13 @@ pub struct NodeStatus {
     /// Empty for a node with a fixed address.
     #[prost(string, tag = "17")]
     pub primary: ::prost::alloc::string::String,
+    /// Name under which the node list contains the node: its entry in `nodes.names`, or else its
+    /// address. Empty for the fencing counter's server.
+    #[prost(string, tag = "18")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the node is configured but not in the node list. `state` is then NODE_STATE_UNFIT.
+    #[prost(bool, tag = "19")]
+    pub standby: bool,
 }
 /// Request for a summary of the held locks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3067,6 +3080,10 @@ pub struct OverviewResponse {
     /// caller lacks the `operate` permission.
     #[prost(string, repeated, tag = "17")]
     pub cluster: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names in the default group's node list, in which added nodes come last. Empty if the caller
+    /// lacks the `operate` permission.
+    #[prost(string, repeated, tag = "18")]
+    pub node_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A lease that has not been renewed and may expire soon.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3232,6 +3249,13 @@ pub struct PendingChange {
     /// Remaining time of that wait, if it is known.
     #[prost(message, optional, tag = "2")]
     pub left: ::core::option::Option<::prost_types::Duration>,
+    /// Number of nodes that are still to be added or removed. Zero for a change of `max_ttl`.
+    #[prost(uint32, tag = "3")]
+    pub steps_left: u32,
+    /// Earliest time from now at which the last of those steps starts. Absent if there is none, or if
+    /// the change waits for an event without a known time.
+    #[prost(message, optional, tag = "4")]
+    pub ends_in: ::core::option::Option<::prost_types::Duration>,
 }
 /// Type of a history event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

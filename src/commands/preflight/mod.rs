@@ -177,7 +177,7 @@ impl Report {
         if let Some(settings) = members.stored_settings() {
             let (nodes, max_ttl) =
                 (settings.nodes.join(","), humantime::format_duration(settings.max_ttl));
-            add_line(format!("stored node list: {nodes}; stored max_ttl: {max_ttl}"));
+            add_line(format!("node list in effect: {nodes}; max_ttl in effect: {max_ttl}"));
             let differences =
                 differences(&settings, &config.group).into_iter().filter(|_| !is_foreign);
             findings.extend(differences.map(|(value, advice)| PreflightFinding {

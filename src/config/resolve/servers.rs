@@ -30,9 +30,10 @@ impl ConfigValidator<'_> {
             cert: self.path("nodes.tls_cert_file"),
             key: self.path("nodes.tls_key_file"),
         };
-        if tls.cert.is_some() != tls.key.is_some() {
-            let (given, missing) =
-                if tls.cert.is_some() { ("cert", "key") } else { ("key", "cert") };
+        let [has_cert, has_key] =
+            ["nodes.tls_cert_file", "nodes.tls_key_file"].map(|key| !self.text(key).is_empty());
+        if has_cert != has_key {
+            let (given, missing) = if has_cert { ("cert", "key") } else { ("key", "cert") };
             self.invalid::<()>(
                 &format!("nodes.tls_{given}_file"),
                 &format!("this setting requires nodes.tls_{missing}_file, which is not set"),

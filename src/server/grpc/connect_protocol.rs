@@ -22,7 +22,7 @@ use tonic_types::StatusExt;
 use crate::api::field_error::abbreviate;
 
 use super::compression::{Compression, GRPC_ENCODING};
-use super::framing::{UNCOMPRESSED, frame};
+use super::framing::{END_OF_STREAM, UNCOMPRESSED, frame};
 use super::json;
 use super::timeout;
 use super::unary_fast_path::{BodyBuffer, FRAME_HEADER_LEN, ResponseBody, framed};
@@ -75,18 +75,23 @@ pub struct ConnectRejection {
     http: StatusCode,
     /// An extra response header, such as `Allow` or `Accept`.
     header: Option<(HeaderName, &'static str)>,
+    /// The codec of a streaming call, whose error is the last message of a response with status 200.
+    stream: Option<Codec>,
 }
 
 impl From<Status> for ConnectRejection {
     fn from(status: Status) -> Self {
-        Self { http: code(status.code()).1, status, header: None }
+        Self { http: code(status.code()).1, status, header: None, stream: None }
     }
 }
 
 impl From<ConnectRejection> for Response<ResponseBody> {
-    fn from(ConnectRejection { status, http, header }: ConnectRejection) -> Self {
-        let mut response = error_response(&status);
-        *response.status_mut() = http;
+    fn from(ConnectRejection { status, http, header, stream }: ConnectRejection) -> Self {
+        let mut response = match stream {
+            Some(codec) => stream_response(codec, stream_end_body(&status)),
+            None => error_response(&status),
+        };
+        *response.status_mut() = if stream.is_some() { StatusCode::OK } else { http };
         response
             .headers_mut()
             .extend(header.map(|(name, value)| (name, HeaderValue::from_static(value))));
@@ -98,7 +103,7 @@ impl From<ConnectRejection> for Response<ResponseBody> {
 /// requested method.
 pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRejection> {
     let refused = |http, header, why| {
-        Err(ConnectRejection { status: Status::unimplemented(why), http, header })
+        Err(ConnectRejection { status: Status::unimplemented(why), http, header, stream: None })
     };
     let (path, headers) = (request.uri().path(), request.headers());
     let Some(method) = json::method(path) else {
@@ -127,13 +132,43 @@ pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRe
         );
         return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, Some((ACCEPT, json)), why);
     };
-    let encoding = if is_stream { "connect-content-encoding" } else { "content-encoding" };
-    let compression = Compression::from_header(headers, encoding).map_err(|status| {
-        ConnectRejection { header: Some((ACCEPT_ENCODING, "gzip")), ..status.into() }
-    })?;
-    translate_headers(request.headers_mut())?;
+    let (encoding, accept_encoding) = match is_stream {
+        true => ("connect-content-encoding", HeaderName::from_static("connect-accept-encoding")),
+        false => ("content-encoding", ACCEPT_ENCODING),
+    };
+    let reject = |status: Status, header| ConnectRejection {
+        header,
+        stream: is_stream.then_some(codec),
+        ..status.into()
+    };
+    let compression = Compression::from_header(headers, encoding)
+        .map_err(|status| reject(status, Some((accept_encoding, "gzip"))))?;
+    translate_headers(request.headers_mut()).map_err(|status| reject(status, None))?;
     request.extensions_mut().insert(ConnectEncoding { codec, compression });
     Ok(method)
+}
+
+/// Builds the response of a streaming call.
+pub(super) fn stream_response(codec: Codec, body: ResponseBody) -> Response<ResponseBody> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(codec.content_type(true)));
+    // By default, nginx holds back a response until its buffer is full.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}
+
+/// Returns the body of a stream that ends with `status` before its first message.
+pub(super) fn stream_end_body(status: &Status) -> ResponseBody {
+    ResponseBody::Plain { message: Some(end_of_stream(status)), status: false }
+}
+
+/// Returns the last message of a stream, which carries the call's status.
+pub(super) fn end_of_stream(status: &Status) -> Bytes {
+    let end = match status.code() {
+        Code::Ok => serde_json::json!({}),
+        _ => serde_json::json!({ "error": error_json(status) }),
+    };
+    frame(END_OF_STREAM, end.to_string().as_bytes())
 }
 
 /// Returns whether `method` uses the streaming variant of the protocol.

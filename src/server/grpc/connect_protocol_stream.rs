@@ -8,16 +8,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response};
+use http::Response;
 use http_body::{Body as HttpBody, Frame};
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
-use serde_json::json;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Code, Status};
 
-use super::connect_protocol::{Codec, error_json};
-use super::framing::{END_OF_STREAM, FrameBuffer, UNCOMPRESSED, frame};
+use super::connect_protocol::{Codec, end_of_stream, stream_end_body, stream_response};
+use super::framing::{FrameBuffer, UNCOMPRESSED, frame};
 use super::json;
 use super::unary_fast_path::ResponseBody;
 
@@ -29,26 +27,14 @@ pub(super) fn encode_response(
     response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
     let body = match Status::from_header_map(response.headers()) {
-        Some(status) => {
-            ResponseBody::Plain { message: Some(end_of_stream(&status)), status: false }
-        }
+        Some(status) => stream_end_body(&status),
         None => ResponseBody::Tonic(Body::new(ConnectStream {
             body: Some(response.into_body()),
             json: (codec == Codec::Json).then(|| method.output()),
             messages: FrameBuffer::default(),
         })),
     };
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(codec.content_type(true)));
-    // By default, nginx holds back a response until its buffer is full.
-    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-    response
-}
-
-fn end_of_stream(status: &Status) -> Bytes {
-    let end =
-        if status.code() == Code::Ok { json!({}) } else { json!({ "error": error_json(status) }) };
-    frame(END_OF_STREAM, end.to_string().as_bytes())
+    stream_response(codec, body)
 }
 
 struct ConnectStream {

@@ -2,7 +2,7 @@
 
 use redlockd_cli::format::counts::{lock_count_summary, number};
 use redlockd_cli::format::duration::{format_proto_duration, from_proto};
-use redlockd_cli::format::health::{HealthSummary, failing_nodes_first, word};
+use redlockd_cli::format::health::{HealthSummary, failing_nodes_first, state_name};
 use redlockd_cli::format::settings;
 
 use super::components::{heads, held, lock, number_cell, owner};
@@ -187,15 +187,18 @@ fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
         cell.text(&node.node);
         if node.role() == NodeRole::Fence {
             cell.leaf("small", &[], "fencing counter");
+        } else if !node.name.is_empty() && node.name != node.node {
+            cell.leaf("small", &[], format!("name: {}", node.name));
         }
     });
     row.tag("td", &[], |cell| {
         let class = match node.state() {
+            _ if node.standby => "soft",
             NodeState::Up => "good-text",
             NodeState::Quarantined => "fair-text",
             _ => "bad-text",
         };
-        cell.leaf("span", &[("class", &class)], word(node.state()));
+        cell.leaf("span", &[("class", &class)], state_name(node));
     });
     let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
     let micros = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3));

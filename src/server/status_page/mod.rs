@@ -208,7 +208,7 @@ impl PageConnection {
             .await
             .map_err(|failure| page_request.error_response(&failure))?;
         let PageRequest { api, who, .. } = &page_request;
-        let cluster = (who.identity.is_empty() || who.operate).then(|| api.cluster_addresses());
+        let cluster = (who.identity.is_empty() || who.operate).then(|| api.node_list());
         page_request.source = Some(ClusterAndProxy { cluster, proxy: api.proxy_name().to_owned() });
         Ok(page_request)
     }

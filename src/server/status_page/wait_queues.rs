@@ -195,7 +195,10 @@ pub(super) fn waiter_table(page: &mut HtmlBuilder, queue: &[Waiter], waiters: u3
                         cell.leaf("small", &[], &waiter.proxy);
                     });
                     number_cell(row, format_proto_duration(waiter.waited));
-                    number_cell(row, format_proto_duration(waiter.waits_still));
+                    let is_unlimited = crate::proto::duration(waiter.waits_still)
+                        > crate::proto::UNLIMITED_WAIT / 2;
+                    let left = format_proto_duration(waiter.waits_still);
+                    number_cell(row, if is_unlimited { "no limit".to_owned() } else { left });
                 });
             }
         });

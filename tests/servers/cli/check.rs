@@ -423,9 +423,10 @@ fn slow_pubsub_checks_make_no_node_unreachable() {
 /// Denies each command of the documented ACL rule in turn.
 #[test]
 fn every_required_command_is_checked() {
-    // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID` and
-    // `CONFIG GET`. `EVAL` is needed only until the server has cached the scripts.
-    const NOT_A_PERMISSION_FINDING: [&str; 4] = ["info", "client|id", "config|get", "eval"];
+    // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID`,
+    // `CONFIG GET` and transactions. `EVAL` is needed only until the server has cached the scripts.
+    const NOT_A_PERMISSION_FINDING: [&str; 6] =
+        ["info", "client|id", "config|get", "eval", "multi", "exec"];
     let rule = include_str!("../../../docs/operations.md")
         .lines()
         .find(|line| line.contains("~lock:* ~redlockd:*"))
@@ -449,7 +450,7 @@ fn every_required_command_is_checked() {
             .any(|(name, ..)| name == "permission")
     };
     assert!(!is_reported());
-    for command in documented.chain(["hget", "hset", "hincrby", "hscan"]) {
+    for command in documented {
         if !NOT_A_PERMISSION_FINDING.contains(&command) {
             node.cli(&["ACL", "SETUSER", "default", "+@all", &format!("-{command}")]);
             assert!(is_reported(), "{command}");

@@ -309,3 +309,23 @@ fn usage_errors_do_not_show_passwords() {
         assert!(!(ran.stdout + &ran.stderr).contains("hush"));
     }
 }
+
+#[tokio::test]
+async fn options_are_accepted_as_people_type_them_and_endless_input_is_refused() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let command = |args: &[&str]| {
+        let zeros = std::fs::File::open("/dev/zero").unwrap();
+        CommandOutput::from(redlockd().args(args).stdin(zeros).output().unwrap())
+    };
+    let url = proxy.url().to_uppercase();
+    let planned = command(&["nodes", "--server", &url, "-o", "json", "set", "n1", "--dry-run"]);
+    assert_contains(&planned.stdout, &[r#""state":"planned""#]);
+    let listed = command(&["nodes", "--server", &url, "-o", "json"]);
+    assert_contains(&listed.stdout, &[r#""name":"n1""#, r#""nodes":["n1"]"#]);
+    let released = command(&["release", "-", "--server", &url]);
+    assert_contains(&released.stderr, &["standard input has more than"]);
+    let secure = url.replace("HTTP", "HTTPS");
+    let read = command(&["get", "a", "--server", &secure, "--ca-file", "/dev/zero"]);
+    assert_contains(&read.stderr, &["/dev/zero: the file is longer than"]);
+}

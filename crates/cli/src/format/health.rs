@@ -85,7 +85,7 @@ pub fn failing_nodes_first(nodes: &ListNodesResponse) -> Vec<&NodeStatus> {
     sorted
 }
 
-/// Names a cluster by the addresses of its nodes, such as `redis-1:6379 +4` for five nodes.
+/// Names a cluster by its first node and the number of others, such as `redis-1:6379 +4` for five nodes.
 pub fn cluster_label(addresses: &[String]) -> String {
     match addresses {
         [first, others @ ..] if !others.is_empty() => format!("{first} +{}", others.len()),
@@ -94,11 +94,12 @@ pub fn cluster_label(addresses: &[String]) -> String {
 }
 
 fn is_unhealthy(node: &&NodeStatus) -> bool {
-    node.state() != NodeState::Up
+    node.state() != NodeState::Up && !node.standby
 }
 
 fn urgency(node: &NodeStatus) -> u8 {
     match node.state() {
+        _ if node.standby => 5,
         NodeState::Down | NodeState::Unspecified => 0,
         NodeState::Unfit => 1,
         NodeState::Silent | NodeState::Suspended => 2,
@@ -107,7 +108,13 @@ fn urgency(node: &NodeStatus) -> u8 {
     }
 }
 
-/// Returns the lowercase name of a node state, as used in text and JSON output.
+/// Returns the word that all text output uses for the state of a server.
+#[doc(hidden)]
+pub fn state_name(node: &NodeStatus) -> &'static str {
+    if node.standby { "standby" } else { word(node.state()) }
+}
+
+/// Returns the lowercase name of a node state, as used in JSON output.
 pub fn word(state: NodeState) -> &'static str {
     match state {
         NodeState::Up => "up",

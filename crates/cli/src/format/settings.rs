@@ -3,11 +3,11 @@
 
 use redlock_proto::{PendingChange, StoredSettings};
 
-use super::duration::format_proto_duration;
+use super::duration::{format_proto_duration, from_proto};
 
 /// Describes the stored node list, and any change to it that is in progress.
 pub fn node_list(settings: &StoredSettings) -> String {
-    let stored = format!("stored node list: {}", settings.nodes.join(","));
+    let stored = format!("node list in effect: {}", settings.nodes.join(","));
     let is_on_the_way = settings.pinned_nodes.len() != settings.nodes.len()
         || settings.pinned_nodes.iter().any(|name| !settings.nodes.contains(name));
     match &settings.list_change {
@@ -25,7 +25,7 @@ pub fn node_list(settings: &StoredSettings) -> String {
 
 /// Describes the stored `max_ttl`, and any change to it that is in progress.
 pub fn max_ttl(settings: &StoredSettings) -> String {
-    let stored = format!("stored max_ttl: {}", format_proto_duration(settings.max_ttl));
+    let stored = format!("max_ttl in effect: {}", format_proto_duration(settings.max_ttl));
     match &settings.max_ttl_change {
         Some(change) => {
             format!(
@@ -39,12 +39,19 @@ pub fn max_ttl(settings: &StoredSettings) -> String {
 }
 
 fn progress(change: &PendingChange) -> String {
-    match change.left {
-        Some(left) => {
-            format!("{} ({} left)", change.waiting_for, format_proto_duration(Some(left)))
-        }
-        None => change.waiting_for.clone(),
+    let mut text = change.waiting_for.clone();
+    if change.left.is_some() {
+        text += &format!(" ({} left)", format_proto_duration(change.left));
     }
+    if change.steps_left > 0 {
+        let noun = if change.steps_left == 1 { "step" } else { "steps" };
+        text += &format!("; {} {noun} to go", change.steps_left);
+    }
+    if let Some(ends_in) = from_proto(change.ends_in) {
+        let end = humantime::format_rfc3339_seconds(crate::wall_clock() + ends_in);
+        text += &format!(", done at about {end}");
+    }
+    text
 }
 
 /// Returns one line for each stored setting, and one for each difference from the configuration.

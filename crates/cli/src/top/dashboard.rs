@@ -12,7 +12,7 @@ use redlock_types::text;
 use crate::format::counts::lock_count_summary;
 use crate::format::duration::{format_proto_duration, from_proto};
 use crate::format::health::{
-    HealthLevel, cluster_label, failing_nodes_first, summarize_health, word,
+    HealthLevel, cluster_label, failing_nodes_first, state_name, summarize_health,
 };
 use crate::format::holder::{contested_subtree, holders_cell, reason_suffix};
 use crate::format::text_width::truncate;
@@ -72,9 +72,10 @@ impl Dashboard {
         };
         board.wrapped(style, &verdict.sentence);
         // Older proxies do not identify themselves.
-        if let OverviewResponse { proxy, version, cluster, .. } = overview
+        if let OverviewResponse { proxy, version, cluster, node_list, .. } = overview
             && !version.is_empty()
         {
+            let cluster = if node_list.is_empty() { cluster } else { node_list };
             let cluster = if cluster.is_empty() {
                 String::new()
             } else {
@@ -265,7 +266,7 @@ fn node(node: &NodeStatus) -> [String; 3] {
     } else {
         node.node.clone()
     };
-    [name, word(node.state()).to_owned(), took]
+    [name, state_name(node).to_owned(), took]
 }
 
 #[cfg(test)]

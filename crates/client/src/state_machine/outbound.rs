@@ -218,6 +218,8 @@ impl LockStateMachine {
             subtree: options.lock.is_subtree,
             hold_for: hold_for.map(proto_duration),
             waited,
+            further_wait: (left > slice && !abandon)
+                .then(|| proto_duration((left - slice).min(proto::UNLIMITED_WAIT))),
             abandon,
         };
         let max_hold = options.lock.max_hold.map(proto_duration);

@@ -87,7 +87,7 @@ impl Coordinator {
         let vote = |node, reply: &Reply| match quorum.includes(node) {
             true => node_lock_state(reply, by.contains(&node)),
             false => NodeLockState::Unknown(
-                "standby: the node is not in the stored node list".to_owned(),
+                "standby: the node is not in the node list in effect".to_owned(),
             ),
         };
         let votes: Vec<NodeLockState> = fan_out.with(|state| {

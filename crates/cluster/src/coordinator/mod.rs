@@ -49,6 +49,7 @@ pub mod node_observer;
 pub mod node_recovery;
 mod readiness;
 mod release_notifications;
+mod replacement;
 pub mod revoke;
 mod rollout_detection;
 pub mod token;
@@ -63,7 +64,9 @@ use acquire::wait_queue::LocalWaitQueues;
 use client_activity::ClientActivity;
 use history::LockHistory;
 use lease_cache::LeaseCache;
+use node_observer::no_vote_reason;
 use release_notifications::PubSubSubscriptions;
+use replacement::Replacement;
 pub use token::FencingCounter;
 use wait_reports::WaitReportState;
 use watch::WatchRegistry;
@@ -107,7 +110,9 @@ pub struct Coordinator {
     tasks: TaskTracker,
     shutdown_announced: AtomicBool,
     draining: CancellationToken,
-    lease_cache: LeaseCache,
+    /// The state that lets another coordinator take over when the node addresses change.
+    replacement: Replacement,
+    lease_cache: Arc<LeaseCache>,
     hold_hints: long_hold::RecentlyHeldNames,
     /// The number of long holds (lock keys that outlive their lease) that this coordinator has
     /// granted or deleted.
@@ -117,7 +122,7 @@ pub struct Coordinator {
     watches: WatchRegistry,
     waits: WaitReportState,
     client_activity: OnceLock<Arc<ClientActivity>>,
-    history: LockHistory,
+    history: Arc<LockHistory>,
     next_try_number: AtomicU64,
     /// This coordinator's group of nodes, and the table that routes lock names to groups. If unset,
     /// the coordinator serves all names.
@@ -177,6 +182,20 @@ impl Coordinator {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
+        Self::to_replace(None, settings, links, counter, env, metrics)
+    }
+
+    /// Creates a coordinator like [`Self::new`], which can replace `previous`. The two share their
+    /// lock history, lease cache and shutdown state.
+    #[doc(hidden)]
+    pub fn to_replace(
+        previous: Option<&Self>,
+        settings: CoordinatorSettings,
+        links: Vec<Arc<NodeLink>>,
+        counter: FencingCounter,
+        env: Arc<dyn Env>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
         assert_eq!(links.len(), settings.quorum.nodes(), "a link for each configured node");
         readiness::configure_write_probes(&links, &counter, &settings.key_prefix);
         // Seed the try counter from the wall clock so that it also increases across proxy restarts.
@@ -184,12 +203,17 @@ impl Coordinator {
         let first_try = env.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
         let waiting = LocalWaitQueues::new(settings.longest_line, env.now());
         let channels = PubSubSubscriptions::new(env.random());
+        let (draining, tasks, lease_cache) = previous
+            .map(|old| (old.draining.clone(), old.tasks.clone(), old.lease_cache.clone()))
+            .unwrap_or_default();
+        let history = previous
+            .map_or_else(|| Arc::new(LockHistory::new(env.now())), |old| old.history.clone());
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             wait_queues: waiting,
             channels,
             client_activity: OnceLock::new(),
-            history: LockHistory::new(env.now()),
+            history,
             watches: WatchRegistry::default(),
             waits: WaitReportState::default(),
             settings,
@@ -200,10 +224,11 @@ impl Coordinator {
             metrics,
             attempts: acquire::attempt_limiter::AttemptLimiter::default(),
             renewals: lease::InFlightRenewals::default(),
-            tasks: TaskTracker::new(),
+            tasks,
             shutdown_announced: AtomicBool::new(false),
-            draining: CancellationToken::new(),
-            lease_cache: LeaseCache::default(),
+            replacement: Replacement::new(&draining),
+            draining,
+            lease_cache,
             hold_hints: long_hold::RecentlyHeldNames::default(),
             hold_changes: AtomicU32::new(0),
             next_try_number: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),
@@ -406,10 +431,14 @@ impl Coordinator {
     /// size, which is negative without a quorum.
     pub fn observe(&self) -> i64 {
         self.metrics.tasks(self.tasks.len());
+        let has_all_addresses = self.quorum().members().count() == self.quorum().listed();
         for (node, link) in self.links.iter().enumerate() {
-            let clock = link.status().clock;
-            self.metrics.node(node).clock(clock.offset, clock.rate);
-            self.metrics.node(node).up(link.can_serve());
+            let (status, metrics) = (link.status(), self.metrics.node(node));
+            metrics.clock(status.clock.offset, status.clock.rate);
+            metrics.up(link.can_serve());
+            let vote_status = status.vote_status.filter(|_| link.is_up());
+            vote_status.iter().for_each(|status| metrics.no_vote(no_vote_reason(status)));
+            metrics.spare(has_all_addresses && vote_status.is_some_and(|it| it.is_standby()));
         }
         if let (FencingCounter::Designated(fence), Some(metrics)) =
             (&self.counter, self.metrics.fence())

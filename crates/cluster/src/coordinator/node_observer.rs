@@ -22,6 +22,23 @@ impl NodeObserver {
     }
 }
 
+/// Returns the `reason` label of `redlock_node_quarantined`, or `None` if the node can vote.
+pub(super) fn no_vote_reason(status: &VoteStatus) -> Option<&'static str> {
+    match status {
+        VoteStatus::Votes => None,
+        VoteStatus::New { .. } => Some(RecoveryReason::Missing.as_str()),
+        VoteStatus::Quarantined { because, .. } | VoteStatus::Seating { because, .. } => {
+            Some(because.as_str())
+        }
+        VoteStatus::OutNamed => Some("out_named"),
+        VoteStatus::Suspect => Some("suspect"),
+        VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing | VoteStatus::Elsewhere => {
+            Some("joining")
+        }
+        VoteStatus::Foreign(_) => Some("foreign"),
+    }
+}
+
 impl LinkObserver for NodeObserver {
     fn on_call(&self, operations: usize, took: Duration) {
         self.metrics.call(operations, took);
@@ -48,20 +65,7 @@ impl LinkObserver for NodeObserver {
 
     fn on_vote_status(&self, status: &VoteStatus) {
         let node = self.metrics.address();
-        self.metrics.no_vote(match status {
-            VoteStatus::Votes => None,
-            VoteStatus::New { .. } => Some(RecoveryReason::Missing.as_str()),
-            VoteStatus::Quarantined { because, .. } | VoteStatus::Seating { because, .. } => {
-                Some(because.as_str())
-            }
-            VoteStatus::OutNamed => Some("out_named"),
-            VoteStatus::Suspect => Some("suspect"),
-            VoteStatus::Unread
-            | VoteStatus::Raising
-            | VoteStatus::Listing
-            | VoteStatus::Elsewhere => Some("joining"),
-            VoteStatus::Foreign(_) => Some("foreign"),
-        });
+        self.metrics.no_vote(no_vote_reason(status));
         match status {
             VoteStatus::Votes => info!(node, "node can vote"),
             VoteStatus::Unread
@@ -75,6 +79,7 @@ impl LinkObserver for NodeObserver {
             VoteStatus::Quarantined { .. } | VoteStatus::Suspect | VoteStatus::OutNamed => {
                 warn!(node, %status, "node cannot vote")
             }
+            _ if status.is_standby() => info!(node, %status, "node cannot vote yet"),
             VoteStatus::Foreign(_) => error!(node, %status, "node cannot vote"),
         }
     }

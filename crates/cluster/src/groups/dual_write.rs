@@ -79,6 +79,8 @@ pub(super) async fn acquire(
     let source = from
         .acquire_key(KeyRequest { migration_role: GroupMigrationRole::First, ..spec.clone() })
         .await?;
+    // The node addresses may have been reloaded during the wait.
+    let (from, to) = (from.latest(), to.latest());
     let (id, source_token) = (source.lock_id(), source.token.clone());
     let destination =
         DestinationLeaseCopy { to: to.clone(), id: id.clone(), is_delivered: false.into() };

@@ -170,7 +170,7 @@ impl NodeGroupRouter {
     ) -> Result<(RunningLeaseRequest, Verdict), NoQuorum> {
         let mut first = None;
         if self.routing.changes() == 0 {
-            let run = self.all[0].shard_for(&id.name).start(id, request, false);
+            let run = self.default_group().shard_for(&id.name).start(id, request, false);
             let verdict = run.verdict().await;
             if self.routing.changes() == 0 {
                 return Ok((run, verdict));

@@ -37,8 +37,8 @@ impl LockLocation<'_> {
     /// Returns the serving group, followed by the destination group of a migration.
     fn groups(self) -> Vec<Arc<Coordinator>> {
         match self {
-            Self::In(group) => vec![group.clone()],
-            Self::Moving { from, to, .. } => vec![from.clone(), to.clone()],
+            Self::In(group) => vec![group.latest().clone()],
+            Self::Moving { from, to, .. } => vec![from.latest().clone(), to.latest().clone()],
         }
     }
 
@@ -68,7 +68,7 @@ impl NodeGroupRouter {
         let routes = self.routing.current();
         let shard_of = |group: &str| self.group_named(group).map(|group| group.shard_for(name));
         let Some((prefix, place)) = routes.entry(key.as_str()) else {
-            return Ok(LockLocation::In(self.all[0].shard_for(name)));
+            return Ok(LockLocation::In(self.default_group().shard_for(name)));
         };
         match routes.phase(prefix) {
             None => shard_of(place.group()).map(LockLocation::In),
@@ -116,7 +116,8 @@ impl NodeGroupRouter {
         options: AcquireOptions,
     ) -> Result<Grant, AcquireFailure> {
         if self.is_single_group() && options.hold_for.is_none() {
-            return self.all[0]
+            return self
+                .default_group()
                 .shard_for(&spec.name)
                 .acquire_key(KeyRequest::new(spec, options))
                 .await;
@@ -146,7 +147,7 @@ impl NodeGroupRouter {
     ) {
         if self.is_single_group() && options.hold_for.is_none() {
             return acquire::run(
-                self.all[0].shard_for(&spec.name).clone(),
+                self.default_group().shard_for(&spec.name).clone(),
                 KeyRequest::new(spec, options),
                 answer,
             )

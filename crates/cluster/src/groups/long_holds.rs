@@ -53,9 +53,15 @@ impl NodeGroupRouter {
     /// Copies each group's long holds to the nodes that lack them, whenever a node might have
     /// missed a write. Never returns.
     pub(super) async fn run_hold_repairs(&self) {
-        join_all(self.all.iter().map(|group| self.repair_holds_of(group))).await;
+        join_all(self.all.iter().map(async |versions| {
+            loop {
+                self.repair_holds_of(versions.current()).await;
+            }
+        }))
+        .await;
     }
 
+    /// Repairs the long holds of `group` until its node addresses are reloaded.
     async fn repair_holds_of(&self, group: &NodeGroup) {
         let coordinator = group.first();
         let settle_delay = (SETTLE_PROBES * coordinator.probe_interval()).min(REPAIR_INTERVAL);
@@ -63,7 +69,7 @@ impl NodeGroupRouter {
             || group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add);
         let (mut seen, mut seen_activity, mut has_holds) = (None, activity(), false);
         let (mut due, mut pause) = (self.now() + settle_delay, RETRY_DELAY);
-        loop {
+        while !coordinator.is_replaced() {
             let (quorum, voters) = (coordinator.quorum(), coordinator.voters());
             let is_urgent = has_holds || group.coordinators().any(|shard| shard.has_seen_holds());
             if seen.replace((quorum, voters, self.routing.changes())) != seen {

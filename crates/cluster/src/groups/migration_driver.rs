@@ -132,6 +132,17 @@ impl NodeGroupRouter {
         Some((prefix, place, state))
     }
 
+    /// Copies the long holds of the migrating prefix, and returns whether that succeeded. Logs an
+    /// error unless it repeats the previous one.
+    async fn copy_holds_or_warn(&self, routes: &RoutingTable) -> bool {
+        let error = self.migrate_holds(routes).await.err();
+        let previous = std::mem::replace(&mut *self.last_hold_error.lock(), error.clone());
+        if let Some(why) = error.as_ref().filter(|_| error != previous) {
+            warn!(%why, "the migration of a lock prefix cannot copy its long holds; retrying");
+        }
+        error.is_none()
+    }
+
     /// Advances the migration in `routes` as far as is currently possible.
     pub(super) async fn advance_migration(
         &self,
@@ -158,7 +169,7 @@ impl NodeGroupRouter {
                     if matches!(
                         state.phase,
                         MigrationPhase::Copying | MigrationPhase::DualWrite
-                    ) && self.migrate_holds(routes).await.is_err() =>
+                    ) && !self.copy_holds_or_warn(routes).await =>
                 {
                     return;
                 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlockd_engine::lease::LockName;
+use redlockd_engine::reply::NodeErrorKind;
 use redlockd_engine::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
 use redlockd_engine::validity::DriftFactor;
 use tokio::time::Instant;
@@ -26,6 +27,7 @@ use crate::metrics::Metrics;
 use crate::node::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
 
+mod address_reload;
 mod dual_write;
 #[doc(hidden)]
 pub mod hold_change;
@@ -40,6 +42,7 @@ mod scatter_gather;
 mod stored_settings;
 mod watch;
 
+use address_reload::GroupVersions;
 pub use node_group::{NodeGroup, WorkerConnections};
 pub use watch::MultiGroupWatch;
 
@@ -49,7 +52,7 @@ const REROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// All node groups of a proxy, with the routing table that assigns lock names to them.
 pub struct NodeGroupRouter {
     /// All groups, with the default group first.
-    all: Vec<NodeGroup>,
+    all: Vec<GroupVersions>,
     routing: Arc<SharedRoutingTable>,
     /// The prefix routes from this proxy's configuration file.
     configured: RoutingTable,
@@ -58,6 +61,8 @@ pub struct NodeGroupRouter {
     ///
     /// Used to estimate the table's age.
     table_observed: Mutex<(u64, Instant)>,
+    /// The error of the last attempt to copy the long holds of a migration, if it failed.
+    last_hold_error: Mutex<Option<NodeErrorKind>>,
 }
 
 impl NodeGroupRouter {
@@ -65,14 +70,16 @@ impl NodeGroupRouter {
     pub fn new(all: Vec<NodeGroup>, configured: RoutingTable) -> Arc<Self> {
         assert!(!all.is_empty(), "the default group is required");
         let routing = Arc::new(SharedRoutingTable::default());
-        for NodeGroup { name, shards } in &all {
-            for WorkerConnections { coordinator, membership } in shards {
-                membership.iter().for_each(|membership| membership.attach_routing(&routing));
-                coordinator.set_group(name, &routing);
-            }
-        }
+        all.iter().for_each(|group| group.attach_routing(&routing));
         let seen = Mutex::new((0, all[0].first().now()));
-        Arc::new(Self { all, routing, configured, table_observed: seen })
+        let all = all.into_iter().map(GroupVersions::new).collect();
+        Arc::new(Self {
+            all,
+            routing,
+            configured,
+            table_observed: seen,
+            last_hold_error: Mutex::default(),
+        })
     }
 
     /// Creates a router with a single default group that serves all names.
@@ -88,24 +95,28 @@ impl NodeGroupRouter {
 
     /// Returns all groups, with the default group first.
     pub fn iter(&self) -> impl Iterator<Item = &NodeGroup> {
-        self.all.iter()
+        self.all.iter().map(GroupVersions::current)
+    }
+
+    fn default_group(&self) -> &NodeGroup {
+        self.all[0].current()
     }
 
     /// Returns one coordinator of the default group, for reading state that all coordinators have
     /// in common.
     fn default_coordinator(&self) -> &Arc<Coordinator> {
-        self.all[0].first()
+        self.default_group().first()
     }
 
     fn coordinators(&self) -> impl Iterator<Item = &Arc<Coordinator>> {
-        self.all.iter().flat_map(NodeGroup::coordinators)
+        self.iter().flat_map(NodeGroup::coordinators)
     }
 
     /// Returns the group that serves the lock `name`. Until the routing table first changes, the
     /// default group serves every name.
     fn group_for(&self, name: &LockName) -> Result<&NodeGroup, NoQuorum> {
         if self.routing.changes() == 0 {
-            return Ok(&self.all[0]);
+            return Ok(self.default_group());
         }
         self.group_named(
             self.routing
@@ -127,7 +138,7 @@ impl NodeGroupRouter {
     }
 
     fn group_named(&self, name: &str) -> Result<&NodeGroup, NoQuorum> {
-        self.all.iter().find(|group| *group.name == *name).ok_or_else(|| unknown_group_error(name))
+        self.iter().find(|group| *group.name == *name).ok_or_else(|| unknown_group_error(name))
     }
 
     /// Returns an error message if a configured prefix is missing from the nodes' routing table.
@@ -187,7 +198,10 @@ impl NodeGroupRouter {
     /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
     /// machine, summed over all coordinators.
     pub fn suspend_count(&self) -> u32 {
-        self.coordinators().map(|coordinator| coordinator.suspend_count()).sum()
+        // Replaced coordinators count too, because callers take any change for a suspend.
+        let coordinators =
+            self.all.iter().flat_map(GroupVersions::all).flat_map(NodeGroup::coordinators);
+        coordinators.map(|coordinator| coordinator.suspend_count()).sum()
     }
 
     /// Checks that at least one group has no [problems](Self::group_problems), and otherwise
@@ -205,10 +219,9 @@ impl NodeGroupRouter {
 
     /// Returns the group that can lose the fewest nodes before it loses its quorum.
     pub fn weakest(&self) -> &NodeGroup {
-        self.all
-            .iter()
+        self.iter()
             .min_by_key(|group| group.voting() as i64 - group.quorum().size() as i64)
-            .unwrap_or(&self.all[0])
+            .unwrap_or(self.default_group())
     }
 
     /// Returns the reasons why `group` cannot grant some or all of its locks. Empty if it is
@@ -225,8 +238,7 @@ impl NodeGroupRouter {
 
     /// Returns the name and the problems of each group that has any.
     pub fn problems(&self) -> Vec<(&Arc<str>, Vec<String>)> {
-        self.all
-            .iter()
+        self.iter()
             .map(|group| (&group.name, self.group_problems(group)))
             .filter(|(_, reasons)| !reasons.is_empty())
             .collect()
@@ -237,9 +249,8 @@ impl NodeGroupRouter {
         let margin = |group: &NodeGroup| {
             group.coordinators().map(|coordinator| coordinator.observe()).min().unwrap_or_default()
         };
-        self.metrics().margins(self.all.iter().map(|group| (&*group.name, margin(group))));
-        self.all
-            .iter()
+        self.metrics().margins(self.iter().map(|group| (&*group.name, margin(group))));
+        self.iter()
             .for_each(|group| self.metrics().group_nodes(&group.name, group.quorum().listed()));
     }
 

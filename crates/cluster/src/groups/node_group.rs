@@ -14,6 +14,7 @@ use redlockd_engine::routing_table::affinity_key;
 
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
 use crate::node::membership::SharedMembershipState;
+use crate::node::routing::SharedRoutingTable;
 
 /// A set of Redis nodes that form quorums together and share a fencing counter.
 pub struct NodeGroup {
@@ -52,6 +53,23 @@ impl NodeGroup {
 
     pub(super) fn coordinators(&self) -> impl Iterator<Item = &Arc<Coordinator>> {
         self.shards.iter().map(|shard| &shard.coordinator)
+    }
+
+    /// Makes this group follow the proxy's routing table.
+    pub(super) fn attach_routing(&self, routing: &Arc<SharedRoutingTable>) {
+        for WorkerConnections { coordinator, membership } in &self.shards {
+            membership.iter().for_each(|membership| membership.attach_routing(routing));
+            coordinator.set_group(&self.name, routing);
+        }
+    }
+
+    /// Returns the name of each node, in configuration order.
+    #[doc(hidden)]
+    pub fn node_names(&self) -> Vec<Arc<str>> {
+        match &self.shards[0].membership {
+            Some(membership) => membership.node_names(),
+            None => self.first().addresses().cloned().collect(),
+        }
     }
 
     /// Returns the quorum of the group's nodes.

@@ -105,8 +105,10 @@ impl NodeGroupRouter {
         {
             return Err(MigrationStartError::Missing(group_unavailable(from)));
         }
-        if !mutant!("moves-begin-anywhere") && !self.all[0].propose_table(&routes, &next).await {
-            return Err(MigrationStartError::Missing(group_unavailable(&self.all[0])));
+        if !mutant!("moves-begin-anywhere")
+            && !self.default_group().propose_table(&routes, &next).await
+        {
+            return Err(MigrationStartError::Missing(group_unavailable(self.default_group())));
         }
         info!(
             prefix,
@@ -169,7 +171,8 @@ impl NodeGroupRouter {
             return Err(MigrationStartError::Missing(group_unavailable(target)));
         }
         let next = Arc::new(routes.force(prefix, lost, &target.name));
-        let arbiter = if *lost == self.all[0].name { target } else { &self.all[0] };
+        let arbiter =
+            if *lost == self.default_group().name { target } else { self.default_group() };
         if !arbiter.propose_table(&routes, &next).await {
             return Err(MigrationStartError::Missing(group_unavailable(arbiter)));
         }
@@ -275,7 +278,24 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
         });
     }
     try_join(from.first().probe_writes(), to.first().probe_writes()).await?;
+    check_hold_access(from, to).await?;
     try_join(from.first().probe_counter(), to.first().probe_counter()).await.map(drop)
+}
+
+/// Fails if `from` has long holds and the Redis user of `to` may not use the index of long holds.
+async fn check_hold_access(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuorum> {
+    let key_prefix = from.first().key_prefix();
+    let source = from.first().hold_store(key_prefix).await;
+    if !source.is_ok_and(|store| store.names().next().is_some()) {
+        return Ok(());
+    }
+    let Err(why) = to.first().hold_store(key_prefix).await else { return Ok(()) };
+    let said =
+        format!("cannot receive long holds: {why}; `redlockd check` lists missing permissions");
+    Err(NoQuorum {
+        needed: 0,
+        nodes: vec![NodeDiagnostic { node: format!("group {}", to.name).into(), said }],
+    })
 }
 
 fn group_unavailable(group: &NodeGroup) -> NoQuorum {

@@ -149,7 +149,7 @@ impl NodeGroupRouter {
         consumer: &impl ScanConsumer,
     ) -> Result<bool, String> {
         let mut has_quorum = true;
-        for group in &self.all {
+        for group in self.iter() {
             let rows = MovedLockFilter { router: self, group: &group.name, consumer };
             has_quorum &= match group.first().scan_in_background(rotation, started, &rows).await {
                 Ok(has_quorum) => has_quorum,
@@ -197,7 +197,7 @@ impl NodeGroupRouter {
             .map(|(name, _)| self.group_for(name).ok().map(|group| &group.name))
             .collect();
         // A group that serves none of the leases gets no request, since it may be slow or distant.
-        for group in &self.all {
+        for group in self.iter() {
             let ours =
                 leases.iter().enumerate().filter(|(at, _)| serving[*at] == Some(&group.name));
             let (indexes, ids): (Vec<usize>, Vec<LeaseId>) =
@@ -224,10 +224,11 @@ impl NodeGroupRouter {
     /// Returns each proxy's report of its waiting callers, for all groups of nodes. Omits reports
     /// that cannot be read.
     pub async fn waits(&self) -> Arc<[WaitReport]> {
-        if let [only] = &self.all[..] {
+        if self.all.len() == 1 {
+            let only = self.default_group();
             return only.first().waits().await;
         }
-        let reports = join_all(self.all.iter().map(|group| group.first().waits())).await;
+        let reports = join_all(self.iter().map(|group| group.first().waits())).await;
         reports.iter().flat_map(|reports| reports.iter().cloned()).collect()
     }
 

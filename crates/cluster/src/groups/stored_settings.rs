@@ -96,8 +96,7 @@ impl NodeGroup {
 impl NodeGroupRouter {
     /// Checks that every group's stored settings may be changed now.
     pub fn check_can_change_settings(&self) -> Result<(), SettingsError> {
-        self.all
-            .iter()
+        self.iter()
             .try_for_each(|group| group.settings_state()?.update(|view| view.check_can_change()))
     }
 
@@ -106,10 +105,10 @@ impl NodeGroupRouter {
     /// After [`SettingsError::NoQuorum`], the change might still take effect.
     pub async fn set_max_ttl(&self, max_ttl: Ttl) -> Result<(), SettingsError> {
         self.check_can_change_settings()?;
-        for group in &self.all {
+        for group in self.iter() {
             group.settings_state()?.update(|view| view.pin_max_ttl(max_ttl));
         }
-        for group in &self.all {
+        for group in self.iter() {
             group.wait_until_pins_are_stored().await?;
         }
         Ok(())
@@ -118,7 +117,6 @@ impl NodeGroupRouter {
     /// Returns the `max_ttl` that an operator has set, or `None` if the configured value applies.
     fn ttl_limit(&self) -> Option<Ttl> {
         let limits = self
-            .all
             .iter()
             .filter_map(|group| group.shards[0].membership.as_ref()?.pinned_max_ttl_ms());
         Ttl::from_millis(limits.min()?, Ttl::LONGEST)

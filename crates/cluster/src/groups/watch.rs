@@ -11,8 +11,8 @@ use redlockd_engine::lease::LockSelector;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::NoQuorum;
 use crate::coordinator::watch::{Watch, WatchEvent};
+use crate::coordinator::{Coordinator, NoQuorum};
 
 /// A subscription to lock events across groups. Dropping it ends the watch.
 pub struct MultiGroupWatch {
@@ -28,6 +28,7 @@ pub struct MultiGroupWatch {
 /// event.
 struct GroupWatch {
     group: Arc<str>,
+    coordinator: Arc<Coordinator>,
     watch: Watch,
     is_complete: bool,
 }
@@ -54,6 +55,11 @@ impl MultiGroupWatch {
     pub async fn next(&mut self) -> Result<WatchEvent, NoQuorum> {
         loop {
             let Some((at, event)) = self.next_group_event().await else {
+                if self.watches.iter().any(|part| part.coordinator.is_replaced()) {
+                    self.group_names.clear();
+                    self.update_groups()?;
+                    return Ok(WatchEvent::Gap("the proxy reloaded its node addresses".to_owned()));
+                }
                 if self.update_groups()? {
                     return Ok(WatchEvent::Gap(
                         "the watched locks migrated to another group".to_owned(),
@@ -85,16 +91,22 @@ impl MultiGroupWatch {
     }
 
     /// Waits for an event from any group and returns it with the watch's index. Returns `None` if
-    /// the routing table changed.
+    /// the routing table or the node addresses changed.
     async fn next_group_event(&mut self) -> Option<(usize, WatchEvent)> {
         let mut nexts = FuturesUnordered::new();
         for (at, part) in self.watches.iter_mut().enumerate() {
-            nexts.push(async move { (at, part.watch.next().await) });
+            nexts.push(async move {
+                tokio::select! {
+                    biased;
+                    Some(event) = part.watch.next() => Some((at, event)),
+                    () = part.coordinator.replaced() => None,
+                }
+            });
         }
         tokio::select! {
             biased;
             () = self.groups.routing.changed_since(self.changes) => None,
-            Some((at, Some(event))) = nexts.next() => Some((at, event)),
+            Some(event) = nexts.next() => event,
         }
     }
 
@@ -118,6 +130,7 @@ impl MultiGroupWatch {
         }
         let part = |group: &NodeGroup| GroupWatch {
             group: group.name.clone(),
+            coordinator: group.first().clone(),
             watch: group.first().watch(self.scope.clone()),
             is_complete: false,
         };

@@ -68,6 +68,17 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Time that clients spent waiting for a lock, whether or not they acquired it.",
     ),
     (
+        "redlock_waits_given_up_total",
+        MetricKind::Counter,
+        "Waits that ended without the lock, because the client timed out or cancelled.",
+    ),
+    (
+        "redlock_wait_retries_total",
+        MetricKind::Counter,
+        "Acquire attempts in which a waiting client found the lock still held, not counting the \
+         client's first attempt.",
+    ),
+    (
         "redlock_renewals_total",
         MetricKind::Counter,
         "Lease renewals, including moves of a lease to another session, by outcome.",
@@ -106,7 +117,7 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_file_rejected",
         MetricKind::Gauge,
-        "1 while the access control file or the TLS files on disk are invalid, so that the proxy \
+        "1 while the proxy rejects the configuration, access control or TLS files on disk, and \
          still uses their previous version.",
     ),
     (
@@ -185,6 +196,12 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         MetricKind::Gauge,
         "1 if the Redis server is usable: it is connected, responds and accepts writes. A node \
          that stores locks must also be allowed to vote.",
+    ),
+    (
+        "redlock_node_standby",
+        MetricKind::Gauge,
+        "1 if the node is a spare: it responds and is not in the node list, and the proxy has the \
+         address of every node that is.",
     ),
     (
         "redlock_node_quarantined",

@@ -7,13 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use metrics_exporter_prometheus::formatting::sanitize_label_value;
 use metrics_exporter_prometheus::{
     BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
+use parking_lot::Mutex;
 
 mod catalogue;
 mod labels;
+mod node;
 
 use catalogue::describe;
 pub use catalogue::{CATALOGUE, MetricKind};
@@ -21,6 +24,7 @@ pub use labels::{
     AttemptOutcome, LossReason, RenewalOutcome, RequestOutcome, Rpc, TlsHandshakeOutcome, WakeCause,
 };
 use labels::{FAILURES, outcomes};
+pub use node::NodeMetrics;
 
 const SECONDS: [f64; 16] = [
     0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.25, 0.5, 1.0,
@@ -42,6 +46,8 @@ pub struct Registry {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
     process: metrics_process::Collector,
+    /// The `node` labels whose series are rendered, or `None` for all.
+    node_labels: Mutex<Option<Vec<String>>>,
 }
 
 impl Registry {
@@ -57,7 +63,12 @@ impl Registry {
             .set_buckets_for_metric(full("redlock_fencing_batch_size"), &SIZES)?
             .build_recorder();
         let handle = recorder.handle();
-        let registry = Self { recorder, handle, process: metrics_process::Collector::default() };
+        let registry = Self {
+            recorder,
+            handle,
+            process: metrics_process::Collector::default(),
+            node_labels: Mutex::default(),
+        };
         registry.with_recorder(|| {
             registry.process.describe();
             describe();
@@ -93,7 +104,20 @@ impl Registry {
     /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         self.with_recorder(|| self.process.collect());
-        self.handle.render()
+        let text = self.handle.render();
+        let Some(labels) = &*self.node_labels.lock() else { return text };
+        let is_shown = |line: &&str| {
+            !line.contains("{node=\"") || labels.iter().any(|label| line.contains(label))
+        };
+        text.split_inclusive('\n').filter(is_shown).collect()
+    }
+
+    /// Hides the series of all Redis servers but those at `addresses`, so that a removed server
+    /// raises no alert. The Prometheus recorder cannot delete a series.
+    #[doc(hidden)]
+    pub fn show_only_servers(&self, addresses: impl Iterator<Item = String>) {
+        let label = |address: String| format!("{{node=\"{}\"", sanitize_label_value(&address));
+        *self.node_labels.lock() = Some(addresses.map(label).collect());
     }
 
     /// Moves histogram samples into their buckets. Call this at least once a second to bound memory
@@ -134,6 +158,8 @@ pub struct Metrics {
     hold_seconds: Histogram,
     wait_seconds: Histogram,
     waiters: Gauge,
+    wait_retries: Counter,
+    waits_given_up: Counter,
     handovers: Counter,
     wakeups: Vec<Counter>,
     hints: Counter,
@@ -146,7 +172,7 @@ pub struct Metrics {
     handshakes: Vec<Counter>,
     access_refusals: [Counter; 2],
     access_version: Gauge,
-    files_rejected: [Gauge; 2],
+    files_rejected: [Gauge; 3],
     audit_dropped: Counter,
     spans_dropped: Counter,
     certificate_expiry: Gauge,
@@ -198,6 +224,8 @@ impl Metrics {
             hold_seconds: histogram!("redlock_hold_duration_seconds"),
             wait_seconds: histogram!("redlock_wait_duration_seconds"),
             waiters: gauge!("redlock_waiters"),
+            waits_given_up: counter!("redlock_waits_given_up_total"),
+            wait_retries: counter!("redlock_wait_retries_total"),
             handovers: counter!("redlock_handovers_total"),
             wakeups: per_label(
                 WakeCause::ALL,
@@ -223,7 +251,7 @@ impl Metrics {
             access_refusals: ["false", "true"]
                 .map(|enforced| counter!("redlock_access_refusals_total", "enforced" => enforced)),
             access_version: gauge!("redlock_access_version"),
-            files_rejected: ["access", "tls"]
+            files_rejected: ["access", "tls", "config"]
                 .map(|file| gauge!("redlock_file_rejected", "file" => file)),
             audit_dropped: counter!("redlock_audit_dropped_total"),
             spans_dropped: counter!("redlock_spans_dropped_total"),
@@ -316,6 +344,27 @@ impl Metrics {
     pub fn wait_ends(&self, waited: Duration) {
         self.waiters.decrement(1.0);
         self.wait_seconds.record(waited);
+    }
+
+    /// Records that a client has left a wait queue, and will continue its wait.
+    pub(crate) fn wait_pauses(&self) {
+        self.waiters.decrement(1.0);
+    }
+
+    /// Counts a client that timed out or cancelled while it waited for a lock.
+    pub(crate) fn wait_given_up(&self) {
+        self.waits_given_up.increment(1);
+    }
+
+    /// Counts an attempt in which a waiter found its lock still held.
+    pub(crate) fn wait_retry(&self) {
+        self.wait_retries.increment(1);
+    }
+
+    /// Sets the gauge that shows whether the last reload rejected the configuration file.
+    #[doc(hidden)]
+    pub fn config_rejected(&self, is_rejected: bool) {
+        self.files_rejected[2].set(u8::from(is_rejected));
     }
 
     /// Records the outcome of a lease renewal.
@@ -439,154 +488,6 @@ impl Metrics {
     }
 }
 
-/// The metric handles of one Redis server.
-#[derive(Clone)]
-pub struct NodeMetrics {
-    address: Arc<str>,
-    batch_seconds: Histogram,
-    connect_seconds: Histogram,
-    batch_size: Histogram,
-    errors: Vec<(&'static str, Counter)>,
-    up: Gauge,
-    restarts: Counter,
-    quarantined: Vec<(&'static str, Gauge)>,
-    votes_lost: Counter,
-    holds_restored: Counter,
-    clock_offset: Gauge,
-    clock_drift: Gauge,
-    listening: Gauge,
-}
-
-/// The values of the `reason` label of `redlock_node_quarantined`.
-const NO_VOTE_REASONS: [&str; 7] =
-    ["missing", "restarted", "clock", "suspect", "joining", "foreign", "out_named"];
-
-/// The values of the `kind` label of `redlock_node_errors_total`.
-const NODE_ERRORS: [&str; 12] = [
-    "timeout",
-    "silent",
-    "down",
-    "connection_lost",
-    "unfit",
-    "no_vote",
-    "suspended",
-    "mailbox_full",
-    "server_error",
-    "not_awaited",
-    "not_published",
-    "connect",
-];
-
-impl NodeMetrics {
-    fn new(address: &Arc<str>) -> Self {
-        let label = || Label::new("node", address.to_string());
-        let error = |kind: &'static str| {
-            (
-                kind,
-                counter!(
-                    "redlock_node_errors_total",
-                    vec![label(), Label::from_static_parts("kind", kind)]
-                ),
-            )
-        };
-        let seconds = |op: &'static str| {
-            histogram!(
-                "redlock_node_request_duration_seconds",
-                vec![label(), Label::from_static_parts("op", op)]
-            )
-        };
-        let quarantined = |reason: &'static str| {
-            (
-                reason,
-                gauge!(
-                    "redlock_node_quarantined",
-                    vec![label(), Label::from_static_parts("reason", reason)]
-                ),
-            )
-        };
-        Self {
-            address: address.clone(),
-            batch_seconds: seconds("batch"),
-            connect_seconds: seconds("connect"),
-            batch_size: histogram!("redlock_node_batch_size", vec![label()]),
-            errors: NODE_ERRORS.into_iter().map(error).collect(),
-            up: gauge!("redlock_node_up", vec![label()]),
-            restarts: counter!("redlock_node_restarts_total", vec![label()]),
-            quarantined: NO_VOTE_REASONS.into_iter().map(quarantined).collect(),
-            votes_lost: counter!("redlock_node_votes_lost_total", vec![label()]),
-            holds_restored: counter!("redlock_node_holds_restored_total", vec![label()]),
-            clock_offset: gauge!("redlock_node_clock_offset_seconds", vec![label()]),
-            clock_drift: gauge!("redlock_node_clock_drift_ratio", vec![label()]),
-            listening: gauge!("redlock_node_listening", vec![label()]),
-        }
-    }
-
-    /// Returns the server's address, without credentials.
-    pub fn address(&self) -> &str {
-        &self.address
-    }
-
-    /// Records the number of operations and the duration of a completed call to this server.
-    pub fn call(&self, operations: usize, took: Duration) {
-        self.batch_seconds.record(took);
-        self.batch_size.record(operations as f64);
-    }
-
-    /// Records how long it took to connect to the Redis server, and whether the server had
-    /// restarted.
-    ///
-    /// The time includes reading the server's identity and settings.
-    pub fn connected(&self, took: Duration, restarted: bool) {
-        self.connect_seconds.record(took);
-        self.restarts.increment(u64::from(restarted));
-    }
-
-    /// Counts an error of the given kind. Unknown kinds are ignored.
-    pub fn error(&self, kind: &'static str) {
-        if let Some((_, counter)) = self.errors.iter().find(|(known, _)| *known == kind) {
-            counter.increment(1);
-        }
-    }
-
-    /// Sets the reason why the node cannot vote, or clears it with `None`.
-    pub fn no_vote(&self, reason: Option<&'static str>) {
-        for (known, gauge) in &self.quarantined {
-            gauge.set(f64::from(u8::from(Some(*known) == reason)));
-        }
-    }
-
-    /// Counts a successful reply that was ignored because the node was not allowed to vote.
-    pub fn vote_lost(&self) {
-        self.votes_lost.increment(1);
-    }
-
-    /// Counts long holds (lock keys that outlive their lease) that were copied to the node at the
-    /// end of its recovery from data loss.
-    pub(crate) fn holds_restored(&self, holds: u64) {
-        self.holds_restored.increment(holds);
-    }
-
-    /// Sets the gauges for the node's clock offset, in seconds, and clock drift, in seconds per
-    /// second.
-    ///
-    /// Called before a scrape. `None` leaves a gauge unchanged.
-    pub fn clock(&self, offset: Option<f64>, drift: Option<f64>) {
-        offset.iter().for_each(|seconds| self.clock_offset.set(*seconds));
-        drift.iter().for_each(|ratio| self.clock_drift.set(*ratio));
-    }
-
-    /// Sets the gauge that shows whether the proxy is subscribed to this node's lock release
-    /// notifications.
-    pub fn set_subscribed(&self, subscribed: bool) {
-        self.listening.set(f64::from(u8::from(subscribed)));
-    }
-
-    /// Sets the gauge that shows whether the Redis server is usable.
-    pub fn up(&self, up: bool) {
-        self.up.set(f64::from(u8::from(up)));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -648,7 +549,7 @@ mod tests {
             NodeErrorKind::ServerError(text()),
             NodeErrorKind::NotAwaited,
         ] {
-            assert!(NODE_ERRORS.contains(&kind.label()), "{kind:?}");
+            assert!(node::NODE_ERRORS.contains(&kind.label()), "{kind:?}");
         }
     }
 }

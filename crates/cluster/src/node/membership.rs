@@ -4,7 +4,7 @@
 //! The rules are in `redlockd_engine::membership`.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -49,6 +49,8 @@ pub struct SharedMembershipState {
     /// `seen_route_changes` is the table's change count at the last sync.
     routing: OnceLock<Arc<SharedRoutingTable>>,
     seen_route_changes: AtomicU64,
+    /// Whether the proxy has switched to other node addresses, and no longer writes from this view.
+    is_read_only: AtomicBool,
 }
 
 struct ServerIdentity {
@@ -83,6 +85,7 @@ impl SharedMembershipState {
             probe_requests,
             routing: OnceLock::new(),
             seen_route_changes: AtomicU64::new(0),
+            is_read_only: AtomicBool::new(false),
         })
     }
 
@@ -115,6 +118,17 @@ impl SharedMembershipState {
     pub(crate) fn quorum(&self) -> Quorum {
         Quorum::from_bits(self.quorum.load(Ordering::Relaxed))
             .expect("the bits of a quorum are never zero")
+    }
+
+    /// Stops updating membership records from this view. Otherwise the view could bring back a
+    /// server that has been replaced.
+    pub(crate) fn stop_writing(&self) {
+        self.is_read_only.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the names of the configured nodes, in configuration order.
+    pub(crate) fn node_names(&self) -> Vec<Arc<str>> {
+        self.members().node_names().to_vec()
     }
 
     /// Applies the `nodes.failover_margin` setting. See [`MembershipView::set_failover_margin`].
@@ -496,7 +510,10 @@ impl MembershipHandle {
     }
 
     pub(super) fn settings_in_use(&self) -> SettingFlags {
-        self.membership.members().settings_in_use()
+        match self.membership.is_read_only.load(Ordering::Relaxed) {
+            true => SettingFlags::default(),
+            false => self.membership.members().settings_in_use(),
+        }
     }
 
     pub(super) fn previous_quorum(&self) -> Option<Quorum> {
@@ -530,6 +547,9 @@ impl MembershipHandle {
         now: Instant,
         fresh: impl FnOnce() -> u128,
     ) -> Option<MembershipRecordChange> {
+        if self.membership.is_read_only.load(Ordering::Relaxed) {
+            return None;
+        }
         let mut members = self.membership.members();
         let change = members.due_change(self.node, self.membership.since_epoch(now), fresh)?;
         members.on_change(self.node, &change);

@@ -66,8 +66,8 @@ impl MembershipView {
     fn missing_addresses_message(&self) -> String {
         let stored = &self.lists.current.names;
         format!(
-            "unfit: the cluster's stored node list is {}, and this proxy's configured list differs \
-             in {}. The proxy needs the addresses of a majority of the stored list; correct \
+            "unfit: the node list in effect is {}, and the list in this proxy's file differs \
+             in {}. The proxy needs the addresses of a majority of the list in effect; correct \
              nodes.urls or nodes.names",
             stored.join(", "),
             reconfiguration::difference(&self.cluster.nodes, stored).join(", "),
@@ -80,8 +80,8 @@ impl MembershipView {
         if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
             return VoteStatus::Foreign(
                 format!(
-                    "standby: the node is not in the stored node list ({}); add it with `redlockd \
-                     nodes set`, or remove it from nodes.urls",
+                    "{STANDBY}: the node is not in the node list in effect ({}), and votes only \
+                     after `redlockd nodes set` has added it",
                     list.names.join(", ")
                 )
                 .into(),

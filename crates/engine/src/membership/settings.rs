@@ -67,7 +67,7 @@ impl fmt::Display for SettingChangeBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OtherProxies => {
-                f.write_str("waiting until no running proxy is configured with the stored value")
+                f.write_str("waiting until no running proxy is configured with the value in effect")
             }
             Self::Migration => f.write_str("waiting for a prefix migration to end"),
             Self::Leases(_) => f.write_str("waiting for earlier leases to expire"),
@@ -109,8 +109,8 @@ impl fmt::Display for SettingsError {
             }
             Self::NotConfigured(name, configured) => write!(
                 f,
-                "node {name:?} is not one of this proxy's nodes ({}); add its URL to nodes.urls on \
-                 every proxy first",
+                "node {name:?} is not one of this proxy's nodes ({}); add its URL to nodes.urls in \
+                 every proxy's configuration file, and wait a few seconds for the reload",
                 configured.join(", ")
             ),
             Self::Unreachable(name) => {
@@ -138,6 +138,12 @@ impl fmt::Display for SettingsError {
 impl std::error::Error for SettingsError {}
 
 impl MembershipView {
+    /// Returns the names of the configured nodes, in configuration order.
+    #[doc(hidden)]
+    pub fn node_names(&self) -> &[Arc<str>] {
+        &self.cluster.nodes
+    }
+
     /// Returns the settings whose value on the nodes this proxy intends to replace with its
     /// configured value. The replacement waits until no other proxy uses the stored value.
     pub fn wanted_changes(&self) -> SettingFlags {
@@ -296,6 +302,23 @@ impl StoredSettings {
     /// Returns the node list that an operator has set, or else the stored one.
     pub fn target_nodes(&self) -> &[Arc<str>] {
         self.pinned_nodes.as_ref().unwrap_or(&self.nodes)
+    }
+
+    /// Returns the number of nodes to add or remove in order to reach [`Self::target_nodes`].
+    #[doc(hidden)]
+    pub fn steps_left(&self) -> usize {
+        reconfiguration::difference(&self.nodes, self.target_nodes()).len()
+    }
+
+    /// Returns the earliest time from now at which the last step of the node list change starts.
+    /// `None` if no step is left, or if the next one waits for more than time.
+    #[doc(hidden)]
+    pub fn last_step_in(&self) -> Option<Duration> {
+        let later_steps = u32::try_from(self.steps_left()).ok()?.checked_sub(1)?;
+        match self.list_change.as_ref()? {
+            SettingChangeBlocker::Leases(left) => Some(*left + later_steps * 2 * self.max_ttl),
+            _ => None,
+        }
     }
 
     /// Returns whether this proxy's configured node list differs from [`Self::target_nodes`].

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{MembershipRecordState, MembershipView};
-use crate::membership_record::RecoveryReason;
+use crate::membership_record::{RecoveryReason, STANDBY};
 use crate::quorum::NodeIndex;
 
 /// The value reported as the time until a node can vote, if that wait cannot start because the
@@ -68,6 +68,12 @@ impl VoteStatus {
             }
             _ => None,
         }
+    }
+
+    /// Returns whether the node is a spare: configured, but not in the stored node list.
+    #[doc(hidden)]
+    pub fn is_standby(&self) -> bool {
+        matches!(self, Self::Foreign(why) if why.starts_with(STANDBY))
     }
 
     /// Returns whether the node's quarantine cannot start, because the server that it replaced

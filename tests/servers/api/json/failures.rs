@@ -173,3 +173,23 @@ async fn access_failures_return_401_or_403() {
     );
     take(&known, "orders/1");
 }
+
+#[tokio::test]
+async fn a_stream_reports_invalid_headers_in_its_last_message() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    for (header, code) in [
+        ("connect-content-encoding: zstd", "unimplemented"),
+        ("connect-timeout-ms: soon", "invalid_argument"),
+        ("connect-protocol-version: 2", "invalid_argument"),
+    ] {
+        let content_type = "content-type: application/connect+json";
+        let options = ["--header", content_type, "--header", header, &proxy.url()];
+        let output = curl(&options, "LockService/Watch", "{}").output().unwrap().stdout;
+        let end = format!(r#"{{"error":{{"code":"{code}""#);
+        assert_contains(
+            &String::from_utf8_lossy(&output),
+            &[" 200 ", content_type, "\r\n\x02", &end],
+        );
+    }
+}

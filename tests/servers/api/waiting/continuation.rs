@@ -80,3 +80,34 @@ async fn abandon_ends_a_wait_or_returns_the_lease_but_never_takes_a_free_lock() 
     release(&mut client, &found.lock_id).await;
     cluster.wait_for_no_keys().await;
 }
+
+#[tokio::test]
+async fn the_attempts_of_one_wait_are_reported_as_one() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("a") }).await;
+    let further_wait = seconds(3_600);
+    for number in 1..=2 {
+        let waited = (number > 1).then(|| seconds(20)).flatten();
+        let part = AcquireRequest { wait: millis(50), waited, further_wait, ..attempt(number) };
+        contended(&mut client, part).await;
+    }
+    let last = AcquireRequest { waited: seconds(40), further_wait, ..attempt(3) };
+    let last = start_waiting(&proxy, last).await;
+    let waiter = until("the waiter's report", || async {
+        get(&mut proxy.client().await, "a").await.line.pop()
+    })
+    .await;
+    assert!(std_duration(waiter.waits_still) > std_duration(further_wait), "{waiter:?}");
+    release(&mut client, &held.lock_id).await;
+    assert!(matches!(last.await.unwrap(), Ok(Outcome::Granted(_))));
+    assert!(!run(&proxy, &["history", "a"]).stdout.contains("refused"));
+    assert_eq!(proxy.metric("redlock_wait_duration_seconds_count").await, 1.0);
+    assert!(proxy.metric("redlock_wait_duration_seconds_sum").await >= 40.0);
+    assert_eq!(proxy.metric("redlock_waits_given_up_total").await, 0.0);
+
+    contended(&mut client, AcquireRequest { wait: millis(50), ..request_for("a") }).await;
+    assert_contains(&run(&proxy, &["history", "a"]).stdout, &["refused"]);
+    assert_eq!(proxy.metric("redlock_waits_given_up_total").await, 1.0);
+}

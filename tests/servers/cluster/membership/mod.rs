@@ -1,5 +1,6 @@
 //! Tests which nodes may vote after replacement, bootstrap, power loss and clock steps, and that
 //! fencing tokens survive the loss of their counter.
+mod address_reload;
 mod clock;
 mod counter;
 mod eviction;

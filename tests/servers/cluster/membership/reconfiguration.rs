@@ -67,7 +67,7 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     granted(&mut new.client().await, lease_for("early", 5)).await;
     assert_contains(
         &run(&new, &["nodes"]).stdout,
-        &["standby", "stored node list: n1,n2,n3;", "redlockd nodes set n1,n2,n3,n4"],
+        &["standby", "node list in effect: n1,n2,n3;", "redlockd nodes set n1,n2,n3,n4"],
     );
     assert_eq!(stored_nodes(&cluster.nodes[0]), "n1,n2,n3");
 
@@ -209,7 +209,7 @@ async fn resize_under_load(has_quorum_counter: bool) {
             assert_eq!(done.code, 0, "{}", done.stderr);
             assert_contains(
                 &done.stdout,
-                &["step 2, 10s later", &format!("stored node list: {list}\n")],
+                &["step 2, 10s later", &format!("node list in effect: {list}\n")],
             );
             assert_eq!(stored_nodes(&cluster.nodes[2]), list);
             assert!(grants.count.load(Ordering::Relaxed) > before);
@@ -251,7 +251,7 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
     .await;
     assert_contains(
         &check_output(&cluster),
-        &[" standby\n", "stored node list: n1;", "warning settings"],
+        &[" standby\n", "node list in effect: n1;", "warning settings"],
     );
     assert!(!check_output(&cluster).contains("no-marker"));
     let secret_url = cluster.nodes[1].url().replace("redis://", "redis://:hunter2@");
@@ -307,10 +307,10 @@ async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
     );
 
     let done = run_in_background(&proxy, &["limits", "set", "--max-ttl", "4s"]).await;
-    assert_contains(&done.stdout, &["stored max_ttl: 4s\n"]);
+    assert_contains(&done.stdout, &["max_ttl in effect: 4s\n"]);
     assert!(cluster.nodes.iter().all(|node| record(node).unwrap().max_ttl_ms == 4_000));
     assert_contains(
         &check_output(&cluster),
-        &["the set max_ttl is 4s, but the configuration has 5m. Update"],
+        &["the max_ttl in effect is 4s, but this proxy's file has 5m. Update"],
     );
 }

@@ -34,35 +34,44 @@ mod writer_intent;
 /// Runs an acquire request until the lock is granted, the wait ends or the caller cancels. Sends
 /// the result to `answer`.
 pub(crate) async fn run(
-    coordinator: Arc<Coordinator>,
-    spec: KeyRequest,
+    mut coordinator: Arc<Coordinator>,
+    mut spec: KeyRequest,
     mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) {
     if spec.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
         return drop(answer.send(Err(cancelled_request::not_granted())));
     }
-    let may_skip_queue = spec.keys.is_none() && (spec.is_retry() || !spec.caller.holds.is_empty());
-    let early = if may_skip_queue {
-        Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await
-    } else {
-        None
-    };
-    let outcome = if let Some(grant) = early {
-        Some(Ok(grant))
-    } else if let Some(keys) = &spec.keys {
-        Box::pin(multi_key::run(&coordinator, &spec, keys, &mut answer)).await
-    } else if spec.wait.is_zero() {
-        let mut outcome = match cached_refusal(&coordinator, &spec) {
-            Some(held) => Some(Err(held)),
-            None => no_wait::acquire(&coordinator, &spec, &mut answer).await,
+    let outcome = loop {
+        let may_skip_queue =
+            spec.keys.is_none() && (spec.is_retry() || !spec.caller.holds.is_empty());
+        let early = if may_skip_queue {
+            Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await
+        } else {
+            None
         };
-        if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
-            *line = coordinator.wait_queues.view(&spec.name);
+        let outcome = if let Some(grant) = early {
+            Some(Ok(grant))
+        } else if let Some(keys) = &spec.keys {
+            Box::pin(multi_key::run(&coordinator, &spec, keys, &mut answer)).await
+        } else if spec.wait.is_zero() {
+            let mut outcome = match cached_refusal(&coordinator, &spec) {
+                Some(held) => Some(Err(held)),
+                None => no_wait::acquire(&coordinator, &spec, &mut answer).await,
+            };
+            if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
+                *line = coordinator.wait_queues.view(&spec.name);
+            }
+            outcome
+        } else {
+            // Boxed so that non-waiting requests do not pay for the size of the wait future.
+            Box::pin(retry_loop::wait(&coordinator, &spec, &mut answer)).await
+        };
+        let was_interrupted = matches!(outcome, Some(Err(AcquireFailure::Draining)));
+        // A multi-key request moves as a whole, so its keys do not move one by one.
+        if !(was_interrupted && coordinator.is_replaced()) || spec.is_part {
+            break outcome;
         }
-        outcome
-    } else {
-        // Boxed so that non-waiting requests do not pay for the size of the wait future.
-        Box::pin(retry_loop::wait(&coordinator, &spec, &mut answer)).await
+        (coordinator, spec.is_requeued) = (coordinator.latest().clone(), true);
     };
     if let Some(outcome) = outcome {
         // If the caller is gone, `send` returns the grant, and dropping it releases the lock.

@@ -494,5 +494,5 @@ fn acquire(
     spec: KeyRequest,
 ) -> BoxFuture<'static, Result<Grant, AcquireFailure>> {
     let coordinator = coordinator.clone();
-    Box::pin(async move { coordinator.acquire_key(spec).await })
+    Box::pin(async move { coordinator.acquire_key(KeyRequest { is_part: true, ..spec }).await })
 }

@@ -75,7 +75,7 @@ async fn retry(
         tokio::select! {
             biased;
             () = answer.closed() => return AttemptResult::Abandoned,
-            () = coordinator.draining.cancelled() => return AttemptResult::Failed(AcquireFailure::Draining),
+            () = coordinator.waits_end() => return AttemptResult::Failed(AcquireFailure::Draining),
             () = coordinator.deadline(spec.deadline) => return AttemptResult::Failed(AcquireFailure::Deadline),
             () = coordinator.env.sleep_until(coordinator.now() + delay) => {}
         }

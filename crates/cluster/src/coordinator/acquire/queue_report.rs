@@ -120,7 +120,10 @@ fn build_report(
             owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
             since_ms: wall_ms.saturating_sub(whole_millis(waited)),
             waited_ms: whole_millis(waited),
-            more_ms: whole_millis(wait.saturating_sub(now.saturating_duration_since(*received))),
+            more_ms: whole_millis(
+                wait.saturating_sub(now.saturating_duration_since(*received))
+                    + waiter.spec.further_wait,
+            ),
             mode: *mode,
             any_slot: *slots > 1,
             refuses: caller.refuses,

@@ -95,6 +95,8 @@ pub struct AcquireOptions {
     /// Whether to cancel the earlier attempts of this request. The lock is then granted only if one
     /// of them already holds it.
     pub abandon: bool,
+    /// The time for which the caller will keep waiting in later attempts of the request.
+    pub further_wait: Duration,
 }
 
 /// An acquire request inside the coordinator: a whole request, or one key of a multi-key request.
@@ -124,6 +126,11 @@ pub(crate) struct KeyRequest {
     pub migration_role: GroupMigrationRole,
     pub waited: Duration,
     pub abandon: bool,
+    pub further_wait: Duration,
+    /// Whether this is the request for one key of a multi-key request.
+    pub is_part: bool,
+    /// Whether the request has already waited at a coordinator that has since been replaced.
+    pub is_requeued: bool,
     /// The secret part of the lock value, shared by all keys of one hierarchical lock name. `None`
     /// generates a random secret for each attempt.
     pub lease_key: Option<LeaseSecret>,
@@ -152,6 +159,9 @@ impl KeyRequest {
             migration_role: spec.half,
             waited: options.waited,
             abandon: options.abandon,
+            further_wait: options.further_wait,
+            is_part: false,
+            is_requeued: false,
             lease_key: None,
             retries_split_vote: true,
         }

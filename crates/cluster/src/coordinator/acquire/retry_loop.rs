@@ -69,13 +69,28 @@ pub(crate) async fn wait(
         }
     }
     let now = coordinator.env.now();
-    let waited = now - spec.received;
-    coordinator.metrics.wait_ends(waited);
+    let waited = spec.total_wait(now);
+    // A wait that continues in another request or at another coordinator is reported at its end.
+    let continues = match &outcome {
+        Some(Err(AcquireFailure::Contended { .. })) => !spec.further_wait.is_zero(),
+        Some(Err(AcquireFailure::Draining)) => coordinator.is_replaced(),
+        _ => false,
+    };
+    match continues {
+        true => coordinator.metrics.wait_pauses(),
+        false => coordinator.metrics.wait_ends(waited),
+    }
     if let Some(recorder) = spec.trace.recorder() {
         let until = if let Some(Ok(grant)) = &outcome { grant.started() } else { now };
         recorder.ended(TraceSpan::WaitQueue, spec.received, until);
     }
-    if !matches!(outcome, Some(Ok(_))) {
+    if !continues && !matches!(outcome, Some(Ok(_))) {
+        if matches!(
+            outcome,
+            None | Some(Err(AcquireFailure::Contended { .. } | AcquireFailure::Deadline))
+        ) {
+            coordinator.metrics.wait_given_up();
+        }
         // Record a wait for a subtree key under the name of the subtree's root.
         let name = spec.name.subtree_root().and_then(|top| LockName::new(top).ok());
         let why = outcome
@@ -184,6 +199,11 @@ async fn wait_in_queue(
                     AttemptResult::Failed(failure) => failure,
                 };
                 queue.failed(&failure);
+                if matches!(failure, AcquireFailure::Contended { .. })
+                    && (schedule.has_attempted || !spec.waited.is_zero())
+                {
+                    coordinator.metrics.wait_retry();
+                }
                 schedule.has_attempted = true;
                 schedule.has_seen_holder |= failure.shows_holder();
                 writer_intent.on_refusal(&failure);
@@ -205,7 +225,7 @@ async fn wait_in_queue(
         tokio::select! {
             biased;
             () = answer.closed() => return None,
-            () = coordinator.draining.cancelled() => return Some(Err(AcquireFailure::Draining)),
+            () = coordinator.waits_end() => return Some(Err(AcquireFailure::Draining)),
             () = coordinator.deadline(deadline) => return Some(Err(AcquireFailure::Deadline)),
             () = queue.woken() => {}
             () = coordinator.deadline(until) => {}

@@ -378,9 +378,10 @@ impl WaitQueueGuard {
         let (ticket, is_first) = {
             let mut queues = coordinator.wait_queues.queues();
             let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap_or(i64::MAX);
-            let since_us =
-                micros(coordinator.now().saturating_duration_since(coordinator.wait_queues.epoch))
-                    - micros(spec.waited);
+            let now = coordinator.now();
+            let waited = if spec.is_requeued { spec.total_wait(now) } else { spec.waited };
+            let since_us = micros(now.saturating_duration_since(coordinator.wait_queues.epoch))
+                - micros(waited);
             let ticket =
                 queues.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
             (ticket, queues.len(&spec.name) == 1)

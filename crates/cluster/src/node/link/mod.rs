@@ -466,6 +466,25 @@ impl NodeLink {
         }
     }
 
+    /// Runs the connection like [`Self::run`] until `stop` completes and no call is in flight.
+    /// Later operations fail at once.
+    #[doc(hidden)]
+    pub async fn run_until(&self, stop: impl Future<Output = ()>) {
+        let idle = async {
+            stop.await;
+            while self.state().in_flight > 0 {
+                self.env.sleep_until(self.env.now() + STALL_GRACE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.run() => {}
+            () = idle => {}
+        }
+        let why = "the proxy has reloaded its node addresses; retry";
+        self.mailbox.set_reach(Reachability::Down(why.into()), self.env.now());
+    }
+
     /// Connects to the Redis server and checks that it can serve as a node. The error says whether
     /// it is unreachable or unsuitable.
     async fn open(&self) -> Result<Box<dyn Connection>, Reachability> {

@@ -1,0 +1,161 @@
+//! The metrics of one Redis server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
+
+/// The metric handles of one Redis server.
+#[derive(Clone)]
+pub struct NodeMetrics {
+    address: Arc<str>,
+    batch_seconds: Histogram,
+    connect_seconds: Histogram,
+    batch_size: Histogram,
+    errors: Vec<(&'static str, Counter)>,
+    up: Gauge,
+    standby: Gauge,
+    restarts: Counter,
+    quarantined: Vec<(&'static str, Gauge)>,
+    votes_lost: Counter,
+    holds_restored: Counter,
+    clock_offset: Gauge,
+    clock_drift: Gauge,
+    listening: Gauge,
+}
+
+/// The values of the `reason` label of `redlock_node_quarantined`.
+const NO_VOTE_REASONS: [&str; 7] =
+    ["missing", "restarted", "clock", "suspect", "joining", "foreign", "out_named"];
+
+/// The values of the `kind` label of `redlock_node_errors_total`.
+pub(super) const NODE_ERRORS: [&str; 12] = [
+    "timeout",
+    "silent",
+    "down",
+    "connection_lost",
+    "unfit",
+    "no_vote",
+    "suspended",
+    "mailbox_full",
+    "server_error",
+    "not_awaited",
+    "not_published",
+    "connect",
+];
+
+impl NodeMetrics {
+    pub(super) fn new(address: &Arc<str>) -> Self {
+        let label = || Label::new("node", address.to_string());
+        let error = |kind: &'static str| {
+            (
+                kind,
+                counter!(
+                    "redlock_node_errors_total",
+                    vec![label(), Label::from_static_parts("kind", kind)]
+                ),
+            )
+        };
+        let seconds = |op: &'static str| {
+            histogram!(
+                "redlock_node_request_duration_seconds",
+                vec![label(), Label::from_static_parts("op", op)]
+            )
+        };
+        let quarantined = |reason: &'static str| {
+            (
+                reason,
+                gauge!(
+                    "redlock_node_quarantined",
+                    vec![label(), Label::from_static_parts("reason", reason)]
+                ),
+            )
+        };
+        Self {
+            address: address.clone(),
+            batch_seconds: seconds("batch"),
+            connect_seconds: seconds("connect"),
+            batch_size: histogram!("redlock_node_batch_size", vec![label()]),
+            errors: NODE_ERRORS.into_iter().map(error).collect(),
+            up: gauge!("redlock_node_up", vec![label()]),
+            standby: gauge!("redlock_node_standby", vec![label()]),
+            restarts: counter!("redlock_node_restarts_total", vec![label()]),
+            quarantined: NO_VOTE_REASONS.into_iter().map(quarantined).collect(),
+            votes_lost: counter!("redlock_node_votes_lost_total", vec![label()]),
+            holds_restored: counter!("redlock_node_holds_restored_total", vec![label()]),
+            clock_offset: gauge!("redlock_node_clock_offset_seconds", vec![label()]),
+            clock_drift: gauge!("redlock_node_clock_drift_ratio", vec![label()]),
+            listening: gauge!("redlock_node_listening", vec![label()]),
+        }
+    }
+
+    /// Returns the server's address, without credentials.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Records the number of operations and the duration of a completed call to this server.
+    pub fn call(&self, operations: usize, took: Duration) {
+        self.batch_seconds.record(took);
+        self.batch_size.record(operations as f64);
+    }
+
+    /// Records how long it took to connect to the Redis server, and whether the server had
+    /// restarted.
+    ///
+    /// The time includes reading the server's identity and settings.
+    pub fn connected(&self, took: Duration, restarted: bool) {
+        self.connect_seconds.record(took);
+        self.restarts.increment(u64::from(restarted));
+    }
+
+    /// Counts an error of the given kind. Unknown kinds are ignored.
+    pub fn error(&self, kind: &'static str) {
+        if let Some((_, counter)) = self.errors.iter().find(|(known, _)| *known == kind) {
+            counter.increment(1);
+        }
+    }
+
+    /// Sets the reason why the node cannot vote, or clears it with `None`.
+    pub fn no_vote(&self, reason: Option<&'static str>) {
+        for (known, gauge) in &self.quarantined {
+            gauge.set(f64::from(u8::from(Some(*known) == reason)));
+        }
+    }
+
+    /// Counts a successful reply that was ignored because the node was not allowed to vote.
+    pub fn vote_lost(&self) {
+        self.votes_lost.increment(1);
+    }
+
+    /// Counts long holds (lock keys that outlive their lease) that were copied to the node at the
+    /// end of its recovery from data loss.
+    pub(crate) fn holds_restored(&self, holds: u64) {
+        self.holds_restored.increment(holds);
+    }
+
+    /// Sets the gauges for the node's clock offset, in seconds, and clock drift, in seconds per
+    /// second.
+    ///
+    /// Called before a scrape. `None` leaves a gauge unchanged.
+    pub fn clock(&self, offset: Option<f64>, drift: Option<f64>) {
+        offset.iter().for_each(|seconds| self.clock_offset.set(*seconds));
+        drift.iter().for_each(|ratio| self.clock_drift.set(*ratio));
+    }
+
+    /// Sets the gauge that shows whether the proxy is subscribed to this node's lock release
+    /// notifications.
+    pub fn set_subscribed(&self, subscribed: bool) {
+        self.listening.set(f64::from(u8::from(subscribed)));
+    }
+
+    /// Sets the gauge that shows whether the node is a spare that the group does not need.
+    pub(crate) fn spare(&self, is_spare: bool) {
+        self.standby.set(u8::from(is_spare));
+    }
+
+    /// Sets the gauge that shows whether the Redis server is usable.
+    pub fn up(&self, up: bool) {
+        self.up.set(f64::from(u8::from(up)));
+    }
+}

@@ -1,0 +1,91 @@
+//! Reloads the configuration of a running proxy when its file changes, and on SIGHUP.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tracing::{error, info, warn};
+
+use super::preflight;
+use crate::config::{Config, Layers};
+use crate::proxy::{AddressReloader, StartError};
+
+/// The interval between reads of the configuration file. A change applies once two reads agree, so
+/// that a half-written file has no effect.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of polls after which a rejected file is tried again, because the cause may be the
+/// state of a Redis server.
+const POLLS_PER_RETRY: u32 = 10;
+
+/// The source from which a proxy rereads its configuration.
+pub(super) struct ConfigSource {
+    /// Reads the file, the environment and the flags.
+    pub read: Box<dyn Fn() -> Layers + Send + Sync>,
+    /// Whether the configuration has a regular file. A pipe can be read only once.
+    pub has_file: bool,
+}
+
+/// The task that applies changes of the configuration to a running proxy.
+pub(super) struct ConfigReloader {
+    pub source: ConfigSource,
+    /// The configuration with which the proxy started.
+    pub initial: Layers,
+    pub set_log_filter: Box<dyn Fn(&Config) + Send + Sync>,
+    /// Notified on SIGHUP.
+    pub requested: Arc<Notify>,
+}
+
+impl ConfigReloader {
+    /// Watches the configuration and applies its changes to `proxy`. Never returns.
+    pub(super) async fn run(self, mut proxy: AddressReloader) {
+        let (mut tried, mut last_read) = (self.initial.clone(), self.initial.clone());
+        let (mut last_error, mut polls) = (None, 0);
+        loop {
+            let is_requested = timeout(POLL_INTERVAL, self.requested.notified()).await.is_ok();
+            if !is_requested && !self.source.has_file {
+                continue;
+            }
+            let layers = (self.source.read)();
+            let is_stable = layers.is_same_as(&std::mem::replace(&mut last_read, layers.clone()));
+            let is_new = is_requested || (is_stable && !layers.is_same_as(&tried));
+            polls = (polls + 1) % POLLS_PER_RETRY;
+            if !(is_new || (is_stable && last_error.is_some() && polls == 0)) {
+                continue;
+            }
+            let error = self.apply(&layers, &mut proxy).await.err().map(|why| why.to_string());
+            if is_new || error != last_error {
+                proxy.report(error.as_deref());
+                self.log_result(&layers, error.as_deref());
+            }
+            (tried, last_error, polls) = (layers, error, 0);
+        }
+    }
+
+    async fn apply(&self, layers: &Layers, proxy: &mut AddressReloader) -> Result<(), StartError> {
+        let file = layers.resolve().map_err(|errors| {
+            errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+        })?;
+        let next = proxy.running().with_addresses_of(&file)?;
+        let mut groups = proxy.running().each_group().into_iter().zip(next.each_group());
+        if !groups.all(|(old, new)| old.has_addresses_of(&new)) {
+            proxy.check(&next)?;
+            preflight::must_be_safe_to_serve(&next, self.initial.extra()).await?;
+            proxy.apply(&next).await?;
+        }
+        (self.set_log_filter)(&file);
+        Ok(())
+    }
+
+    fn log_result(&self, layers: &Layers, error: Option<&str>) {
+        if let Some(why) = error {
+            return error!(%why, "cannot reload the configuration; keeping the previous one");
+        }
+        info!("configuration reloaded");
+        let keys = layers.keys_needing_restart(&self.initial);
+        if !keys.is_empty() {
+            warn!("these changed settings take effect only after a restart: {}", keys.join(", "));
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Builds the lock coordinators and Redis connections of the configured node groups.
+
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, select};
+use redlockd_cluster::coordinator::client_activity::ClientActivity;
+use redlockd_cluster::coordinator::node_observer::{NodeObserver, RequestMetricsObserver};
+use redlockd_cluster::coordinator::node_recovery::NodeRecovery;
+use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
+use redlockd_cluster::coordinator::token::designated_counter::CounterServerClient;
+use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
+use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
+use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
+use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
+use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
+use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_cluster::tls::TlsError;
+use redlockd_cluster::tls::nodes::NodeTls;
+use redlockd_engine::routing_table::DEFAULT_GROUP;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use super::StartError;
+use crate::config::{Config, ExtraConfig};
+
+/// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
+pub(crate) fn start_on(
+    threads: &[Handle],
+    (config, extra): (&Config, ExtraConfig),
+    registry: &Registry,
+    background: &mut JoinSet<()>,
+) -> Result<Arc<NodeGroupRouter>, StartError> {
+    let activity = Arc::new(ClientActivity::new(Arc::new(SystemEnv)));
+    let mut all = Vec::new();
+    for config in config.each_group() {
+        config.nodes.stale_bootstrap.iter().for_each(|why| warn!("{why}"));
+        all.push(start_group(threads, (&config, extra), registry, background, &activity, None)?);
+    }
+    let groups = NodeGroupRouter::new(all, config.first_routes());
+    background.spawn(groups.clone().run_migrations());
+    Ok(groups)
+}
+
+/// Starts the coordinators of the one node group that `config` describes. `previous` is the running
+/// group that they are to replace, if any.
+pub(super) fn start_group(
+    threads: &[Handle],
+    (config, extra): (&Config, ExtraConfig),
+    registry: &Registry,
+    background: &mut JoinSet<()>,
+    activity: &Arc<ClientActivity>,
+    previous: Option<&NodeGroup>,
+) -> Result<NodeGroup, TlsError> {
+    let tls = config.tls()?;
+    let start = |(index, thread): (usize, &Handle)| {
+        let _runtime_guard = thread.enter();
+        let previous = previous.map(|group| &*group.shards[index].coordinator);
+        let shard = start_shard((config, extra), &tls, registry, background, previous, index == 0);
+        WorkerConnections { coordinator: shard.coordinator.with_client_activity(activity), ..shard }
+    };
+    let name = if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group.clone() };
+    Ok(NodeGroup { name, shards: threads.iter().enumerate().map(start).collect() })
+}
+
+/// Starts the coordinator of one node group on the current thread, with its Redis connections.
+fn start_shard(
+    (config, extra): (&Config, ExtraConfig),
+    tls: &Option<Arc<NodeTls>>,
+    registry: &Registry,
+    background: &mut JoinSet<()>,
+    previous: Option<&Coordinator>,
+    is_first: bool,
+) -> WorkerConnections {
+    let env: Arc<dyn Env> = Arc::new(SystemEnv);
+    let nodes = &config.nodes;
+    let metrics = shard_metrics(config, registry);
+    let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
+
+    let link = |index,
+                address: &RedisAddress,
+                timeout,
+                events: NodeMetrics,
+                membership: Option<MembershipHandle>| {
+        let timing = LinkConfig {
+            look: nodes.probe_interval,
+            ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
+        };
+        let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some());
+        let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
+        let observer: Box<dyn LinkObserver> = if is_first {
+            Box::new(NodeObserver::new(events))
+        } else {
+            Box::new(RequestMetricsObserver(events))
+        };
+        let label = address.label().into();
+        Arc::new(NodeLink::new(index, label, node, timing, env.clone(), observer, membership))
+    };
+    let addresses = nodes.addresses.iter().enumerate();
+    let membership =
+        SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
+    membership.set_failover_margin(extra.failover_margin);
+    let links: Vec<Arc<NodeLink>> = addresses
+        .map(|(i, address)| {
+            let handle = MembershipHandle::new(&membership, i);
+            link(i, address, nodes.timeout, metrics.node(i), Some(handle))
+        })
+        .collect();
+    let (mut all_links, mut tasks) = (links.clone(), Vec::<BoxFuture<()>>::new());
+    let counter = match &config.fencing.address {
+        // The designated counter can share a server with a lock node, because its link does not
+        // vote.
+        Some(address) => {
+            // `shard_metrics` registers these whenever the counter has an address.
+            let events = metrics
+                .fence()
+                .expect("metrics for the fencing counter must exist when it has an address");
+            let fence = link(0, address, config.fencing.timeout, events, None);
+            all_links.push(fence.clone());
+            let blocks = TokenBlockAllocator::new(links.clone(), nodes.quorum, env.clone());
+            let fence = CounterServerClient::new(
+                fence,
+                blocks,
+                membership.clone(),
+                env.clone(),
+                metrics.clone(),
+            );
+            tasks.push(Box::pin(fence.clone().run(nodes.bootstrap)));
+            FencingCounter::Designated(fence)
+        }
+        None => {
+            membership.on_counter(true);
+            FencingCounter::Quorum
+        }
+    };
+    let recovery = NodeRecovery::new(
+        links.clone(),
+        nodes.quorum,
+        membership.clone(),
+        env.clone(),
+        config.cluster().counter,
+        &nodes.key_prefix,
+    );
+    tasks.push(Box::pin(recovery.run()));
+    let settings = coordinator_settings(config);
+    let coordinator = Coordinator::to_replace(previous, settings, links, counter, env, metrics);
+    for node in 0..coordinator.quorum().nodes() {
+        tasks.push(Box::pin(coordinator.clone().run_subscription(node)));
+    }
+    for link in all_links {
+        let stopped = coordinator.stopped();
+        background.spawn(async move { link.run_until(stopped).await });
+    }
+    for task in tasks {
+        let stopped = Box::pin(coordinator.stopped());
+        background.spawn(async move { drop(select(task, stopped).await) });
+    }
+    WorkerConnections { coordinator, membership: Some(membership) }
+}
+
+/// Registers the metrics of one lock coordinator. The label values are the addresses of its lock
+/// nodes and counter server, and the names of all node groups.
+fn shard_metrics(config: &Config, registry: &Registry) -> Arc<Metrics> {
+    let labels: Vec<Arc<str>> =
+        config.nodes.addresses.iter().map(|address| address.label().into()).collect();
+    let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
+    let groups: Vec<Arc<str>> = std::iter::once(DEFAULT_GROUP.into())
+        .chain(config.groups.iter().map(|group| group.name.clone()))
+        .collect();
+    Arc::new(registry.metrics_with_groups(&labels, fence_label.as_ref(), &groups))
+}
+
+fn coordinator_settings(config: &Config) -> CoordinatorSettings {
+    CoordinatorSettings {
+        quorum: config.nodes.quorum,
+        key_prefix: config.nodes.key_prefix.clone(),
+        drift: config.nodes.drift,
+        longest_line: config.limits.waiters.per_name,
+        handover_limit: config.limits.handover_limit,
+    }
+}
