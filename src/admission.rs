@@ -180,8 +180,9 @@ pub struct AdmissionControl {
     callers: Mutex<HashMap<Peer, Weak<PoolCounters>>>,
     /// Number of admitted requests in flight, including waiting acquires.
     in_flight: AtomicUsize,
-    /// Number of callers with at least one request in flight, not counting acquires that can wait
-    /// for a lock.
+    /// Number of callers with at least one request in flight.
+    ///
+    /// Acquire requests that can wait for a lock do not count.
     active_callers: AtomicUsize,
     started: Instant,
     env: Arc<dyn Env>,
@@ -210,8 +211,7 @@ fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
     in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1))
 }
 
-/// Returns whether a caller has few requests in flight: at most a quarter of the average per
-/// caller.
+/// Returns whether a caller has at most a quarter of the average number of requests in flight.
 ///
 /// The caller has `own` requests in flight, out of `all` requests from `callers` callers.
 fn is_low_volume(own: usize, all: usize, callers: usize) -> bool {
@@ -237,8 +237,9 @@ impl Drop for Permit {
     }
 }
 
-/// An RAII guard for one request. When dropped, it records the request's metrics and trace span and
-/// frees the request's admission permit.
+/// An RAII guard for one request.
+///
+/// When dropped, it records the request's metrics and trace span, and frees its admission permit.
 pub struct RequestGuard {
     admission: Arc<AdmissionControl>,
     rpc: Rpc,

@@ -48,8 +48,7 @@ impl Credentials {
     }
 }
 
-/// The access file (client identities and permissions) and the audit log that a proxy applies to
-/// its callers.
+/// A proxy's access control and audit settings.
 #[derive(Clone, Default)]
 pub struct AccessRules {
     /// The file of client identities and permissions. `None` allows every caller to do everything.
@@ -230,8 +229,9 @@ impl CallerAuthorizer {
         TtlBounds { default: within(bounds.default), longest: within(bounds.longest) }
     }
 
-    /// Returns the maximum time for which this caller may reserve a lock with `hold_for`, or `None`
-    /// if the access file sets no such limit.
+    /// Returns the longest `hold_for` duration that this caller may request.
+    ///
+    /// Returns `None` if the access file sets no such limit.
     pub(crate) fn max_hold(&self) -> Option<Duration> {
         let identity = self.identity().ok().flatten()?;
         identity.max_hold.or(identity.max_ttl.map(Ttl::as_duration))

@@ -1,5 +1,7 @@
-//! Authentication and authorization, configured by a TOML file of client identities (the access
-//! file). Without that file, every caller may do everything.
+//! Authenticates and authorizes clients.
+//!
+//! The access file is a TOML file that lists the client identities. Without it, every caller may do
+//! everything.
 //!
 //! This module parses the file into identities with their credentials, permissions and limits.
 //! [`mod@file`] reloads it when it changes, and [`authorization`] checks one caller against it.

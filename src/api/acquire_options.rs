@@ -1,5 +1,6 @@
-//! Validates the optional fields of an acquire request: those that describe the caller, request a
-//! long hold or continue an earlier attempt.
+//! Validates the optional fields of an acquire request.
+//!
+//! These fields describe the caller, request a long hold or continue an earlier attempt.
 //!
 //! A *long hold* keeps a lock unavailable for the duration `hold_for`, without renewals. If a long
 //! hold blocks an acquire, this module also adds the hold's details to the response.
@@ -184,16 +185,15 @@ fn hold_for(
     let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, authorizer)?;
     if !groups.supports_holds(&name(&message.name)?) {
         return invalid(
-            "long holds need a key prefix, because locks are not resynced without one; set \
-             nodes.key_prefix"
+            "long holds need a key prefix, because a node that loses data cannot get its locks \
+             back without one; set nodes.key_prefix"
                 .to_owned(),
         );
     }
     Ok(hold_for)
 }
 
-/// Checks the time for which a request asks to reserve a lock (`hold_for`) against the proxy's and
-/// the caller's limits, and returns that time.
+/// Checks `hold_for` against the proxy's and the caller's limits, and returns it.
 pub(super) fn check_hold_length(
     hold_for: Duration,
     max_hold: Duration,
@@ -235,8 +235,9 @@ pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> Ho
     }
 }
 
-/// If the lock `name` is reserved until a set time, adds the reservation's remaining time and
-/// reason to a `Contended` response.
+/// Adds details to a `Contended` response if the lock was reserved with `hold_for`.
+///
+/// The details are the hold's remaining time and its reason.
 pub(super) async fn describe_hold(
     groups: &NodeGroupRouter,
     name: &LockName,

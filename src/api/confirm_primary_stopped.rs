@@ -1,5 +1,6 @@
-//! Handles `ConfirmStopped`, with which an operator confirms that a node's old Redis server has
-//! stopped after a failover.
+//! The `ConfirmStopped` handler, which operators call after a Redis failover.
+//!
+//! The call confirms that a node's old Redis server has stopped.
 //!
 //! Without this confirmation, the node is excluded from quorums until a majority of the other nodes
 //! has recorded the failover.
@@ -15,8 +16,9 @@ use super::settings::{check_reason, node_name};
 use crate::proto::{self, proto_duration};
 
 impl Api {
-    /// Handles `ConfirmStopped`: records that a node's old Redis server has stopped. The node
-    /// counts towards quorums again once all leases that the old server granted have expired.
+    /// Handles `ConfirmStopped`: records that a node's old Redis server has stopped.
+    ///
+    /// The node counts towards quorums again once all leases from the old server have expired.
     pub(crate) async fn confirm_stopped(
         &self,
         proto::ConfirmStoppedRequest { node, group, reason }: proto::ConfirmStoppedRequest,

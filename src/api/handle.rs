@@ -51,8 +51,10 @@ pub struct RequestContext {
 pub(super) type HandlerResult<T> = Result<(T, RequestOutcome), ApiError>;
 
 impl Api {
-    /// Creates the request handlers. `coordinator` executes the lock operations, `admission` limits
-    /// concurrent requests, and `ttls` and `rules` restrict what callers may request.
+    /// Creates the request handlers.
+    ///
+    /// `coordinator` executes the lock operations, and `admission` limits concurrent requests.
+    /// `ttls` and `rules` restrict what callers may request.
     pub fn new(
         coordinator: Arc<NodeGroupRouter>,
         admission: Arc<AdmissionControl>,

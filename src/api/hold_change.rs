@@ -29,7 +29,7 @@ impl Api {
         authorizer.may(Permission::Force, name.as_str())?;
         check_reason(&reason)?;
         let hold_for = hold_for.ok_or_else(|| {
-            invalid_field("hold_for", "set the time from now to the hold's new end")
+            invalid_field("hold_for", "specify how much longer the hold should last, from now")
         })?;
         let hold_for = check_hold_length(
             convert::duration("hold_for", hold_for)?,

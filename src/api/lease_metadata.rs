@@ -1,5 +1,6 @@
-//! Adds lease metadata (hold time, last renewal, proxy, peer address and reason) to `Get`, `List`
-//! and `Overview` responses.
+//! Adds lease metadata to `Get`, `List` and `Overview` responses.
+//!
+//! The metadata consists of the hold time, last renewal, proxy, peer address and reason.
 
 use std::time::Duration;
 
@@ -86,10 +87,10 @@ impl Api {
     }
 }
 
-/// Splits a lease's stored `peer` field into the client's address and the identity that reserved
-/// the lock with `hold_for`.
+/// Splits a lease's stored `peer` field into the client's address and identity.
 ///
-/// The identity is `None` if the lock was not reserved, or if the reservation has ended.
+/// The identity is the one that reserved the lock with `hold_for`. It is `None` if the lock was not
+/// reserved, or if the reservation has ended.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     let (peer, origin) = HoldRequestMetadata::split(stored);
     (

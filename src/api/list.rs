@@ -50,8 +50,9 @@ impl Api {
     }
 }
 
-/// Decodes the page token of an unordered `List` request into a scan position, and clears the token
-/// in the request. Returns `None` if the listing is sorted.
+/// Returns where an unordered `List` request continues, or `None` if the listing is sorted.
+///
+/// Decodes the position from the page token, and clears that token in the request.
 ///
 /// Older proxies ignore `unordered`. If such a proxy served the first page, the remaining pages are
 /// sorted too.

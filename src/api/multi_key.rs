@@ -30,7 +30,7 @@ pub(super) fn keys(
     let field = if message.more_names.is_empty() { "name" } else { "more_names" };
     if keys.len() > MAX_KEYS || bytes > MAX_BYTES {
         let what = format!(
-            "the request is too large: counting locks on parent paths, it would need {} locks \
+            "the request is too large: with its parent paths included, it needs {} locks \
              whose names total {bytes} bytes",
             keys.len()
         );

@@ -1,5 +1,6 @@
-//! RPC handlers for node groups, which are independent sets of Redis nodes that each serve a range
-//! of lock names.
+//! RPC handlers for node groups.
+//!
+//! A node group is an independent set of Redis nodes that serves its own range of lock names.
 //!
 //! `ListNodes` reports node health and the routing table. `MoveNames` starts moving a name prefix
 //! to another group.
@@ -165,10 +166,9 @@ impl Api {
     }
 }
 
-/// Error text that suggests `--force` for a lock migration, and explains when the flag is safe and
-/// what its drawbacks are.
+/// The part of an error message that suggests `--force` and warns about its effects.
 const FORCE_ADVICE: &str = "if its servers are off and will stay off, use `--force`, which ends \
-    the prefix's running leases and makes it unavailable for limits.max_ttl";
+    the running leases under the prefix and blocks new ones for the duration of limits.max_ttl";
 
 /// Converts the reason why a migration to `group` could not start to an API error.
 ///

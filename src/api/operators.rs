@@ -116,8 +116,8 @@ fn revoke_error(error: RevokeError) -> ApiError {
         RevokeError::NoQuorum(no_quorum) => no_quorum.into(),
         RevokeError::Denied(denied, _) => {
             let message = format!(
-                "nothing was revoked: this hierarchical lock is held in shared mode, so revoking \
-                 it could also revoke locks on its child paths, and {denied}"
+                "nothing was revoked: revoking this shared lock could also revoke locks on its \
+                 child paths, and {denied}"
             );
             ApiError { message, ..denied.into() }
         }

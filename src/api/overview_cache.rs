@@ -39,8 +39,7 @@ pub(super) struct OverviewCache {
     state: Mutex<OverviewCacheState>,
     /// Notified when a background scan of the locks has finished.
     pub scan_finished: Notify,
-    /// Notified when a new lock filter is requested, so that the next scan of the locks starts
-    /// without delay.
+    /// Notified when a request uses a new filter, so that the next scan starts at once.
     view_added: Notify,
 }
 
@@ -91,8 +90,7 @@ pub(super) struct OverviewSnapshot {
     pub digest: LockSummary,
     pub since: Instant,
     pub is_complete: bool,
-    /// Whether too few Redis nodes for a quorum took part in the scan, so that some held locks
-    /// might be missing.
+    /// Whether the scan reached fewer nodes than a quorum, so that locks might be missing.
     pub is_partial: bool,
 }
 
@@ -101,8 +99,7 @@ impl OverviewCache {
         self.state.lock()
     }
 
-    /// Records that a client requested the lock summary for the filter `view`, and creates a cache
-    /// entry if there is none.
+    /// Marks the summary for the filter `view` as in use, and creates it if needed.
     ///
     /// Returns whether the caller must start the scanner, or `None` if the cache is full of
     /// summaries that are still in use.

@@ -48,10 +48,9 @@ pub enum SessionStreamInput {
     Broken(Option<ApiError>),
 }
 
-/// A shared cell that passes an error about invalid client input from a session's request stream to
-/// its response stream.
+/// A shared cell for an error in the input of a session's client.
 ///
-/// The response stream returns the error as the final status.
+/// The request stream stores the error, and the response stream returns it as the final status.
 type StreamErrorSlot = Arc<OnceLock<ApiError>>;
 
 impl Api {

@@ -1,5 +1,7 @@
-//! Handles `SetNodes` and `SetLimits`, which change the cluster settings stored on the Redis nodes:
-//! the node list and `max_ttl`. Also converts those settings to protobuf.
+//! The `SetNodes` and `SetLimits` handlers, which change the cluster settings.
+//!
+//! The settings are the node list and `max_ttl`, and are stored on the Redis nodes. This module
+//! also converts them to protobuf.
 
 use std::sync::Arc;
 
@@ -142,7 +144,7 @@ pub(super) fn node_name(
         true => match RedisAddress::parse_nodes(text).as_deref() {
             Ok([address]) => address.label(),
             _ => {
-                let problem = "one node is not a valid Redis URL of a single node; give each node as \
+                let problem = "an entry is not a valid Redis URL for one node; give each node as \
                      `redlockd nodes` shows it";
                 return Err(invalid_field(field, problem.to_owned()).into());
             }

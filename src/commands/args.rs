@@ -38,7 +38,7 @@ pub enum AddedCommand {
     Hold(redlockd_cli::hold::HoldArgs),
     /// End a hold early
     Unhold(redlockd_cli::unhold::UnholdArgs),
-    /// Change the limits that the Redis nodes store
+    /// Change the cluster's maximum TTL
     Limits(redlockd_cli::settings::LimitsArgs),
 }
 
@@ -193,7 +193,7 @@ pub struct DevArgs {
     /// Number of lock nodes to start, 1 to 9
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..=9))]
     pub nodes: u8,
-    /// Start a Redis Cluster of three primaries with a replica each, and use it as three nodes
+    /// Start a Redis Cluster with three shards, each with a replica and acting as one lock node
     #[arg(long, conflicts_with = "nodes")]
     pub(super) cluster: bool,
     /// Redis server executable to start [default: redis-server or valkey-server on PATH]

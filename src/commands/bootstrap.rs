@@ -1,5 +1,6 @@
-//! The `redlockd bootstrap` command, which declares a cluster new, so that its empty Redis nodes
-//! can grant locks immediately.
+//! The `redlockd bootstrap` command, which initialises a new cluster.
+//!
+//! The cluster's empty Redis nodes can then grant locks immediately.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -61,8 +62,9 @@ async fn until_all_vote(
     }
 }
 
-/// Returns a message for each Redis node that cannot take part in quorums yet, and for each node
-/// group that is not ready. Empty when bootstrap is complete.
+/// Returns the reasons why bootstrapping is not complete yet, or an empty list if it is.
+///
+/// The list covers each Redis node that cannot vote yet, and each node group that is not ready.
 fn missing(groups: &NodeGroupRouter) -> Vec<String> {
     let nodes =
         groups.iter().flat_map(NodeGroup::nodes).map(|node| (node.condition().1, node.address));

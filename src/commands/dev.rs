@@ -22,7 +22,7 @@ pub fn run(args: &DevArgs) -> ExitCode {
     let designated =
         layers.value("fencing.counter").map_or(!args.cluster, |kind| !is_quorum(&kind));
     if designated && args.cluster {
-        output::note("dev: --cluster uses the quorum counter; remove the fencing.counter setting");
+        output::note("dev: --cluster requires fencing.counter = quorum; change or remove that key");
         return ExitCode::from(USAGE);
     }
     let placeholder = if args.cluster { "redis+cluster://localhost" } else { "redis://localhost" };

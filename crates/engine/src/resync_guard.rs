@@ -1,5 +1,6 @@
-//! Guards: values that keep a lock blocked on a recovering node when its holder cannot be
-//! determined.
+//! Guards: placeholder values that block a lock on a recovering node.
+//!
+//! A node's recovery writes a guard when it cannot determine who holds the lock.
 //!
 //! A guard blocks conflicting acquires until it expires, and no caller can release it. A guard
 //! might stand for any lease, so it is no evidence for or against a particular lease.
@@ -9,8 +10,9 @@
 /// digits follow it.
 pub const PREFIX: &str = "blocked:";
 
-/// The guard value that a recovery adds to a shared lock's set of holders when it cannot identify
-/// all of them.
+/// The guard value for a shared lock.
+///
+/// A node's recovery adds it to the lock's set of holders when it cannot identify all of them.
 ///
 /// The value starts with 32 hex digits, because older proxies (format 2) update a set's expiry only
 /// if its members start that way.

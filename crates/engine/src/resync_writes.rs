@@ -48,8 +48,10 @@ impl SourceNodeLocks {
         Self::with_tombstones(sources, quorum, seed, Arc::default())
     }
 
-    /// Creates an empty collection that discards the leases that `tombstones` records as ended. The
-    /// tombstones must have been read from the same nodes, before the locks.
+    /// Creates an empty collection that ignores leases which have already ended.
+    ///
+    /// `tombstones` lists the ended leases. It must have been read from the same nodes, before the
+    /// locks.
     pub fn with_tombstones(
         sources: usize,
         quorum: Quorum,
@@ -76,8 +78,9 @@ impl SourceNodeLocks {
         }
     }
 
-    /// Adds keys that might exist only on the recovering node, so that its recovery checks them
-    /// too.
+    /// Adds keys to check during recovery, even if no healthy node stores them.
+    ///
+    /// Such keys might exist only on the recovering node.
     pub fn include_names<'a>(&mut self, names: impl Iterator<Item = &'a Arc<str>>) {
         for name in names {
             self.names.entry(name.clone()).or_default();
@@ -166,21 +169,21 @@ impl std::fmt::Debug for ResyncOp {
     }
 }
 
-/// The locks that a recovering node currently stores, as far as the proxy that restores it knows.
+/// This proxy's record of the locks that a recovering node currently stores.
 pub struct ResyncState {
     /// The values of exclusive locks.
     exclusive: LockKeyMap<RecoveredValue>,
-    /// The holders of each shared lock, each with a flag that is `true` once recovery has written
-    /// that holder to the node.
+    /// The holders of each shared lock.
     ///
-    /// The holder is written together with its expiry.
+    /// A holder's flag is `true` once this recovery has written it to the node, with its expiry.
     shared: LockKeyMap<BTreeMap<Arc<str>, bool>>,
 }
 
 struct RecoveredValue {
     text: Arc<str>,
-    /// Set once this recovery has written the value to the node, with the expiry read from the
-    /// healthy nodes.
+    /// Whether this recovery has written the value to the node.
+    ///
+    /// The write also sets the expiry that was read from the healthy nodes.
     is_synced: bool,
 }
 
@@ -321,8 +324,9 @@ impl ResyncState {
         writes
     }
 
-    /// Returns the writes for the final pass of a node's recovery. These writes only remove leases
-    /// that have ended on the healthy nodes.
+    /// Returns the last writes of a node's recovery, which only remove ended leases.
+    ///
+    /// The healthy nodes in `held` determine which leases have ended.
     ///
     /// The final pass stores no new values, because no later pass would remove a value that was
     /// released in the meantime. A key whose value has changed keeps the content from the previous

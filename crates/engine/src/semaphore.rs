@@ -48,11 +48,10 @@ impl SemaphoreSlotQuery {
         Self { quorum, slots, nodes: VoteTally::new(quorum, None), decided: false }
     }
 
-    /// Records a node's reply, which counts as a vote only if `vote` is `Some`. Returns the
-    /// available semaphore slots as soon as a quorum agrees, or every node has replied or timed
-    /// out.
+    /// Records a node's reply, and returns the available slots as soon as they are known.
     ///
-    /// The result is returned only once.
+    /// That is when a quorum agrees, or when every node has replied or timed out. The result is
+    /// returned only once. The reply counts as a vote only if `vote` is `Some`.
     pub fn record(
         &mut self,
         node: NodeIndex,

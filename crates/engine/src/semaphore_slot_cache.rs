@@ -42,7 +42,8 @@ impl SemaphoreSlotCache {
         }
     }
 
-    /// Removes and returns the lowest probably free slot of a semaphore that has `slots` slots.
+    /// Removes and returns the semaphore's lowest cached slot, if it is below `slots`.
+    ///
     /// Starts tracking the semaphore if it is new.
     pub fn take(&mut self, semaphore: &LockName, slots: u32) -> Option<u32> {
         let Some(known) = self.0.get_mut(semaphore) else {

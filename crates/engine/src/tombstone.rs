@@ -1,5 +1,6 @@
-//! Tombstones: records that a lease has ended, which keep a node's recovery from restoring it
-//! (protocol section 6).
+//! Tombstones: records of ended leases (protocol section 6).
+//!
+//! They keep a node's recovery from restoring such a lease.
 //!
 //! If one healthy node stores a lease and another does not, either the grant or the release reached
 //! only one of them. The lock keys look the same in both cases, so a tombstone records the release.
@@ -12,17 +13,21 @@ use sha1::{Digest as _, Sha1};
 use crate::lease::LockValue;
 use crate::lease_identity::{LeaseForm, LeaseIdentity, LeaseSecret, is_later_version};
 
-/// The sorted set member that shows that a node has dropped tombstones to stay within its limit.
+/// The marker that a node adds to its tombstone set when it drops entries to limit the set's size.
 const OVERFLOW_MARKER: &str = "overflow";
 
 /// The way in which a lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TombstoneKind {
-    /// The lease was released on a quorum. The tombstone also applies to the new lock value that a
-    /// failed adoption of the lease might have left on a minority of the nodes.
+    /// The lease was released on a quorum.
+    ///
+    /// The tombstone also covers the lease's next version. Another proxy that failed to adopt the
+    /// lease might have left that version on a minority of the nodes.
     Released,
-    /// The lease was released in the source group of a migration. That group might have stored an
-    /// outdated lock value, so the tombstone does not apply to values from later adoptions.
+    /// The lease was released in the node group that its lock is migrating away from.
+    ///
+    /// That group might have stored an outdated version of the lease, so the tombstone does not
+    /// cover later versions.
     ReleasedInSource,
     /// The lease was revoked, or released before its minimum hold time. It still blocks the lock.
     Closed,
@@ -49,14 +54,17 @@ impl TombstoneKind {
     }
 }
 
-/// Returns the sorted set member that records an operator's deletion ([`TombstoneKind::Deleted`])
-/// of the lease with this hash.
+/// Returns the tombstone for a lease that an operator deleted, as a sorted set member.
+///
+/// `hash` identifies the lease. See [`TombstoneKind::Deleted`].
 pub(crate) fn deletion_member(hash: u128) -> String {
     format!("d{hash:032x}")
 }
 
-/// Returns the hash that identifies a lease in a tombstone. It includes the Redis key, because all
-/// keys of a hierarchical lock have the same [`LeaseSecret`].
+/// Returns the hash that identifies a lease in a tombstone.
+///
+/// It includes the Redis key, because all keys of a hierarchical lock have the same
+/// [`LeaseSecret`].
 pub(crate) fn lease_hash(key: &str, lease: LeaseSecret) -> u128 {
     let digest = Sha1::new().chain_update(lease.to_hex()).chain_update(key).finalize();
     u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
@@ -65,8 +73,9 @@ pub(crate) fn lease_hash(key: &str, lease: LeaseSecret) -> u128 {
 /// The tombstones of one lease under one key.
 #[derive(Default)]
 struct LeaseTombstones {
-    /// The highest released version of the lease. The [version](crate::lease_identity) increases
-    /// each time another proxy adopts the lease.
+    /// The highest version of the lease that is known to be released.
+    ///
+    /// The [version](crate::lease_identity) increases each time another proxy adopts the lease.
     released: Option<u32>,
     is_closed: bool,
     is_deleted: bool,
@@ -106,9 +115,10 @@ impl Tombstones {
         self.has_overflowed
     }
 
-    /// Returns the state of a stored lease, updated with the releases and revocations that the
-    /// tombstones record: active, revoked, or released but still blocking the lock for a minimum
-    /// time. Returns `None` if the lease has ended and must not be restored.
+    /// Returns the state in which to restore a lease, or `None` if the lease has ended.
+    ///
+    /// Applies the recorded releases and revocations to the stored `copy`. The state is active,
+    /// revoked, or released but still blocking the lock for its minimum hold time.
     pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
         if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
             return Some(copy.form);

@@ -12,8 +12,9 @@ use super::lease::Ttl;
 /// nodes and the resolution of Redis's expiry.
 const DRIFT_CONSTANT_MS: u64 = 10;
 
-/// Returns the fixed part of the drift allowance, capped at a fifth of the TTL so that short leases
-/// can be granted.
+/// Returns the fixed part of the safety margin for clock drift, in milliseconds.
+///
+/// It is capped at a fifth of the TTL, so that short leases can be granted.
 fn constant_ms(ttl_ms: u64) -> u64 {
     DRIFT_CONSTANT_MS.min(ttl_ms / 5)
 }
@@ -92,8 +93,9 @@ pub struct RequestTimeSpent {
 }
 
 impl RequestTimeSpent {
-    /// Splits the time that a request has taken until `now` into waiting time and attempt time. The
-    /// request arrived at `received`, and its attempt began at `started`.
+    /// Splits a request's time so far into waiting time and attempt time.
+    ///
+    /// The request arrived at `received`, and its attempt began at `started`.
     pub fn between<I: Copy + std::ops::Sub<Output = Duration>>(
         received: I,
         started: I,

@@ -9,15 +9,19 @@ use std::ops::Index;
 use super::node_incarnation::{KnownIncarnations, NodeSet, largest_agreeing_set};
 use super::quorum::{NodeIndex, Quorum};
 
-/// Evidence that a node was allowed to vote, read in the same call as its reply.
+/// Evidence that a node was allowed to vote when it replied.
+///
+/// It is read in the same Redis call as the reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipProof {
-    /// The incarnation IDs of all nodes, as the replying node has recorded them. A node's ID
-    /// changes whenever it might have lost data.
+    /// The ID that the replying node has recorded for each node, used to detect data loss.
     ///
-    /// Two votes count together only if the voters agree on each other's IDs.
+    /// A node's incarnation ID changes whenever it might have lost data. Two votes count together
+    /// only if the voters agree on each other's IDs.
     pub names: KnownIncarnations,
-    /// The end of the latest block of reserved fencing tokens that the node has stored.
+    /// The highest fencing token that the node knows to be reserved.
+    ///
+    /// This is the end of the latest token block that the node has stored.
     pub block_end: u64,
 }
 
@@ -28,8 +32,9 @@ pub(super) enum VoterEligibility {
     Pending,
     /// The node was not allowed to vote, or the request failed.
     Missing,
-    /// The node was allowed to vote. Contains the incarnation IDs that it has recorded for all
-    /// nodes.
+    /// The node was allowed to vote. Contains its record of which nodes have lost data.
+    ///
+    /// The record consists of the incarnation IDs of all nodes.
     Voter(KnownIncarnations),
 }
 
@@ -38,8 +43,9 @@ pub(super) enum VoterEligibility {
 pub struct VoteTally<T> {
     quorum: Quorum,
     nodes: Vec<(T, VoterEligibility)>,
-    /// The incarnation IDs that the first voter has recorded. Those of later voters are compared
-    /// with them.
+    /// The first voter's record of which nodes have lost data.
+    ///
+    /// The incarnation IDs that later voters report are compared with these.
     first_view: Option<KnownIncarnations>,
     /// Set once two voters disagree about which nodes have lost data.
     ///
@@ -58,8 +64,10 @@ impl<T: Clone> VoteTally<T> {
         }
     }
 
-    /// Stores a node's latest reply. If `vote` is `None` or is for another node list, the reply
-    /// does not count as a vote and is kept only for diagnostics.
+    /// Stores a node's latest reply.
+    ///
+    /// The reply counts as a vote only if `vote` is `Some` and refers to the node list of this
+    /// tally's quorum. Otherwise it is kept only for diagnostics.
     pub fn record(&mut self, node: NodeIndex, reply: T, vote: Option<MembershipProof>) {
         self.nodes[node] = match &vote {
             Some(MembershipProof { names, .. })
@@ -72,10 +80,10 @@ impl<T: Clone> VoteTally<T> {
         };
     }
 
-    /// Returns the largest set of nodes whose replies satisfy `matches` and whose votes may be
-    /// counted together.
+    /// Returns the voters whose replies satisfy `matches`.
     ///
-    /// Votes may be counted together if the nodes agree on each other's incarnation IDs.
+    /// If they disagree on each other's incarnation IDs, returns the largest subset that agrees.
+    /// Only those votes may be counted together.
     pub fn voters(&self, matches: impl Fn(&T) -> bool) -> NodeSet {
         let votes =
             self.nodes.iter().enumerate().filter_map(|(node, (reply, proof))| match proof {
@@ -89,7 +97,9 @@ impl<T: Clone> VoteTally<T> {
         }
     }
 
-    /// Returns whether all votes so far may be counted together.
+    /// Returns whether all voters so far agree about which nodes have lost data.
+    ///
+    /// If so, all their votes may be counted together.
     pub(crate) fn views_agree(&self) -> bool {
         !self.views_differ
     }
@@ -99,10 +109,9 @@ impl<T: Clone> VoteTally<T> {
         self.quorum.reached(self.voters(matches).count())
     }
 
-    /// Returns the highest number that a quorum of the voters has reached. `number` extracts the
-    /// number from a reply.
+    /// Returns the highest value N such that a quorum of the voters reported at least N.
     ///
-    /// Returns `None` if too few replies have a number.
+    /// `number` extracts the value from a reply. Returns `None` if too few replies have one.
     pub fn quorum_value(&self, number: impl Fn(&T) -> Option<u64>) -> Option<u64> {
         let voters = self.voters(|reply| number(reply).is_some());
         self.quorum

@@ -84,8 +84,9 @@ struct WaitQueue<W, N> {
     last_refusal: Option<N>,
 }
 
-/// All wait queues of a proxy, by lock name. `W` is a waiter's wake handle, and `N` is the cached
-/// reason why a lock is unavailable.
+/// All wait queues of a proxy, by lock name.
+///
+/// `W` is the handle that wakes a waiter. `N` is the cached reason why a lock is unavailable.
 #[derive(Debug)]
 pub struct WaitQueues<W, N> {
     /// The maximum number of waiters per queue.
@@ -278,8 +279,9 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         queue.waiters.front().map(|head| head.wakes.clone())
     }
 
-    /// Returns the waiters behind the first one that are allowed to attempt a shared lock at the
-    /// same time as the first.
+    /// Returns the waiters that may attempt a shared lock together with the head of the queue.
+    ///
+    /// The head itself is not included.
     pub fn eligible_followers(&self, name: &LockName) -> Vec<W> {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
         queue

@@ -1,5 +1,6 @@
-//! Wait reports, in which each proxy publishes its waiters for operators and for deadlock detection
-//! (protocol section 9). Granting a lock never depends on them.
+//! Wait reports: the lists of waiters that each proxy publishes (protocol section 9).
+//!
+//! Operators and deadlock detection use them. Granting a lock never depends on them.
 //!
 //! A report is stored on the nodes for a few seconds as lines of tab-separated fields. Names,
 //! labels and addresses contain no control characters, so nothing is escaped. Unknown lines are

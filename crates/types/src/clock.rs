@@ -179,19 +179,18 @@ struct SuspendTracker {
     total: AtomicU64,
     /// `CLOCK_BOOTTIME` minus `CLOCK_MONOTONIC_RAW` at the last measurement, in nanoseconds.
     boot_offset: AtomicU64,
-    /// Value of `CLOCK_REALTIME_COARSE` at the last check for a host suspend.
+    /// The `CLOCK_REALTIME_COARSE` reading from the last suspend check.
     ///
     /// While that clock still has this value, no suspend has occurred.
     last_coarse: AtomicU64,
 }
 
 impl SuspendTracker {
-    /// Smallest jump between two system clocks that is treated as a possible host suspend.
+    /// Smallest clock jump that is treated as a possible host suspend, in nanoseconds.
     ///
     /// If the offset between `CLOCK_BOOTTIME` and `CLOCK_MONOTONIC_RAW` changes by more than this,
-    /// the suspended time is measured again.
-    ///
-    /// Every suspend is longer than this, and slewing can reach it within seconds.
+    /// the suspended time is measured again. Every suspend is longer than this, and slewing can
+    /// reach it within seconds.
     const MIN_SHIFT_NANOS: u64 = 1_000_000;
     /// Maximum time that reading the system clocks may take. A slower measurement is repeated.
     ///
@@ -208,8 +207,10 @@ impl SuspendTracker {
         }
     }
 
-    /// Returns the current time in nanoseconds, including time spent suspended, and whether the
-    /// host was suspended since the previous call.
+    /// Returns the current time in nanoseconds, and whether the host has just resumed.
+    ///
+    /// The time includes suspends. The flag is `true` if the host was suspended since the previous
+    /// call.
     fn now(&self, read: impl Fn(LinuxClock) -> u64) -> (u64, bool) {
         let (raw, tick) = (read(LinuxClock::Raw), read(LinuxClock::Coarse));
         if tick == self.last_coarse.load(Ordering::Acquire) {

@@ -27,8 +27,10 @@ pub fn month_unit_warning(duration: &str) -> Option<String> {
     has_unit.then(|| format!("the unit M in {duration:?} means months of 30.44 days; write m for minutes or d for days"))
 }
 
-/// Splits a comma-separated list into trimmed, non-empty entries. A comma inside the credentials of
-/// a URL, or inside the path of a `redis+unix://` URL, is not a separator.
+/// Splits a comma-separated list into trimmed, non-empty entries.
+///
+/// A comma is not a separator inside the credentials of a URL, or inside the path of a
+/// `redis+unix://` URL.
 pub fn entries(list: &str) -> Vec<&str> {
     let mut entries = Vec::new();
     let mut rest = list;

@@ -241,8 +241,9 @@ pub fn keep_for(
     keep_for_within(field, bounds.longest.as_duration())
 }
 
-/// Validates the `keep_for` field like [`keep_for`], but accepts any duration for which a lock
-/// could have been reserved with `hold_for`.
+/// Validates the `keep_for` field like [`keep_for`], but with the highest possible limit.
+///
+/// It accepts any duration for which a lock could have been reserved with `hold_for`.
 ///
 /// This proxy's configured limits do not apply, because a proxy with higher limits might have
 /// granted the lock. That is safe because `keep_for` never extends a key's expiry.

@@ -139,9 +139,10 @@ async fn inspect_connection(
     Ok((server, observed))
 }
 
-/// Checks that this proxy's Redis user has permission to read keys under the key prefixes that
-/// other proxies use. `record` is the node's membership record, which lists those prefixes. Returns
-/// one error per unreadable prefix.
+/// Checks that this proxy's Redis user may read the keys of other proxies.
+///
+/// `record` is the node's membership record, which lists their key prefixes. Returns one error per
+/// unreadable prefix.
 async fn check_other_prefixes(
     connection: &dyn Connection,
     config: &Config,
@@ -174,8 +175,9 @@ async fn call(connection: &dyn Connection, batch: &[Op]) -> Result<BatchReplies,
 /// operating system.
 static SUBSCRIBER_PERMIT: Semaphore = Semaphore::const_new(1);
 
-/// Maximum time that one pub/sub check blocks the next from starting. A check that takes longer is
-/// probably stuck waiting for an unresponsive server.
+/// Maximum time that one pub/sub check may delay the next one.
+///
+/// A check that takes longer is probably stuck waiting for an unresponsive server.
 const SUBSCRIBER_PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a pub/sub check after the earlier ones have finished or stalled.

@@ -37,14 +37,14 @@ use topology::InspectedNode;
 #[derive(Debug)]
 pub struct Report {
     servers: Vec<ServerProbe>,
-    /// Whether every node group could still grant locks using only the servers that passed the
-    /// checks.
+    /// Whether every node group can still grant locks without the servers that failed the checks.
     has_spare_servers: bool,
     /// Report lines that describe the cluster settings and key prefixes stored on each group's
     /// nodes.
     stored: Vec<String>,
-    /// The addresses of the standby Redis nodes. These are in the proxy's configuration but not in
-    /// the cluster's stored node list, so they take no part in quorums.
+    /// The addresses of the standby Redis nodes, which take no part in quorums.
+    ///
+    /// They are in the proxy's configuration, but not in the cluster's stored node list.
     standby: Vec<Arc<str>>,
     /// The Redis key prefixes that proxies have registered on each lock node, by node address.
     prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
@@ -159,8 +159,9 @@ impl Report {
         Ok(())
     }
 
-    /// Adds the cluster settings stored on a group's nodes to the report, with a finding for each
-    /// one that differs from `config`.
+    /// Adds a group's stored cluster settings to the report.
+    ///
+    /// Also adds a finding for each setting that differs from `config`.
     fn add_stored_settings(
         &mut self,
         config: &Config,
@@ -325,11 +326,10 @@ pub(super) async fn must_be_safe_to_bootstrap(
 /// The label that starts the report's note about a group with only one node.
 const SINGLE_NODE: &str = "single-node";
 
-/// Returns a note that states how long locking stops after a restart or failover, if the group has
-/// only one node.
+/// Returns a note about the downtime of a single-node group, or `None` for other groups.
 ///
-/// The note is not a finding, because `redlockd check` must succeed for a correct single-node
-/// setup.
+/// The note states how long locking stops after a restart or failover. It is not a finding, because
+/// `redlockd check` must succeed for a correct single-node setup.
 fn single_node_note(
     config: &Config,
     extra: ExtraConfig,
@@ -399,7 +399,7 @@ fn refuse_unsafe(
     let alternative = effects.map_or(String::new(), |mut effects| {
         effects.dedup();
         format!(
-            " or pass --allow-unsafe {}, with which {}",
+            " or pass --allow-unsafe {}, in which case {}",
             names.join(","),
             effects.join(", and ")
         )
@@ -410,8 +410,9 @@ fn refuse_unsafe(
     ))
 }
 
-/// Determines the cluster membership status of each inspected Redis node, as a running proxy with
-/// this configuration would. Also returns the membership view from which the statuses were derived.
+/// Returns each inspected node's membership status, as a running proxy would determine it.
+///
+/// Also returns the membership view from which the statuses were derived.
 fn marker_states<'a>(
     cluster: &ClusterConfig,
     quorum: Quorum,

@@ -35,8 +35,10 @@ impl InspectedNode<'_> {
     }
 }
 
-/// Adapts the problems found by the standalone Redis checks (`findings`) to nodes that use Redis
-/// Cluster or Sentinel. Also adds the problems that only such nodes can have.
+/// Adjusts the preflight findings for nodes that use Redis Cluster or Sentinel.
+///
+/// `findings` comes from the checks for standalone servers. This also adds the problems that only
+/// Cluster and Sentinel nodes can have.
 pub(super) fn adapt_findings(
     findings: &mut Vec<PreflightFinding>,
     nodes: &[InspectedNode<'_>],
@@ -73,7 +75,7 @@ fn adapt(
         ("cluster-mode", None, _) => {
             finding.advice = format!(
                 "Set nodes.urls to the single URL {scheme}+cluster://{}, with the same credentials. \
-                 It uses three shards as three nodes",
+                 The proxy then uses three of the shards as its lock nodes",
                 node.address.label()
             );
         }
@@ -135,16 +137,15 @@ fn explain(
     }
 }
 
-/// Returns the advice to print when the hash slots of two lock nodes are on the same Redis Cluster
-/// primary.
+/// Returns the advice for two lock nodes that share one Redis Cluster primary.
 ///
 /// `slots` lists alternative hash slots, one per primary. It is `None` if the lock nodes are
 /// already in use. Changing slots is then unsafe, because the old and new slots could grant the
 /// same lock at once.
 fn same_shard_advice(slots: Option<&[u16]>) -> String {
     match slots {
-        None => "Move the slot to a primary that has no other node, or one more failure stops \
-                 locking. Do not change ?slots= in the URL"
+        None => "Move the hash slot to a primary that hosts no other lock node. Otherwise one \
+                 more failure stops locking. Do not change ?slots= in the URL"
             .to_owned(),
         Some([first, second, third, ..]) => {
             format!(
@@ -152,8 +153,8 @@ fn same_shard_advice(slots: Option<&[u16]>) -> String {
             )
         }
         Some(_) => {
-            "Three nodes need three shards. Add shards, or end the URL with ?slots=5000 to use \
-                    a single node"
+            "Each of the three lock nodes needs its own shard. Add shards, or end the URL with \
+                    ?slots=5000 to use a single node"
                 .to_owned()
         }
     }
@@ -197,8 +198,8 @@ fn settings_findings(
             "",
             format!("cluster-node-timeout is {timeout}, and nodes.failover_margin is {margin}"),
             format!(
-                "Raise nodes.failover_margin to {needed}: an isolated primary can otherwise renew a \
-                 lease that a second client is granted"
+                "Raise nodes.failover_margin to {needed}. Otherwise an isolated primary can renew \
+                 a lease while another client is granted the same lock"
             ),
         );
     }
@@ -206,8 +207,8 @@ fn settings_findings(
         warn(
             "scan-cost",
             node,
-            format!("the primary has {} keys, and scans all of them", placement.keys_per_scan),
-            "Expect a slow recovery and a slow `redlockd list`, or use version 8 or newer".into(),
+            format!("every scan must visit the primary's {} keys", placement.keys_per_scan),
+            "Expect a slow recovery and a slow `redlockd list`, or use Redis or Valkey 8+".into(),
         );
     }
     if placement.unlisted_sentinels > 0 {

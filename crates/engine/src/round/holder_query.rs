@@ -14,11 +14,14 @@ use crate::vote_tally::{MembershipProof, VoteTally};
 pub enum LockOccupancy {
     /// A quorum stores the same lease, or stores shared holders.
     Held {
-        /// The lock value, which is the holder's secret. If only some nodes have revoked the lease,
-        /// this is the original value.
+        /// The value stored in the lock's key, which is the holder's secret.
+        ///
+        /// If a revocation has reached only some nodes, this is the value from before the
+        /// revocation.
         value: Arc<[u8]>,
-        /// The time in milliseconds until the lock has expired on enough nodes to lose its quorum.
-        /// `None` if it never expires.
+        /// The milliseconds until the lock expires, or `None` if it never does.
+        ///
+        /// The lock counts as expired once fewer than a quorum of the nodes store it.
         left_ms: Option<u64>,
         /// The voting nodes that store the lock.
         by: Vec<NodeIndex>,
@@ -47,8 +50,10 @@ impl LockHolderQuery {
         Self { replies: VoteTally::new(quorum, None), decided: false }
     }
 
-    /// Records a node's reply, which counts as a vote only if `vote` is `Some`. Returns the lock's
-    /// state when the last node has replied or timed out.
+    /// Records a node's reply, and returns the lock's state once every node has replied or timed
+    /// out.
+    ///
+    /// The reply counts as a vote only if `vote` is `Some`.
     pub fn record(
         &mut self,
         node: NodeIndex,
@@ -111,9 +116,10 @@ impl LockHolderQuery {
         Some(LockOccupancy::Held { value, left_ms, by, sharers })
     }
 
-    /// Returns whether any node stores shared holders. The replies name only one holder per node,
-    /// so the lock's state must then be confirmed with a
-    /// [`SharedHolderQuery`](super::SharedHolderQuery).
+    /// Returns whether any node reports that the lock is held in shared mode.
+    ///
+    /// If so, confirm the lock's state with a [`SharedHolderQuery`](super::SharedHolderQuery),
+    /// because each reply names only one holder.
     pub fn has_shared_holders(&self) -> bool {
         self.replies.replies().filter_map(stored).any(|stored| stored.sharers > 0)
     }

@@ -21,10 +21,10 @@ pub enum LeaseVerdict {
 pub struct LeaseRound {
     pub(crate) replies: VoteTally<Option<Reply>>,
     decided: bool,
-    /// Set if the operation is a release. In that case, a missing key does not always prove that
-    /// the lease was lost.
+    /// Whether the operation is a release.
     ///
-    /// An unanswered release is resent, and the first request might already have deleted the key.
+    /// For a release, a missing key does not always prove that the lease was lost. An unanswered
+    /// release is resent, and the first request might already have deleted the key.
     is_release: bool,
 }
 
@@ -123,12 +123,10 @@ impl LeaseRound {
         self.replies.replies().any(other)
     }
 
-    /// Returns how many more milliseconds the lock stays occupied by a different lock value that
-    /// satisfies `matches`.
+    /// Returns the milliseconds for which another value still occupies the lock's key.
     ///
-    /// Returns `None` unless a quorum stores such a value.
-    ///
-    /// The lock cannot be acquired during that time.
+    /// Only values that satisfy `matches` count. Returns `None` unless a quorum stores such a
+    /// value. The lock cannot be acquired during that time.
     pub fn other_value_left_ms(&self, matches: impl Fn(&[u8]) -> bool) -> Option<u64> {
         self.replies.quorum_value(|reply| match reply {
             Some(Reply::Other(stored)) if stored.value.as_deref().is_some_and(&matches) => {

@@ -1,19 +1,19 @@
-//! Reads informational keys, such as lease metadata and the proxies' lists of waiters, from all
-//! nodes.
+//! Reads metadata keys from all nodes.
 //!
-//! Lock safety does not depend on these keys, so any node may lack them.
+//! These keys store lease metadata and the proxies' lists of waiters, for example. Lock safety does
+//! not depend on them, so any node may lack them.
 
 use std::sync::Arc;
 
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reply::Reply;
 
-/// The value of an informational key, such as lease metadata, and its remaining TTL in
-/// milliseconds.
+/// The value of a metadata key, and its remaining TTL in milliseconds.
 pub type MetadataKeyValue = (Arc<str>, u64);
 
-/// A read of informational keys, such as lease metadata, from all nodes. It waits for a quorum, so
-/// it sees every value that was written to a quorum.
+/// A query that reads metadata keys from all nodes.
+///
+/// It waits for a quorum, so it sees every value that was written to a quorum.
 #[derive(Debug)]
 pub struct MetadataKeyQuery {
     quorum: Quorum,
@@ -23,7 +23,7 @@ pub struct MetadataKeyQuery {
 }
 
 impl MetadataKeyQuery {
-    /// Starts reading informational keys from all nodes. `notes` is the number of keys.
+    /// Starts a query on all nodes. `notes` is the number of keys to read.
     pub fn new(quorum: Quorum, notes: usize) -> Self {
         Self { quorum, newest: vec![None; notes], successes: 0, replies: 0 }
     }

@@ -46,13 +46,14 @@ pub enum AcquireStep {
 pub enum FencingTokenVerdict {
     /// The token can be returned to the client.
     Good,
-    /// The fencing token cannot be returned until these nodes have stored its token block.
+    /// These nodes must first store the reserved range that the fencing token comes from.
     ///
-    /// The list is empty if too few of the nodes that granted the lock can still store the block.
+    /// The token cannot be returned until then. The list is empty if too few of the nodes that
+    /// granted the lock can still store the range.
     Tell(Vec<NodeIndex>),
-    /// The fencing token is outdated: a node reports that a newer token block has been reserved.
+    /// The fencing token is outdated, because a range of higher tokens has been reserved.
     LeftBehind {
-        /// The highest fencing token in the newer block.
+        /// The highest token in that range, as a node reported it.
         later: u64,
     },
 }
@@ -76,7 +77,7 @@ enum VoteState {
     Queued,
     /// The request was sent and has not been answered.
     Sent,
-    /// The node granted the lock. Contains the highest reserved fencing token that the node stores.
+    /// The node granted the lock. Contains the highest fencing token that it knows to be reserved.
     Yes(u64),
     /// The node refused the lock because the key is already occupied. Contains the key's content.
     No(StoredLock),
@@ -110,8 +111,9 @@ pub struct AcquireRound {
     given_up: bool,
     /// The node that is asked before the others. `None` if all are asked in parallel.
     first: Option<NodeIndex>,
-    /// Set if the attempt began with a single node and that node refused, so that no other node was
-    /// asked.
+    /// Whether the node that was asked first refused the lock.
+    ///
+    /// If so, no other node was asked.
     refused_by_first: bool,
 }
 
@@ -129,10 +131,10 @@ impl AcquireRound {
         }
     }
 
-    /// Starts an attempt that asks the node `first` before the other nodes, so that competing
-    /// proxies do not split the votes (protocol section 3).
+    /// Starts an attempt that asks the node `first` before the other nodes.
     ///
-    /// The others are asked unless `first` refuses, even if its request fails.
+    /// This keeps competing proxies from splitting the votes (protocol section 3). The others are
+    /// asked unless `first` refuses, even if its request fails.
     pub fn one_first(quorum: Quorum, first: NodeIndex) -> Self {
         let mut round = Self { first: Some(first), ..Self::new(quorum) };
         round.others().for_each(|node| round.votes.record(node, VoteState::NotAsked, None));
@@ -175,8 +177,10 @@ impl AcquireRound {
         true
     }
 
-    /// Records a node's reply. It counts as a vote only with `proof`, the evidence that the node
-    /// was allowed to vote. A late reply replaces the node's timeout.
+    /// Records a node's reply, and returns the attempt's next step.
+    ///
+    /// The reply counts as a vote only if `proof` is `Some`. A late reply replaces the node's
+    /// timeout.
     #[inline]
     pub fn record(
         &mut self,
@@ -296,9 +300,9 @@ impl AcquireRound {
         (0..self.quorum.nodes()).filter(|node| self.needs_release(*node)).collect()
     }
 
-    /// Returns whether the attempt's lock value might be stored on `node`, and must therefore be
-    /// released there. Returns `false` if the node refused the lock, even if the refusal arrived
-    /// late.
+    /// Returns whether the lock must be released on `node`, because this attempt might have set it.
+    ///
+    /// Returns `false` if the node refused the lock, even if the refusal arrived late.
     pub fn needs_release(&self, node: NodeIndex) -> bool {
         match &self.votes[node] {
             VoteState::NotAsked | VoteState::Queued | VoteState::Dropped | VoteState::No(_) => {
@@ -317,8 +321,7 @@ impl AcquireRound {
         self.votes.voters(|vote| matches!(vote, VoteState::Yes(_)))
     }
 
-    /// Returns each node that granted the lock, with the highest reserved fencing token that the
-    /// node stores.
+    /// Returns each granting node, with the highest fencing token that it knows to be reserved.
     fn block_ends(&self) -> impl Iterator<Item = (NodeIndex, u64)> {
         self.votes.replies().enumerate().filter_map(|(node, vote)| match vote {
             VoteState::Yes(block_end) => Some((node, *block_end)),
@@ -348,9 +351,10 @@ impl AcquireRound {
         )
     }
 
-    /// Records a node's reply to a request to store the token block that ends at `end`.
+    /// Records whether a node has stored a reserved range of fencing tokens.
     ///
-    /// `new_proof` is the proof of membership in that reply, or `None` if the write failed.
+    /// `end` is the end of that range, the token block. `new_proof` is the proof of membership in
+    /// the node's reply, or `None` if the write failed.
     ///
     /// This proof replaces the one that came with the node's vote. Another voter might have
     /// restarted in between and been restored without this block.
@@ -376,7 +380,7 @@ impl AcquireRound {
             }
             None => {
                 let kind = NodeErrorKind::ServerError(
-                    "the node failed to store the latest reserved range of fencing tokens".into(),
+                    "the node failed to record which fencing tokens have been reserved".into(),
                 );
                 self.votes.record(
                     node,
@@ -421,8 +425,9 @@ impl AcquireRound {
         )
     }
 
-    /// Returns whether any node refused because the lock was released before its minimum hold time,
-    /// and stays blocked until then.
+    /// Returns whether any node refused because the lock's minimum hold time has not passed.
+    ///
+    /// A lock that is released early stays blocked until that time.
     pub fn is_refused_by_minimum_hold(&self) -> bool {
         self.refusals().any(|stored| {
             stored.value.as_deref().is_some_and(crate::lease_identity::is_minimum_hold)
@@ -448,11 +453,10 @@ impl AcquireRound {
                 .any(|value| self.is_refused_for(value))
     }
 
-    /// Returns the milliseconds until the lock has expired on enough nodes for a new attempt to
-    /// reach a quorum.
+    /// Returns the milliseconds until the lock is free on a quorum of the nodes.
     ///
-    /// Nodes that failed do not count as free. Returns `None` if a quorum is already free, or if
-    /// too few of the keys will ever expire.
+    /// A new attempt can succeed from then on. Nodes that failed do not count as free. Returns
+    /// `None` if a quorum is already free, or if too few of the keys will ever expire.
     pub fn free_in_ms(&self) -> Option<u64> {
         if self.refused_by_first {
             return self.refusals().find_map(|stored| stored.left_ms);
@@ -511,8 +515,8 @@ fn describe(stored: &StoredLock) -> String {
     };
     match (&stored.value, stored.owner()) {
         _ if stored.is_guard() => {
-            "refused: the key is guarded (temporarily blocked), because the lock's holder could \
-             not be determined when the node recovered"
+            "refused: the key is temporarily blocked, because the node's recovery could not \
+             determine who holds the lock"
                 .to_owned()
         }
         (Some(_), _) if stored.sharers > 0 => {

@@ -29,8 +29,9 @@ impl SharedHolderQuery {
         Self { replies: VoteTally::new(quorum, None) }
     }
 
-    /// Records a node's reply, which counts as a vote only if `vote` is `Some`. Returns the lock's
-    /// shared holders when the last node has replied or timed out.
+    /// Records a node's reply, and returns the holders once every node has replied or timed out.
+    ///
+    /// The reply counts as a vote only if `vote` is `Some`.
     ///
     /// The result is returned only once. It omits a holder only if a quorum lacks that holder's
     /// lease. It is `Some(None)` if too few voting nodes replied.
@@ -72,8 +73,9 @@ impl SharedHolderQuery {
             .any(|holder| self.replies.quorum().reached(holder.lefts.len()))
     }
 
-    /// Returns the shared leases that might be held, because no quorum lacks them. Returns `None`
-    /// if too few voting nodes replied.
+    /// Returns the shared leases that might still be held, or `None` if too few voters replied.
+    ///
+    /// A lease is ruled out only if it is missing from a quorum of the nodes.
     fn possible_holders(&self) -> Option<impl Iterator<Item = HolderCopies>> {
         let (quorum, voters) =
             (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));

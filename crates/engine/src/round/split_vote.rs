@@ -1,5 +1,4 @@
-//! Decides whether to retry an acquire attempt that was refused although no holder has a quorum
-//! (protocol section 3).
+//! Decides whether to retry an acquire attempt after a split vote (protocol section 3).
 //!
 //! Callers that arrive at once can split the votes, so that nobody holds the lock. A caller that
 //! does not wait must not report such a lock as held. It retries until one caller has a quorum.
@@ -18,8 +17,9 @@ const MIN_RETRIES: u32 = 2;
 
 const MAX_RETRIES: u32 = 8;
 
-/// The time after the first refusal at which retries stop, provided that [`MIN_RETRIES`] have been
-/// made.
+/// The time limit for retries, measured from the first refusal.
+///
+/// At least [`MIN_RETRIES`] retries are made, even after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MIN_DELAY: Duration = Duration::from_millis(10);
@@ -32,8 +32,10 @@ pub enum SplitVoteAction {
     Contended,
     /// Report that the votes stayed split between competing callers, so that none got the lock.
     Unsettled,
-    /// Retry by sending the request to a single node first, and to the others only if that node
-    /// does not refuse. Competing callers then cannot split the votes.
+    /// Retry, and ask a single node before the others.
+    ///
+    /// The others are asked only if that node does not refuse. Competing callers then cannot split
+    /// the votes.
     RetryOneFirst,
     /// Retry, and ask all nodes at once.
     RetryAll,
@@ -43,8 +45,9 @@ pub enum SplitVoteAction {
 #[derive(Default)]
 pub struct SplitVoteRetries {
     retries: u32,
-    /// The nodes that refused the last attempt that was sent to all nodes, each with the lock that
-    /// it stored.
+    /// The nodes that refused an earlier attempt, each with the lock that it stored.
+    ///
+    /// They come from the last attempt that was sent to all nodes.
     earlier: Vec<(NodeIndex, StoredLock)>,
 }
 
@@ -119,7 +122,9 @@ impl SplitVoteRetries {
     }
 }
 
-/// Returns whether both refusals are due to shared holders, or to a writer that waits for them.
+/// Returns whether both stored locks are in shared mode.
+///
+/// A lock that is reserved for a writer that waits for the shared holders also counts.
 fn are_shared(one: &StoredLock, other: &StoredLock) -> bool {
     [one, other]
         .iter()

@@ -22,8 +22,9 @@ pub const MAX_PREFIXES: usize = 64;
 /// The maximum length of a routing prefix in bytes.
 pub const MAX_PREFIX_BYTES: usize = 128;
 
-/// The group of nodes that serves a lock-name prefix, or the phase of the prefix's migration
-/// between two groups.
+/// The assignment of a lock-name prefix to a node group.
+///
+/// While the prefix migrates, it names both the source and the destination group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PrefixPlacement {
     /// This group serves the locks.
@@ -135,15 +136,17 @@ pub enum MigrationTransition {
     Commit,
     /// Keep the prefix in the source group, because the proxies agreed to abort.
     Abort,
-    /// Continue from [`MigrationPhase::Paused`], because the decision to commit or abort was lost.
-    /// The new table supersedes both outcomes.
+    /// Resume the migration at [`MigrationPhase::Paused`], because its outcome is unknown.
+    ///
+    /// This happens when the proxies' stored votes to commit or abort are lost. The new table
+    /// supersedes both outcomes.
     Restart,
 }
 
-/// Returns the lock name from which a key is derived, by removing the internal subtree prefix and
-/// any semaphore slot suffixes such as `#3`.
+/// Returns a lock name without its internal prefix and suffixes.
 ///
-/// There can be several suffixes, because a semaphore's own name might look like a slot.
+/// Removes the subtree prefix and semaphore slot suffixes such as `#3`. There can be several
+/// suffixes, because a semaphore's own name might look like a slot.
 fn base_name(name: &str) -> &str {
     let mut name = strip_subtree_prefix(name);
     while let Some((semaphore, _)) = slot_of(name) {
@@ -152,8 +155,9 @@ fn base_name(name: &str) -> &str {
     name
 }
 
-/// Returns the part of a lock name that related keys have in common: `jobs` for the semaphore slot
-/// `jobs#3`, or `a` for the hierarchical name `//a/b`.
+/// Returns the part of a lock name to hash, so that related locks get the same hash.
+///
+/// That is `jobs` for the semaphore slot `jobs#3`, and `a` for the hierarchical name `//a/b`.
 pub fn affinity_key(name: &str) -> &str {
     let name = base_name(name);
     let root = path_root(name).unwrap_or(name);
@@ -315,11 +319,11 @@ impl RoutingTable {
         self.phases.get(prefix).copied()
     }
 
-    /// Returns the version of the routing table that started the migration of `prefix`, or `None`
-    /// if the migration cannot be aborted.
+    /// Returns the table version at which the migration of `prefix` started.
     ///
     /// The version identifies the migration's
-    /// [commit and abort counters](crate::migration::CommitVoteCounters).
+    /// [commit and abort counters](crate::migration::CommitVoteCounters). Returns `None` unless the
+    /// migration is in a phase that can still be aborted.
     pub fn ballot_number(&self, prefix: &str) -> Option<u64> {
         match self.phase(prefix)? {
             MigrationPhase::Copying => Some(self.number),
@@ -377,8 +381,9 @@ impl RoutingTable {
         Ok(self.with(self.number.saturating_add(1), prefix, phase, place.group(), &to.into()))
     }
 
-    /// Returns a table that moves `prefix` from the lost group `from` to `to`. Its version
-    /// supersedes every table that a running migration of the prefix can still produce.
+    /// Returns a table that forces `prefix` to move to `to`, because the group `from` is lost.
+    ///
+    /// Its version is higher than any that a running migration of the prefix can still produce.
     #[must_use]
     pub fn force(&self, prefix: &str, from: &Arc<str>, to: &Arc<str>) -> Self {
         self.with(self.number.saturating_add(6), prefix, Some(MigrationPhase::Forced), from, to)
@@ -411,7 +416,9 @@ impl RoutingTable {
         Some(self.with(number.checked_add(1)?, prefix, phase, from, to))
     }
 
-    /// Returns a table in which `prefix` is in `phase`, or belongs to `to` if there is no phase.
+    /// Returns a copy of the table with version `number` and a new entry for `prefix`.
+    ///
+    /// With a `phase`, the prefix is migrating from `from` to `to`. Otherwise it belongs to `to`.
     fn with(
         &self,
         number: u64,
