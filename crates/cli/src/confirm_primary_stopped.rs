@@ -16,10 +16,10 @@ use crate::output;
 /// Arguments of `redlockd nodes confirm-stopped`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "After a failover, a node does not vote until a majority of the other nodes has \
-        recorded the new server. If they are unreachable, stop the old server and run this \
-        command. The node then votes after limits.max_ttl. If the old server still runs, two \
-        clients can hold the same lock."
+    after_help = "After a replica is promoted, its node does not vote until a majority of the \
+        other nodes has recorded the new server as that node's primary. If they are unreachable, \
+        stop the old primary and run this command. The node then votes once limits.max_ttl has \
+        passed. If the old primary still runs, two clients can hold the same lock."
 )]
 pub(crate) struct ConfirmStoppedArgs {
     /// Node that has failed over, by name, address or URL
@@ -60,7 +60,7 @@ pub(crate) async fn run(
         let result = if response.was_waiting {
             "confirmed"
         } else {
-            "nothing to confirm: the node is not waiting for an old server"
+            "nothing to confirm: the node is not waiting for its old primary to stop"
         };
         let votes = left.map(|left| format!("; the node votes again in {}", format_duration(left)));
         output::lines(&format!("{result}{}", votes.unwrap_or_default()))

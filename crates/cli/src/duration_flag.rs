@@ -13,7 +13,7 @@ pub fn parse(value: &str) -> Result<Duration, humantime::DurationError> {
     Ok(duration)
 }
 
-/// Parses the duration for which a lock is to stay unavailable.
+/// Parses a duration flag that sets how long a lock stays unavailable, such as `hold --for`.
 ///
 /// Rejects the unit `M` (months) instead of warning about it, because mistyping `1m` as `1M` would
 /// block the lock for a month.

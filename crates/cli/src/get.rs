@@ -187,7 +187,7 @@ fn lease_metadata_lines(indent: usize, holder: &Holder) -> Vec<String> {
         .collect()
 }
 
-/// Formats a summary of the locks held above and below a hierarchical lock name such as `//a/b`.
+/// Formats the locks held on the ancestors and descendants of a path such as `//a/b`.
 ///
 /// The lines give the number of locks held on names below it, and the holder of any subtree lock on
 /// a name above it.

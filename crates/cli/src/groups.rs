@@ -42,9 +42,10 @@ enum GroupsSubcommand {
         after_help = "The migration takes as long as the maximum lease duration (limits.max_ttl) \
             and continues if this command is interrupted. No lease is lost. Until the migration \
             completes, acquiring an affected lock requires a quorum in both the old and the new \
-            node group. To abort it, move the prefix to its old group. The proxies also abort it \
-            if the new group fails. After a migration, add the prefix to the new group in the \
-            proxy configuration, because a new cluster reads its initial prefixes from there."
+            node group. To abort the migration, move the prefix back to its old group. The proxies \
+            also abort it if the new group fails. After a migration, add the prefix to the new \
+            group in the proxy configuration. That configuration assigns the prefixes if the \
+            cluster is ever recreated."
     )]
     Move(MoveArgs),
 }
@@ -58,8 +59,9 @@ struct MoveArgs {
     /// Reason to record in the proxy's audit log
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Move the locks even if their current group has no quorum. Its servers must be off and stay
-    /// off. The running leases of these locks end, and the prefix is unavailable for limits.max_ttl
+    /// Move the locks even if their current group has no quorum. That group's servers must be shut
+    /// down for good. The running leases of these locks end, and the locks cannot be acquired for
+    /// the duration of limits.max_ttl
     #[arg(long)]
     force: bool,
     /// Exit without waiting for the migration to complete
@@ -128,9 +130,10 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
     let destination = if route.moves_to.is_empty() { &route.group } else { &route.moves_to };
     if *destination != group {
         return Err(Status::unavailable(format!(
-            "locks with prefix {prefix:?} end up in group {destination} instead of group {group}. \
-             The proxies abort a migration if they cannot use its destination, and refuse an abort \
-             once it has committed. Check `redlockd groups` and repeat the command"
+            "locks with prefix {prefix:?} are assigned to group {destination}, not {group}. \
+             Either the proxies aborted the migration because they cannot use its target, or an \
+             earlier migration could no longer be aborted. Check `redlockd groups` and repeat \
+             the command"
         ))
         .into());
     }

@@ -190,7 +190,7 @@ fn merge_events(all: &[ProxyHistory]) -> Vec<TimedEvent<'_>> {
     merged
 }
 
-/// Returns whether to hide a "lease expired" event because other events suggest that it is wrong.
+/// Returns whether a "lease expired" event is probably false and should be hidden.
 ///
 /// A proxy assumes that a lease has expired when it sees no further activity. However, the client
 /// might have moved the lease to another proxy, or released it there.

@@ -44,8 +44,8 @@ pub struct HoldArgs {
     /// Reason for the hold, shown to callers that are refused (at most 256 bytes)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     reason: String,
-    /// If the lock already has a hold, extend or shorten it without a gap. Keeps its owner, and its
-    /// reason unless --reason is given
+    /// Change the end time of an existing hold without a gap in which the lock is free. The hold
+    /// keeps its owner. It also keeps its reason unless --reason is given
     #[arg(long)]
     replace: bool,
     /// Wait up to this long if the lock is held
@@ -94,8 +94,7 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     Ok(print_held(&args).await)
 }
 
-/// Changes the time until which an already reserved lock stays unavailable. Returns `false` if the
-/// lock has no such reservation (hold).
+/// Changes the end time of the lock's existing hold. Returns `false` if the lock has no hold.
 async fn change(args: &HoldArgs) -> Result<bool, CliError> {
     let (name, reason) = (args.name.clone(), args.reason.clone());
     let request =
@@ -122,7 +121,7 @@ async fn print_held(args: &HoldArgs) -> ExitCode {
 fn with_upgrade_advice(mut error: CliError) -> CliError {
     if error.code == ExitCode::USAGE && error.text.contains("INVALID_ARGUMENT: mode") {
         error.text =
-            "this proxy version does not support long holds; upgrade all proxies".to_owned();
+            "this proxy version does not support `redlockd hold`; upgrade all proxies".to_owned();
     }
     CliError { text: error.text.replace("hold_for:", "--for:"), ..error }
 }

@@ -17,8 +17,9 @@ use crate::{ClientArgs, OutputFormat, ServerOptions};
 /// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The details of a hold, which keeps a lock unavailable until a set time. `docs/lock-types.md`
-/// describes the two kinds of hold, and this type covers both.
+/// The details of a hold, which keeps a lock unavailable until a set time.
+///
+/// Covers both minimum holds and long holds (see `docs/lock-types.md`).
 pub(crate) struct StoredHold {
     pub(crate) owner: String,
     pub(crate) reason: String,
@@ -26,8 +27,7 @@ pub(crate) struct StoredHold {
     pub(crate) left: Duration,
 }
 
-/// Looks up the reservation (hold) that keeps the lock `name` unavailable until a set time. Returns
-/// `None` if there is none, or if the lookup fails.
+/// Looks up the hold on the lock `name`. Returns `None` if there is none or the lookup fails.
 pub(crate) async fn find(servers: &ServerOptions, name: &str) -> Option<StoredHold> {
     let (holder, votes) = find_holder(servers, name).await?;
     Some(StoredHold {
@@ -51,8 +51,7 @@ pub(crate) async fn find_holder(
     Some((holder, response.votes))
 }
 
-/// Returns the time until a lock's reservation (hold) expires on the Redis nodes, or `None` if the
-/// lock is not reserved.
+/// Returns the time until a lock's hold expires on the nodes, or `None` if it has no hold.
 ///
 /// The result is the median of the times that the nodes report, so that a clock jump on one node
 /// does not change it.

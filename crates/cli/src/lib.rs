@@ -278,8 +278,10 @@ impl ClientArgs {
         Ok(self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?.1)
     }
 
-    /// Makes a call like [`Self::call`], starting at the proxy with index `first`, and returns the
-    /// index of the proxy that served it. Retries for up to `wait` while no proxy is reachable.
+    /// Sends a unary call like [`Self::call`], but starts at the proxy with index `first`.
+    ///
+    /// Retries for up to `wait` while no proxy is reachable. Returns the index of the proxy that
+    /// served the call, and its response.
     async fn call_from<T>(
         &self,
         first: usize,

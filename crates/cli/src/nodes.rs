@@ -28,7 +28,7 @@ pub struct NodesArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodesSubcommand {
-    /// Change the node list that the Redis nodes store
+    /// Add or remove Redis nodes by setting the cluster's node list
     Set(SetNodesArgs),
     /// Confirm that a node's old server is stopped after a failover
     ConfirmStopped(ConfirmStoppedArgs),
@@ -79,8 +79,10 @@ fn nodes_text(response: &ListNodesResponse) -> String {
     tables.collect::<Vec<_>>().join("\n\n")
 }
 
-/// Formats one node group as a table with a row per Redis server and its problems, followed by the
-/// group's stored settings and a quorum summary.
+/// Formats one node group as a table with a row per Redis server.
+///
+/// Each row includes the server's problems. The group's stored settings and a quorum summary follow
+/// the table.
 ///
 /// `group` is `None` if the proxy is too old to report groups.
 fn table<'a>(

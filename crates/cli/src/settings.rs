@@ -39,10 +39,11 @@ struct SettingsChangeArgs {
 /// Arguments of `redlockd nodes set`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "First give every proxy the URLs of all current and new nodes in nodes.urls. The \
-        proxies then add or remove one node at a time, twice limits.max_ttl apart, and continue if \
-        this command is interrupted. No lease is lost. To roll back, set the previous list. After \
-        this command, a change to nodes.urls no longer changes the stored list."
+    after_help = "First list all current and new nodes in nodes.urls on every proxy. After you run \
+        this command, the proxies add or remove one node at a time, and wait for twice \
+        limits.max_ttl between steps. They continue if this command is interrupted. No lease is \
+        lost. To roll back, set the previous list. Once you have used this command, editing \
+        nodes.urls no longer changes the cluster's node list."
 )]
 pub(crate) struct SetNodesArgs {
     /// All nodes of the new list, by name, address or URL
@@ -64,13 +65,14 @@ pub struct LimitsArgs {
 
 #[derive(Debug, Subcommand)]
 enum LimitsSubcommand {
-    /// Change the maximum TTL that the Redis nodes store
+    /// Change the cluster-wide maximum TTL of a lease
     #[command(
-        after_help = "The stored maximum TTL is how long no locks are granted after a majority of \
-            the nodes loses its data. A lower value limits new leases and renewals at once, and is \
-            stored when all longer leases have expired. Stop all 0.1.1 proxies first, and lower \
-            limits.max_ttl in the proxy configuration last. After this command, a change to \
-            limits.max_ttl no longer changes the stored value."
+        after_help = "The maximum TTL is stored on the Redis nodes. It also sets how long the \
+            cluster stops granting locks after a majority of the nodes loses its data. A lower \
+            value applies to new leases and renewals at once, and is stored when all longer leases \
+            have expired. To lower it, stop all proxies of version 0.1.1, run this command, and \
+            then lower limits.max_ttl in the proxy configuration. Once you have used this command, \
+            editing limits.max_ttl no longer changes the stored value."
     )]
     Set {
         /// Longest TTL of a lease, such as 30s
@@ -163,8 +165,9 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
 
 /// The progress of a settings change in one node group.
 enum SettingsChangeProgress {
-    /// The change is in progress. Contains an identifier of the current stage, used to print each
-    /// stage only once, and the text to print.
+    /// The change is in progress. Contains the current stage's ID and the text to print.
+    ///
+    /// The ID is used to print each stage only once.
     Pending(String, String),
     /// The change is complete. Contains a description of the new setting.
     Done(String),
@@ -173,8 +176,10 @@ enum SettingsChangeProgress {
 }
 
 impl SettingsChangeArgs {
-    /// Prints the planned settings change, and waits until it is complete in the node groups for
-    /// which `is_affected` is true. Does not wait with `--dry-run` or `--no-wait`.
+    /// Prints the planned settings change and waits until it is complete.
+    ///
+    /// Waits only for the node groups that `is_affected` selects. Does not wait with `--dry-run` or
+    /// `--no-wait`.
     async fn follow(
         &self,
         plan: &str,

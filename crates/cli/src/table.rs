@@ -84,7 +84,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Returns the screen column at which to start printing text that is `length` columns wide.
+/// Returns the indent at which text that is `length` columns wide still fits on the line.
 ///
 /// This is `begin`, unless the text must start further left to fit in `width` columns.
 fn fit_start_column(begin: usize, length: usize, width: usize) -> usize {

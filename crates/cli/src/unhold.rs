@@ -35,8 +35,10 @@ pub struct UnholdArgs {
     client: ClientArgs,
 }
 
-/// Frees a lock that is reserved until a set time, before that time. Returns exit code 1 if the
-/// holder has not yet released its lease, because the holder's job might still be running.
+/// Ends a lock's hold early, which frees the lock.
+///
+/// Returns exit code 1 if the holder has not yet released its lease, because its job might still be
+/// running.
 pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
     let (name, get) =
         (text::name(&args.name), GetRequest { name: args.name.clone(), ..Default::default() });
@@ -54,7 +56,7 @@ pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
         args.client.print(fields("contended").text("owner", &holder.owner), || {
             format!(
                 "contended: {} has not released {name}, so a job may still be running. `redlockd \
-                 revoke` stops it; after a crash, use `redlockd revoke --now`",
+                 revoke` stops the job; after a crash, use `redlockd revoke --now`",
                 owner_label(&holder.owner)
             )
         });

@@ -82,8 +82,9 @@ pub(super) struct ProxyRotation {
 }
 
 impl ProxyRotation {
-    /// Returns the next proxy to try, the backoff before trying it, and the timeout for opening the
-    /// session.
+    /// Selects the next proxy to try.
+    ///
+    /// Returns the proxy, the backoff before trying it, and the timeout for opening the session.
     #[expect(
         clippy::disallowed_methods,
         reason = "only the state machine has to be deterministic, not the background task"

@@ -68,8 +68,9 @@ pub(super) struct LockOptions {
     pub(super) ttl: Duration,
     pub(super) max_hold: Option<Duration>,
     pub(super) best_effort_token: bool,
-    /// Minimum time for which the lock stays unavailable to other callers, even if it is released
-    /// sooner. The time starts when this client receives the grant.
+    /// Minimum time for which the lock stays unavailable to other callers, even after a release.
+    ///
+    /// The time starts when this client receives the grant.
     pub(super) min_hold: Option<Duration>,
     /// Number of semaphore slots, or 1 for a plain lock.
     pub(super) slots: u32,

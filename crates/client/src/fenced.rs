@@ -63,7 +63,7 @@ struct FencedRegisterState<T> {
 }
 
 impl<T> FencedRegisterState<T> {
-    /// Rejects a fencing token below `minimum`. Otherwise updates the highest token seen so far.
+    /// Records that `token` was seen, or rejects it as stale if it is below `minimum`.
     fn check_and_record(&mut self, token: Token, minimum: Option<Token>) -> Result<(), StaleToken> {
         match minimum {
             Some(highest) if token < highest => Err(StaleToken { token, highest }),

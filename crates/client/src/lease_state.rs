@@ -97,15 +97,17 @@ impl LeaseState {
         self.status.borrow().lost_at()
     }
 
-    /// Sets how long before its expiry the lease is reported as lost. Called when the proxy starts
-    /// renewing the lease for a different duration.
+    /// Sets how long before its expiry the lease is reported as lost.
+    ///
+    /// Called when the proxy starts renewing the lease for a different duration.
     pub(super) fn set_notice(&self, notice: Duration) {
         self.status
             .send_if_modified(|state| std::mem::replace(&mut state.notice, notice) != notice);
     }
 
-    /// Returns a future that calls `report` with the lock name and the reason whenever the lease is
-    /// at risk of expiring. The future ends when this state is dropped.
+    /// Returns a future that calls `report` whenever the lease is at risk of expiring.
+    ///
+    /// `report` receives the lock name and the reason. The future ends when this state is dropped.
     pub(super) fn report_risks<R>(&self, report: R) -> impl Future<Output = ()> + use<R>
     where
         R: Fn(&str, &str) + Clone + Send + 'static,

@@ -140,8 +140,9 @@ impl std::fmt::Debug for RenewalHook {
 }
 
 impl ClientBuilder {
-    /// Sets a function that is called with the lock name and the reason whenever a lease becomes
-    /// [at risk](Lease::at_risk), for example to log it.
+    /// Sets a callback that runs whenever a lease becomes [at risk](Lease::at_risk) of expiring.
+    ///
+    /// The callback receives the lock name and the reason, for example to log them.
     ///
     /// The function runs on Tokio's blocking threads, so it cannot delay renewals.
     pub fn on_renewal_failure(mut self, hook: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {

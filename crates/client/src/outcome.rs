@@ -210,8 +210,10 @@ impl std::error::Error for AcquireError {}
 pub enum DetachError {
     /// The lease was lost before it could be detached.
     Lost(Lost),
-    /// The lock was acquired with `at_most_every`, and another process could not enforce that
-    /// minimum period. The lease is returned and is still held.
+    /// The lock was acquired with `at_most_every`, so its lease cannot be detached.
+    ///
+    /// Another process could not enforce that minimum period. The lease is returned and is still
+    /// held.
     MinimumHold(crate::Lease),
     /// The lease is shared with a [reentrant](crate::LockRequest::reentrant) acquire. The lease is
     /// returned and is still held.
@@ -224,7 +226,7 @@ impl fmt::Display for DetachError {
             Self::Lost(lost) => lost.fmt(f),
             Self::MinimumHold(_) => f.write_str("a lease with `at_most_every` cannot be detached"),
             Self::Reentered(_) => f.write_str(
-                "the lease has another guard; drop that guard before detaching the lease",
+                "a reentrant acquire also holds this lease; drop its guard before detaching",
             ),
         }
     }

@@ -11,8 +11,9 @@ use crate::address::Calls;
 use crate::outcome::AcquireError;
 use crate::{Client, PROXY_RETRY_INTERVAL, clock, session};
 
-/// A period for which a lock stays unavailable even without a running holder, for example because
-/// of [`at_most_every`](crate::LockRequest::at_most_every).
+/// A period during which a lock stays unavailable, even if its holder has exited.
+///
+/// For example, [`at_most_every`](crate::LockRequest::at_most_every) creates a hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hold {

@@ -9,7 +9,7 @@ use super::lease::Lease;
 use super::outcome::AcquireError;
 use super::{Client, MIN_TTL};
 
-/// Time added to a lock's initial TTL to tolerate small clock adjustments on the Redis nodes.
+/// Extra TTL requested at acquire time, to tolerate small clock adjustments on the Redis nodes.
 ///
 /// Applies only if the lock must stay unavailable for a minimum period (`at_most_every`), which a
 /// clock adjustment could otherwise cut short.
@@ -170,7 +170,7 @@ impl LockRequest {
         self
     }
 
-    /// Keeps other callers out of the lock for `period`, even if it is released earlier.
+    /// Prevents other callers from acquiring the lock for `period`, even if it is released earlier.
     ///
     /// The period starts when the lock is granted, so callers that [`wait`](Self::wait) start one
     /// period apart. Use it to run a job at most once per period on machines whose clocks differ.

@@ -66,8 +66,7 @@ impl MessageSendTimes {
     }
 }
 
-/// Returns the earliest time, on the client's clock, at which the proxy can have written a
-/// response.
+/// Returns a lower bound, on the client's clock, for the time at which the proxy sent a response.
 ///
 /// `sent` is when the client sent a message, and `since_ack` is how long after receiving that
 /// message the proxy responded. The result is capped at `now`, in case `since_ack` is impossibly

@@ -21,8 +21,10 @@ pub fn count(number: u64, what: &str) -> String {
     format!("{} {what}{}", self::number(number), if number == 1 { "" } else { "s" })
 }
 
-/// Returns a sentence that states how many locks are held. The sentence also notes if the proxy is
-/// still counting them, or if the count is old or incomplete.
+/// Returns a sentence that states how many locks are held.
+///
+/// The sentence also notes if the proxy is still counting them, or if the count is old or
+/// incomplete.
 pub fn lock_count_summary(overview: &OverviewResponse) -> String {
     let (locks, age) = (count(overview.locks, "lock"), format_proto_duration(overview.age));
     let may_see = if overview.restricted { " visible to you" } else { "" };

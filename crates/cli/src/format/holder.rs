@@ -29,8 +29,9 @@ pub(crate) fn holders_cell(lock: &HeldLock) -> String {
     }
 }
 
-/// Describes until when a listed lock is reserved and by whom, such as
-/// `hold until 2026-12-22T14:07:00Z by oncall`. Returns `None` for an ordinary lease.
+/// Formats a lock's hold, such as `hold until 2026-12-22T14:07:00Z by oncall`.
+///
+/// A hold keeps a lock unavailable until a set time. Returns `None` for an ordinary lease.
 pub fn listed_hold(lock: &HeldLock) -> Option<String> {
     let by = if lock.identity.is_empty() {
         String::new()
@@ -40,8 +41,7 @@ pub fn listed_hold(lock: &HeldLock) -> Option<String> {
     Some(format!("hold until {}{by}", end_time(from_proto(lock.hold_ends_in)?)))
 }
 
-/// Describes until when a listed lock is reserved and by whom, followed by the reason if one was
-/// given.
+/// Formats a lock's hold like `listed_hold`, and appends the reason if one was given.
 pub(crate) fn listed_hold_terms(lock: &HeldLock) -> Option<String> {
     listed_hold(lock).map(|hold| hold + &reason_suffix(&lock.reason))
 }
@@ -51,11 +51,12 @@ pub(crate) fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
 }
 
-/// Returns a phrase that states whether the holder has already released its lease. Used for a lock
-/// that is reserved until a set time, even after its release.
+/// Returns a phrase that states whether the holder has released its lease.
+///
+/// Used for a lock with a hold, which keeps it unavailable until a set time even after the release.
 pub fn lease_state(holder: &Holder) -> &'static str {
     match holder.released {
-        true => "released: no job is running under the hold",
+        true => "released: no job is running, but the lock stays unavailable",
         false => "not released: the job is still running or has crashed",
     }
 }
@@ -90,11 +91,10 @@ pub(crate) fn hold_terms(left: Duration, reason: &str) -> String {
     hold_period(left) + &reason_suffix(reason)
 }
 
-/// Returns the lock's path if a deadlock report shows a client waiting for a lock that it also
-/// holds.
+/// Returns the path of the subtree lock that a deadlocked client has only partly acquired, if any.
 ///
-/// This can happen with a subtree lock, which consists of several Redis keys that are all reported
-/// under one path. The client holds one of these keys and waits for another.
+/// A subtree lock consists of several Redis keys, which a deadlock report lists under one path.
+/// The client holds one of these keys and waits for another.
 pub fn contested_subtree(member: &DeadlockMember) -> Option<&str> {
     (member.holds == member.wants && member.holds.starts_with("//")).then_some(&member.holds)
 }

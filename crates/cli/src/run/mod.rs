@@ -49,8 +49,7 @@ const FORWARDED_SIGNALS: [Signal; 6] = [
     Signal::SIGUSR2,
 ];
 
-/// Bounds on the safety margin between killing the user's command with SIGKILL and the expiry of
-/// its lease.
+/// Minimum and maximum for how long before the lease expires the command receives SIGKILL.
 ///
 /// Within these bounds, the margin is 2% of the TTL.
 const KILL_MARGIN_BOUNDS: (Duration, Duration) =
@@ -172,7 +171,8 @@ pub struct RunArgs {
     at_most_every: Option<Duration>,
     #[command(flatten)]
     calendar: OncePerArgs,
-    /// Do not run the command again in its --at-most-every or --once-per period even if it fails
+    /// Count a failed run too, so that the command is not retried in the same --at-most-every or
+    /// --once-per period
     #[arg(long, requires = "period")]
     also_after_failure: bool,
     /// Never renew the lease, so that the lock is held for at most one TTL

@@ -25,11 +25,14 @@ use crate::{CliError, ExitCode, hold_lookup, output, wall_clock};
 /// The maximum length of a lock name in bytes.
 const MAX_NAME_LENGTH: usize = 512;
 
-/// How long the record of a successful run (the marker) is kept after its period ends. A machine
-/// whose clock is behind by less than this does not run the job again.
+/// How long the record of a successful run is kept after its period ends.
+///
+/// A machine whose clock is behind by less than this does not run the job again. The record is a
+/// lock, called the marker.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
 
-/// How long the record of a successful run is kept after its period ends, with `--once-per minute`.
+/// How long `--once-per minute` keeps the record of a successful run after the minute ends.
+///
 /// This is shorter than [`CLOCK_MARGIN`], so that the record's TTL stays within the default
 /// `limits.max_ttl`.
 const MINUTE_CLOCK_MARGIN: Duration = Duration::from_secs(180);
@@ -88,8 +91,10 @@ impl<'a> PeriodicJob<'a> {
         self.report_if_done(&period).await
     }
 
-    /// Returns the current calendar period if the job has not yet succeeded in it. Otherwise prints
-    /// why the job is skipped, and returns `None`. `lease` is the job's lock.
+    /// Returns the current calendar period if the job still has to run in it.
+    ///
+    /// If the job has already succeeded in it, prints why the job is skipped and returns `None`.
+    /// `lease` is the job's lock.
     pub(super) async fn due_period(
         &self,
         client: &Client,
@@ -208,8 +213,9 @@ impl<'a> PeriodicJob<'a> {
         format!("{}@{}", self.args.name, period.label)
     }
 
-    /// Returns how long a record of a successful run must be kept from now: until `period` ends,
-    /// plus a margin for clock differences. The result is in whole seconds.
+    /// Returns how long to keep the record of a successful run, counted from now.
+    ///
+    /// This is the rest of `period` in whole seconds, plus a margin for clock differences.
     fn marker_length(&self, period: &Period) -> Duration {
         let margin =
             if self.unit == CalendarUnit::Minute { MINUTE_CLOCK_MARGIN } else { CLOCK_MARGIN };
@@ -219,7 +225,7 @@ impl<'a> PeriodicJob<'a> {
 
     fn current_period(&self) -> Result<Period, CliError> {
         let period = now().and_then(|now| Period::containing(now, self.unit, &self.zone));
-        period.map_err(|error| internal_error("the system clock is outside the calendar", &error))
+        period.map_err(|error| internal_error("the system clock's date is out of range", &error))
     }
 
     /// Returns whether a successful run is recorded for `period`, and prints a message if so.
@@ -252,7 +258,7 @@ impl<'a> PeriodicJob<'a> {
         let marker = self.marker(period);
         CliError {
             text: format!(
-                "--once-per cannot store its marker {}: {text}{remedy}",
+                "--once-per cannot record runs in its marker lock {}: {text}{remedy}",
                 text::name(&marker)
             ),
             code,

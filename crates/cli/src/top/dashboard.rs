@@ -202,8 +202,9 @@ fn long_held(lock: &HeldLock) -> [String; 3] {
     [text::name(&lock.name).to_string(), holders_cell(lock), format_proto_duration(lock.held_for)]
 }
 
-/// Formats the table row of a lock that is reserved until a set time: the lock name, who reserved
-/// it and why, and the time remaining.
+/// Formats one row of the table of holds, which keep locks unavailable until a set time.
+///
+/// The cells are the lock name, who placed the hold and why, and the time remaining.
 fn hold(lock: &HeldLock) -> [String; 3] {
     let by = if lock.identity.is_empty() { &lock.owner } else { &lock.identity };
     [

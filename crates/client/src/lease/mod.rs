@@ -63,8 +63,10 @@ impl Drop for LeaseHandle {
 #[derive(Debug)]
 #[must_use = "the lock is released when its lease is dropped"]
 pub struct Lease {
-    /// The shared lease. The outer `Arc` is shared by the guards that come from one acquire call.
-    /// The inner `Arc` is shared by all reentrant acquire calls that reuse the lease.
+    /// The lease, behind two reference counts.
+    ///
+    /// The outer `Arc` counts the guards that come from one acquire call. The inner `Arc` counts
+    /// the acquire calls that use the lease, including reentrant ones.
     #[expect(clippy::redundant_allocation, reason = "both reference counts are used")]
     handle: Arc<Arc<LeaseHandle>>,
 }
@@ -80,8 +82,10 @@ impl Lease {
         Self { handle: self.handle.clone() }
     }
 
-    /// Runs `work` until it completes or the lease is lost. If both have happened, returns the
-    /// loss, because losing the lease might have caused the work to end early.
+    /// Runs `work` until it completes or the lease is lost.
+    ///
+    /// Returns `Err` if the lease is lost even though `work` has completed, because the loss might
+    /// have ended the work early.
     pub(super) async fn run_until_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Lost> {
         tokio::select! {
             biased;
@@ -97,7 +101,7 @@ impl Lease {
         if self.release().await == Ok(Released::NotHeld) && done.is_ok() {
             return Err(Lost {
                 reason: LossReason::NotHeld,
-                detail: "the release found that the lease had ended".to_owned(),
+                detail: "the lease had ended before the lock was released".to_owned(),
             });
         }
         done

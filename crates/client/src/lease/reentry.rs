@@ -8,8 +8,9 @@ use tokio::time::Instant;
 use super::LeaseHandle;
 use crate::command::LockOptions;
 
-/// The leases that one client holds, indexed by their lock names (see [`key`]), so that reentrant
-/// requests can reuse them.
+/// An index of one client's leases, in which reentrant requests find a lease to reuse.
+///
+/// The leases are indexed by their lock names (see [`key`]).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseRegistry(Arc<Mutex<HashMap<String, Entry>>>);
 
@@ -61,7 +62,8 @@ impl LeaseRegistry {
         remove(&mut self.map(), handle);
     }
 
-    /// Prevents exclusive reentrant requests from reusing a lease that is about to become shared.
+    /// Marks a lease as shared before its downgrade, so that exclusive requests cannot reuse it.
+    ///
     /// Returns `false`, and changes nothing, if a reentrant acquire already uses the lease.
     pub(crate) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();
@@ -72,7 +74,8 @@ impl LeaseRegistry {
         is_only_acquire
     }
 
-    /// Prevents reentrant requests from reusing a lease that is about to pass to another process.
+    /// Unregisters a lease before it passes to another process, so that no request can reuse it.
+    ///
     /// Returns `false`, and changes nothing, if a reentrant acquire already uses the lease.
     pub(crate) fn begin_detach(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();

@@ -27,7 +27,7 @@ const ABORTED: u32 = 10;
 pub(super) const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
 
-/// Threshold for giving up on an overloaded proxy, as a divisor of a lease's TTL.
+/// Sets when to fail over from an overloaded proxy: 4 means with a quarter of the TTL left.
 ///
 /// If a proxy is too busy to accept a lease into its session, the client retries there until only
 /// `ttl / BUSY_FAILOVER_TTL_DIVISOR` is left. It then fails over to another proxy.
@@ -199,11 +199,12 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Shortens the advance warning of a lease's expiry (`notice`) if the proxy grants much less
-    /// time than the requested TTL.
+    /// Reduces how early a lease is reported as lost, if the proxy grants a much shorter TTL than
+    /// requested.
     ///
-    /// This happens after an operator has lowered `max_ttl`. If the warning period exceeded the
-    /// granted time, the lease would be reported as lost even though its renewals succeed.
+    /// This happens after an operator has lowered `max_ttl`. If the warning period (`notice`)
+    /// exceeded the granted time, the lease would be reported as lost even though its renewals
+    /// succeed.
     fn fit_notice(&self, now: Instant, id: u64, validity: Duration) {
         let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else {
             return;
@@ -232,8 +233,7 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Notifies the caller that its lock was downgraded from exclusive to shared, if a lease
-    /// renewal confirms the downgrade.
+    /// Reports success to the caller of a pending downgrade once a lease renewal confirms it.
     ///
     /// A renewal confirms the downgrade if the proxy received the downgrade request before
     /// renewing, that is, if the request's sequence number is at most `acked`.
@@ -283,8 +283,9 @@ impl LockStateMachine {
         }
     }
 
-    /// Resets the count of attempts to move a lease to a new session, and starts the lease's
-    /// release if the caller has requested one.
+    /// Ends the attempts to move a lease to a new session.
+    ///
+    /// Resets the attempt count, and starts the lease's release if the caller has requested one.
     ///
     /// Moving a lease changes its lock ID, so call this only when the current lock ID is known for
     /// certain.
@@ -471,8 +472,10 @@ impl LockStateMachine {
         self.fail_acquire(id, AcquireError::Invalid(error));
     }
 
-    /// Requests a failover after the proxy could not serve an acquire, for example because it has
-    /// no quorum. Even if the caller's wait deadline has passed, each proxy is tried once.
+    /// Retries an acquire at another proxy because the current one could not serve it.
+    ///
+    /// For example, the current proxy might have no quorum. Each proxy is tried once even if the
+    /// caller's wait deadline has passed.
     fn retry_at_another_proxy(
         &mut self,
         now: Instant,

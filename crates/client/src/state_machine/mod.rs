@@ -54,18 +54,21 @@ impl StateMachineConfig {
 struct AcquireProgress {
     /// The time at which the first request was sent.
     first_sent: Option<Instant>,
-    /// The earliest time at which the current acquire request can time out, if it covers only part
-    /// of the caller's wait. A follow-up request then continues the wait. `None` if no follow-up is
-    /// needed.
+    /// The time from which a "lock is held" response triggers an immediate follow-up request.
+    ///
+    /// A long wait is split into several requests, and this is the earliest time at which the
+    /// current one can time out. `None` if the current request covers the rest of the wait.
     continues_at: Option<Instant>,
-    /// Whether the lock's minimum hold period (`at_most_every`) is sent in the request's `hold_for`
-    /// field. Otherwise the period is sent as a long initial TTL.
+    /// Whether the `at_most_every` period is sent as `hold_for` instead of as a long initial TTL.
     uses_long_hold: bool,
-    /// Whether the session broke before the proxy answered an acquire request, so that the lock
-    /// might have been granted without this client's knowledge.
+    /// Whether the lock might have been granted without this client's knowledge.
+    ///
+    /// Set if the session broke before the proxy answered an acquire request.
     is_in_doubt: bool,
-    /// The error from a proxy that rejected this acquire, kept while the acquire is retried with
-    /// its `at_most_every` period in the other request field (see `uses_long_hold`).
+    /// The error with which a proxy first rejected the `at_most_every` period.
+    ///
+    /// The period can be sent as a TTL or as `hold_for`. The error is kept while the acquire is
+    /// retried in the other form.
     rejection: Option<String>,
     /// The number of proxies that have been unable to serve the request.
     failed_proxies: usize,
@@ -171,8 +174,9 @@ impl LockEntry {
         }
     }
 
-    /// Returns whether an earlier, unanswered acquire attempt might have succeeded, and so might be
-    /// blocking the lock for the whole minimum hold period (`at_most_every`).
+    /// Returns whether an unanswered acquire request might have left the lock blocked.
+    ///
+    /// If that request succeeded, the lock stays unavailable for the whole `at_most_every` period.
     fn may_leave_hold(&self) -> bool {
         self.progress.uses_long_hold && self.progress.is_in_doubt
     }
@@ -222,7 +226,7 @@ enum QueuedMessage {
     ReleaseOrphan(u64),
     /// Downgrades an exclusive lock to a shared lock. Contains the lock's ID within this client.
     Downgrade(u64),
-    /// Lowers a lease's TTL from its longer initial value to the value that the caller configured.
+    /// Lowers a lease's TTL to the configured value after the lock was acquired with a longer one.
     ///
     /// The initial TTL spans the lock's minimum hold period (`at_most_every`). If renewals kept
     /// using it, a crashed holder would block other callers for another whole period.
@@ -278,8 +282,9 @@ pub(super) struct LockStateMachine {
     /// IDs of the locks for which the proxy's response is overdue. If there are any, the client
     /// fails over to a new session.
     overdue: BTreeSet<u64>,
-    /// The pending return value of `on_timer`: the ID of a lock whose response is overdue, but for
-    /// which no failover was started. Always `None` outside `on_timer`.
+    /// The ID of a lock whose response is overdue but has not triggered a failover.
+    ///
+    /// `on_timer` takes and returns this value, so it is always `None` outside that method.
     overdue_without_failover: Option<u64>,
     random: u64,
     is_closed: bool,

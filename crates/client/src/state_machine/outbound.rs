@@ -15,14 +15,15 @@ use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
 /// requests.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
-/// Longest time that one acquire request waits, if the proxy keeps the caller's place in the wait
-/// queue between requests.
+/// Longest wait per acquire request. Longer waits are split into several requests.
 ///
-/// A load balancer closes a stream that has been silent for about a minute.
+/// Applies only if the proxy keeps the caller's place in the wait queue between requests. The limit
+/// exists because a load balancer closes a stream that has been silent for about a minute.
 const WAIT_SLICE: Duration = Duration::from_secs(20);
 
-/// Longest time that the first request of an acquire waits, if there are other proxies to try. It
-/// is short because a proxy reports that it has no quorum only when the wait ends.
+/// Longest wait for the first acquire request if several proxies are configured.
+///
+/// It is short because a proxy reports that it has no quorum only when the wait ends.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Smallest value that a proxy accepts for `max_hold`, the limit on how long a lease is held.

@@ -11,7 +11,7 @@ use crate::outcome::{AcquireError, ReleaseError};
 
 use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
-/// The error of a request to which no proxy has sent an error of its own.
+/// The error message for a request that times out with no earlier error to report.
 const NO_RESPONSE: &str = "no proxy responded in time";
 
 impl LockStateMachine {

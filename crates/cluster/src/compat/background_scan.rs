@@ -1,11 +1,11 @@
-//! Adapts the callback of `look_through`, which receives the locks of a single node.
+//! Supports the deprecated `look_through` methods, which scan the locks stored on one node.
 
 use parking_lot::Mutex;
 use redlockd_engine::lock_summary::ScannedLock;
 
 use crate::coordinator::background_scan::ScanConsumer;
 
-/// A consumer that passes the first node's rows to a callback.
+/// An adapter that passes the locks found on the first scanned node to a callback.
 pub(super) struct FirstNodeRows<F>(Mutex<F>);
 
 impl<F> FirstNodeRows<F> {

@@ -1,5 +1,6 @@
-//! The methods that sent a batch before it had filled. A batch no longer waits to fill, so they do
-//! nothing.
+//! Deprecated methods for flushing batched Redis commands.
+//!
+//! They do nothing, because batches are now sent without waiting to fill.
 
 use crate::coordinator::Coordinator;
 use crate::groups::NodeGroupRouter;

@@ -1,4 +1,6 @@
-//! Lease methods that the lease state machine has made unnecessary.
+//! Deprecated methods that look up whether a lease was downgraded to a shared lock.
+//!
+//! The lease state machine has made them unnecessary.
 
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::lease_identity::LeaseIdentity;

@@ -191,8 +191,9 @@ async fn await_votes(
 enum VoteStage {
     /// The attempt is waiting for votes.
     Open,
-    /// The voting timeout fired late because the proxy stalled. The attempt waits briefly so that
-    /// unread replies can still be counted.
+    /// The attempt is waiting briefly past its timeout, to count replies that are still unread.
+    ///
+    /// This happens if the timeout fired late because the proxy stalled.
     Stalled,
     /// Voting has ended. The attempt might still be waiting for its fencing token, which has its
     /// own timeout.

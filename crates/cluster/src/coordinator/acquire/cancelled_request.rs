@@ -1,6 +1,7 @@
-//! Ends the earlier attempts of a request whose caller has cancelled it (protocol section 5).
+//! Cleans up after an acquire request that the client has cancelled (protocol section 5).
 //!
-//! A load balancer can keep such an attempt running, or can drop the response that grants the lock.
+//! A load balancer can keep an earlier attempt of the request running, or can drop the response
+//! that grants the lock.
 
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use super::request::{AcquireFailure, KeyRequest, QueuePosition};
 use super::semaphore::query_slots;
 use crate::coordinator::Coordinator;
 
-/// Removes the earlier attempts of a cancelled request from this proxy's wait queues. Returns
-/// whether one of them might hold the lock. If so, the request continues as an ordinary retry,
-/// which takes over that lease.
+/// Removes a cancelled request from this proxy's wait queues.
+///
+/// Returns whether one of its earlier attempts might hold the lock. If so, the request continues as
+/// an ordinary retry, which takes over that lease.
 pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
     let keys = spec.keys.as_deref().unwrap_or_default();
     let request =

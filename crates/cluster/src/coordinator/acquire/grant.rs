@@ -22,8 +22,9 @@ pub struct Grant {
     observer: Option<Box<dyn LeaseObserver>>,
 }
 
-/// The locks that a pending `Grant` owns: one key, several keys, or a lease stored in two groups of
-/// nodes.
+/// The locks that a `Grant` owns until the client receives it.
+///
+/// They can be one key, several keys, or a lease stored in two groups of nodes.
 pub(crate) trait GrantedLocks: Send + Sync {
     /// Returns the lease's remaining validity and the time since the request arrived. Returns
     /// `None` if the validity is below the caller's minimum.

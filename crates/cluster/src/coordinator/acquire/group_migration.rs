@@ -28,8 +28,9 @@ use crate::node::Op;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 
 impl Coordinator {
-    /// Copies a new lease into this group, which is the destination of a migration. Used in the
-    /// phase in which this group issues the fencing tokens.
+    /// Copies a new lease into this node group while its lock is migrating here.
+    ///
+    /// Used in the phase of the migration in which this group issues the fencing tokens.
     ///
     /// Returns a fencing token above all tokens that this group granted earlier. The copy replaces
     /// the lease's previous value, `before`. A failed write is not cleaned up, because the holder
@@ -148,9 +149,10 @@ impl Coordinator {
         fence.above_all().await.map_err(counter_error)
     }
 
-    /// Raises the fencing counters above the nodes' current Unix time in microseconds. Used when a
-    /// migration cannot read the source group's counters, because that time exceeds every token
-    /// issued so far.
+    /// Raises the fencing counters above the nodes' current Unix time in microseconds.
+    ///
+    /// That time exceeds every token issued so far. A migration uses it if the source group's
+    /// counters cannot be read.
     pub(crate) async fn raise_tokens_above_clock(&self) -> Result<(), NoQuorum> {
         let now_us = latest_time(&self.links, &*self.env).await;
         if now_us == 0 {

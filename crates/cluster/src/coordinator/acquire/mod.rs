@@ -70,8 +70,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Tries to acquire the lock without queueing, if the caller itself might be what blocks the queued
-/// waiters.
+/// Tries to acquire the lock ahead of the wait queue if the caller might already hold it.
 ///
 /// That is the case if an earlier attempt of the request holds the lock, or if the caller is
 /// already a shared holder. Returns `None` if the request must queue.

@@ -37,7 +37,9 @@ const MAX_SPLIT_RETRIES: u32 = 2;
 
 /// The remaining retries of a multi-key request, for use when competing callers split the votes.
 struct MultiKeyRetryBudget {
-    /// The remaining retries that request only the first missing key.
+    /// The remaining retries of a single key, which keep the keys acquired so far.
+    ///
+    /// Each one requests only the first missing key.
     keys: usize,
     /// The remaining retries that release all keys and start again.
     all: u32,
@@ -208,9 +210,10 @@ struct MultiKeyAcquisition<'a> {
     spec: &'a KeyRequest,
     /// The keys in acquisition order.
     keys: &'a [KeyToLock],
-    /// The secret part of the lock value for each of `keys`. All keys of one hierarchical name such
-    /// as `//a/b` share a secret. The entry is `None` for a non-hierarchical key, or a key that
-    /// several names have in common.
+    /// The lease secret to store in each of `keys`.
+    ///
+    /// All keys of one hierarchical name such as `//a/b` share a secret. The entry is `None` for a
+    /// non-hierarchical key, or a key that several names have in common.
     lease_keys: Vec<Option<LeaseSecret>>,
     /// The idempotency key and the client's attempt number. The key is a hash of all lock names and
     /// the client's request ID.
@@ -285,9 +288,10 @@ impl MultiKeyAcquisition<'_> {
         }
     }
 
-    /// Prepares to retry a request whose wait is over, if it might have failed only because a
-    /// competing request took some of the votes (protocol section 3). Otherwise returns `failure`
-    /// as `Err`.
+    /// Prepares another attempt after a split vote, even though the request's wait is over.
+    ///
+    /// Applies if the request might have failed only because a competing request took some of the
+    /// votes (protocol section 3). Otherwise returns `failure` as `Err`.
     async fn prepare_retry(
         &self,
         mut failure: AcquireFailure,

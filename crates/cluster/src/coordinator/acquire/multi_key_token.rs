@@ -47,7 +47,7 @@ impl Coordinator {
         }
     }
 
-    /// Records on the nodes that all fencing tokens up to `token` are reserved.
+    /// Marks all fencing tokens up to `token` as taken, so that later grants get higher ones.
     ///
     /// The nodes store `token` as the end of the latest token block. Returns whether a quorum
     /// stores at least that value and still holds the lock. The next grant needs a vote from one of

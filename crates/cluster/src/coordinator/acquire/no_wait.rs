@@ -47,8 +47,9 @@ pub(super) async fn acquire(
     Box::pin(retry(coordinator, spec, collector, result, answer)).await.outcome()
 }
 
-/// Returns whether an acquire was refused although no quorum reported the same holder, as happens
-/// after a split vote.
+/// Returns whether an acquire was refused without a confirmed holder, as after a split vote.
+///
+/// A holder is confirmed if a quorum reports it.
 ///
 /// A semaphore can appear full while the votes for its slots are split, so the votes in `collector`
 /// for the attempted slot are checked too.

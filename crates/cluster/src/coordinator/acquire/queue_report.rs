@@ -19,7 +19,8 @@ use super::wait_queue::{LocalWaitQueues, Waiter};
 /// cause no writes to the nodes.
 const REPORT_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The wait time after which a caller that holds other locks is reported to other proxies.
+/// How long a caller that holds other locks must wait before other proxies are notified of its
+/// wait.
 ///
 /// The caller's whole wait queue is reported. The time is short because the caller could be
 /// deadlocked.

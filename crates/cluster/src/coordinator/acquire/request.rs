@@ -48,12 +48,13 @@ pub struct AcquireSpec {
     pub about: Arc<CallerInfo>,
     /// The trace context of the request.
     pub trace: Trace,
-    /// The step that this request performs if its lock is moving between two groups of nodes.
+    /// Whether this request targets the old or the new node group, if the lock is migrating.
     pub half: GroupMigrationRole,
 }
 
-/// The step that an acquire performs while its lock is moving between two groups of nodes. During
-/// the move, a lease needs a quorum in both groups (protocol section 12).
+/// Which node group an acquire targets while its lock is migrating between two groups.
+///
+/// During the migration, a lease needs a quorum in both groups (protocol section 12).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum GroupMigrationRole {
     /// The lock is not moving and is stored in a single group of nodes.
@@ -87,13 +88,15 @@ impl From<Instant> for LeaseRequestContext {
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct AcquireOptions {
-    /// How long the lock stays taken without renewal, even after its lease ends (a long hold).
-    /// `None` for an ordinary lease.
+    /// How long the lock stays unavailable without renewal, even after its lease ends.
+    ///
+    /// This is called a long hold. `None` for an ordinary lease.
     pub hold_for: Option<Duration>,
     /// The time that earlier attempts of the request have waited.
     pub waited: Duration,
-    /// Whether to cancel the earlier attempts of this request. The lock is then granted only if one
-    /// of them already holds it.
+    /// Whether the client is cancelling this request instead of retrying it.
+    ///
+    /// Its earlier attempts stop waiting. The lock is granted only if one of them already holds it.
     pub abandon: bool,
 }
 
@@ -120,12 +123,13 @@ pub(crate) struct KeyRequest {
     /// The caller's address and reason, and the leases that it already holds.
     pub caller: Arc<CallerInfo>,
     pub trace: Trace,
-    /// The step that this request performs if its lock is moving between two groups of nodes.
+    /// Whether this request targets the old or the new node group, if the lock is migrating.
     pub migration_role: GroupMigrationRole,
     pub waited: Duration,
     pub abandon: bool,
-    /// The secret part of the lock value, shared by all keys of one hierarchical lock name. `None`
-    /// generates a random secret for each attempt.
+    /// The lease secret to store in the key, or `None` to generate a random one for each attempt.
+    ///
+    /// All keys of one hierarchical lock name share a secret.
     pub lease_key: Option<LeaseSecret>,
     /// Whether to retry when competing callers split the votes. If `false`, a split vote fails the
     /// request as `Contended` with `settled: false`.
@@ -214,8 +218,9 @@ impl AcquireSpec {
     }
 }
 
-/// Returns `name` for a single key. For a multi-key request, returns the names of `keys` without
-/// the ancestor and subtree keys that are added for a hierarchical name.
+/// Returns the lock names that the caller requested: `name`, or the names of `keys` if given.
+///
+/// Omits the ancestor and subtree keys that the proxy adds for a hierarchical name.
 fn requested_names<'a>(
     name: &'a LockName,
     keys: Option<&'a [KeyToLock]>,
