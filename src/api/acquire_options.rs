@@ -172,8 +172,8 @@ fn hold_for(
         );
     };
     if message.mode != i32::from(proto::LockMode::Hold) {
-        let problem = "set `mode` to LOCK_MODE_HOLD (4) for a request that uses `hold_for`; \
-            otherwise an older proxy would silently ignore that field";
+        let problem = "`hold_for` requires `mode` to be LOCK_MODE_HOLD (4); \
+            otherwise an older proxy would silently ignore `hold_for`";
         return Err(invalid_field("mode", problem));
     }
     if message.subtree || !message.more_names.is_empty() {

@@ -159,7 +159,7 @@ impl ApiError {
         Self::new(
             ErrorCode::FailedPrecondition,
             "cannot `downgrade` to shared mode: the lock is already shared, or is a subtree lock \
-             (a path and everything below it), which is always exclusive",
+             and therefore always exclusive",
         )
     }
 

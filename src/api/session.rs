@@ -396,7 +396,7 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
         SessionFailure::Hindered(_) => ApiError::new(
             ErrorCode::FailedPrecondition,
             format!(
-                "cannot renew the lease: the requested TTL is too short, because it is measured \
+                "cannot renew the lease: the requested TTL is too short. The TTL is measured \
                  from the client's last message; request a TTL that is at least {} ms longer",
                 Ttl::SHORTEST_MS
             ),

@@ -196,7 +196,7 @@ pub fn prefix_error(prefix: &str) -> Option<&'static str> {
         }
         _ if splits_a_path => Some(
             "is not a valid routing prefix: it would split a hierarchical lock name and its \
-             ancestors between node groups; end the prefix after the first path segment, such as \
+             ancestors between node groups. End the prefix after the first path segment, such as \
              `//eu/`",
         ),
         _ if prefix.starts_with("//") && prefix.contains('#') => Some(
