@@ -42,8 +42,8 @@ pub enum TraceSpan<'a> {
     },
     /// The wait for one node's reply.
     Vote {
-        /// The sequence number of the parent span, which is a round of voting. `None` if the parent
-        /// is the whole request.
+        /// The voting round that this span belongs to, or `None` if its parent is the whole
+        /// request.
         of: Option<u32>,
         /// The node's address.
         node: &'a str,

@@ -6,14 +6,17 @@ use std::time::Duration;
 use super::lease::Ttl;
 use super::validity::vote_timeout;
 
-/// The maximum total weight of the acquire attempts in flight. An attempt normally has a [`weight`]
-/// of 1, and a higher one if its TTL is short.
+/// The concurrency limit for acquire attempts.
+///
+/// An attempt normally counts as 1. One with a short TTL has a higher [`weight`].
 ///
 /// This is enough for two full batches of requests per node. More attempts would only queue while
 /// their vote timeouts run.
 pub const CAPACITY: u32 = 1_024;
 
-/// The vote timeout, in milliseconds, below which an acquire attempt has a [`weight`] above 1.
+/// The shortest vote timeout, in milliseconds, that allows full concurrency.
+///
+/// An acquire attempt with a shorter timeout has a [`weight`] above 1.
 ///
 /// In this time, even a slow machine completes twice [`CAPACITY`] attempts.
 const FULL_CAPACITY_TIMEOUT_MS: u32 = 256;
@@ -37,7 +40,7 @@ pub fn weight(ttl: Ttl) -> u32 {
 #[derive(Debug, Default)]
 pub struct AttemptBacklog {
     waiting: u32,
-    /// The estimated queueing delay per unit of weight that is queued ahead of an attempt.
+    /// The estimated delay that one queued attempt of weight 1 adds for those behind it.
     ///
     /// This is the most recently measured queueing time, divided by the total weight that was
     /// queued ahead.

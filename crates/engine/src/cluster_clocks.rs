@@ -1,5 +1,7 @@
-//! Detects jumps of the nodes' clocks (protocol section 6). Suspending the proxy's host looks like
-//! such a jump, so this module distinguishes the two.
+//! Detects jumps of the nodes' clocks (protocol section 6).
+//!
+//! A suspend of the proxy's host, such as a paused VM, looks like such a jump. This module
+//! distinguishes the two.
 //!
 //! A backward step is harmless, because keys only last longer. A forward step might have expired
 //! leases early, so the node's replies do not count until its membership record shows a recovery
@@ -14,8 +16,9 @@ use super::clock_step::{ClockCheckResult, ClockSample, ClockStepDetector};
 use super::quorum::{NodeIndex, Quorum};
 use super::validity::DriftFactor;
 
-/// The tolerance, in microseconds, within which clock jumps on two nodes count as equal. Equal
-/// jumps suggest that the proxy's host was suspended.
+/// The largest difference, in microseconds, at which two nodes' clock jumps count as equal.
+///
+/// Equal jumps suggest that the proxy's host was suspended.
 ///
 /// Measurements of one suspend differ by the request latency.
 const SAME_STEP_TOLERANCE_US: i64 = 250_000;
@@ -52,8 +55,9 @@ struct UnconfirmedClockStep {
     from_ms: u64,
 }
 
-/// A confirmed forward jump of a node's clock, which might have expired locks early. The node's
-/// recovery from the jump has not started yet.
+/// A confirmed forward jump of a node's clock, which might have expired locks early.
+///
+/// The node's recovery from the jump has not started yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockStep {
     /// The size of the step in microseconds.
@@ -149,7 +153,7 @@ impl ClusterClocks {
         }
     }
 
-    /// Clears a recorded jump of the node's clock if a proxy has since started to recover the node.
+    /// Forgets the node's clock jump if a recovery of the node started after the jump.
     ///
     /// `written_ms` is the timestamp of that recovery in the node's membership record, on the
     /// node's clock. The proxy that wrote it has accounted for earlier jumps.
@@ -170,14 +174,16 @@ impl ClusterClocks {
         (clock.unconfirmed.is_some() || clock.step.is_some()) && !mutant!("clock-guard-ignored")
     }
 
-    /// Returns whether the node's clock appears to have jumped, and a suspend of the proxy's host
-    /// has not yet been ruled out as the cause.
+    /// Returns whether the node's clock shows a jump that is not confirmed yet.
+    ///
+    /// The cause might still be a suspend of the proxy's host.
     pub fn has_unconfirmed_step(&self, node: NodeIndex) -> bool {
         self.nodes[node].unconfirmed.is_some()
     }
 
-    /// Returns the confirmed forward jump of the node's clock, or `None` if there is none or the
-    /// node's recovery from it has started.
+    /// Returns the confirmed forward jump of the node's clock, if there is one.
+    ///
+    /// Returns `None` once the node's recovery from the jump has started.
     pub fn step(&self, node: NodeIndex) -> Option<ClockStep> {
         self.nodes[node].step
     }

@@ -20,7 +20,7 @@ pub struct DeadlockParticipant {
     pub waiter: ReportedWaiter,
     /// The lock that the caller waits for.
     pub wants: LockName,
-    /// The lease with which this caller blocks the previous caller in the deadlock cycle.
+    /// The lease that this caller holds, which blocks the previous caller in the cycle.
     pub holds: HeldLease,
 }
 
@@ -29,8 +29,9 @@ pub struct DeadlockParticipant {
 pub struct DeadlockCycle(pub Vec<DeadlockParticipant>);
 
 impl DeadlockCycle {
-    /// Chooses the waiter whose request fails in order to break the deadlock. This is the newest
-    /// waiter that has asked to fail on a deadlock, or `None` if none has.
+    /// Chooses the waiter whose request is failed to break the deadlock.
+    ///
+    /// This is the newest waiter that has asked to fail on a deadlock, or `None` if none has.
     ///
     /// All proxies choose the same waiter.
     pub fn victim(&self) -> Option<&DeadlockParticipant> {
@@ -117,7 +118,7 @@ impl<'a> WaitForGraph<'a> {
         Self { nodes, holders }
     }
 
-    /// Returns the next caller that holds the lock for which the waiter at index `at` is waiting.
+    /// Returns the next lock holder that blocks the waiter at index `at`.
     ///
     /// Skips callers that the cycle search has finished with.
     fn next_blocker(&mut self, at: usize) -> Option<(usize, &'a HeldLease)> {

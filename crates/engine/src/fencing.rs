@@ -28,7 +28,9 @@ pub fn token_range(last: u64, count: usize) -> Option<impl Iterator<Item = Token
 /// one.
 pub const BLOCK_SIZE: u64 = 1_000_000;
 
-/// The upper end of a token block: a range of fencing tokens reserved for the counter server.
+/// The upper end of a range of fencing tokens that is reserved for the counter server.
+///
+/// Such a range is called a token block.
 ///
 /// Lock nodes store the end of the latest block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,8 +127,9 @@ pub const BUCKETS: u16 = 16_384;
 /// vote is discarded.
 #[derive(Debug)]
 pub struct QuorumTokenRound {
-    /// Each node's fencing counter for this lock. `None` if the node has not granted the lock, or
-    /// its counter could not be raised.
+    /// Each node's fencing counter for this lock.
+    ///
+    /// `None` if the node has not granted the lock, or its counter could not be raised.
     numbers: VoteTally<Option<u64>>,
     /// The fencing counter value that is currently being written to each node. `None` if no write
     /// to that node is in flight.

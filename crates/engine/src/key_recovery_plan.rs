@@ -1,4 +1,4 @@
-//! Decides what a recovering node must store under one key (protocol section 6).
+//! Decides how to restore one lock key on a node that has lost its data (protocol section 6).
 //!
 //! The source nodes are the healthy nodes from which the locks are copied. A valid lease is on at
 //! least a threshold number of them, but not always as the same value: an adoption, revocation or
@@ -19,7 +19,8 @@ use super::tombstone::Tombstones;
 /// The longest value that the scan script returns in full. redlockd never writes a longer one.
 const MAX_VALUE_BYTES: usize = 255;
 
-/// Returns how many of the `sources` healthy nodes are certain to store any given valid lease.
+/// Returns the minimum number of copies that a valid lease has among `sources` healthy nodes.
+///
 /// Recovery ignores keys with fewer copies.
 ///
 /// The result also covers leases granted under a node list with one node more or fewer, so resync
@@ -30,11 +31,12 @@ pub(super) fn threshold(sources: usize, quorum: Quorum) -> usize {
     (copies + sources).saturating_sub(quorum.listed()).max(1)
 }
 
-/// The numbers of source nodes that must store a value before a recovery acts on it.
+/// The numbers of copies on healthy nodes that recovery requires to block or restore a lock.
 #[derive(Clone, Copy)]
 pub(super) struct RecoveryThresholds {
-    /// The number of healthy nodes on which a key must exist for the recovering node to keep that
-    /// key locked. See [`threshold`].
+    /// The number of healthy nodes that must have a key for recovery to keep it locked.
+    ///
+    /// See [`threshold`].
     pub block: usize,
     /// The number of healthy nodes that must store a lease before it is copied to the recovering
     /// node.
@@ -53,8 +55,9 @@ pub(super) fn complete_text(stored: &StoredLock) -> Option<&str> {
 /// A lock value found during a node's recovery, and the healthy nodes that store it.
 #[derive(Clone)]
 pub(super) struct ObservedLockValue {
-    /// The lock value to copy to the recovering node. `None` if it must not be copied because it is
-    /// binary, truncated or a [guard](crate::resync_guard).
+    /// The lock value to copy to the recovering node, or `None` if it must not be copied.
+    ///
+    /// A value is not copied if it is binary, truncated or a [guard](crate::resync_guard).
     value: Option<Arc<str>>,
     is_shared: bool,
     /// The lease that the value belongs to. `None` for another library's lock or other data.
@@ -91,8 +94,9 @@ impl ObservedLockValue {
         })
     }
 
-    /// Applies the tombstones (records of ended leases) of the Redis key `key` to this value.
-    /// Returns `None` if they show that its lease has ended.
+    /// Returns this value, or `None` if a tombstone shows that its lease has ended.
+    ///
+    /// Only the tombstones of the Redis key `key` apply. They can also mark the lease as revoked.
     pub(crate) fn unless_ended(mut self, key: &str, tombstones: &Tombstones) -> Option<Self> {
         if let Some(identity) = &mut self.identity {
             identity.form = tombstones.form_of(key, identity)?;
@@ -100,8 +104,9 @@ impl ObservedLockValue {
         Some(self)
     }
 
-    /// Returns the key by which equal locks are grouped: the lease secret for a redlockd value, and
-    /// the whole text for any other value.
+    /// Returns the grouping key that identifies copies of the same lock.
+    ///
+    /// This is the lease secret for a redlockd value, and the whole text for any other value.
     fn group(&self) -> (Option<LeaseSecret>, Option<&str>) {
         match self.identity.filter(|_| !mutant!("resync-compares-whole-values")) {
             Some(identity) => (Some(identity.key), None),
@@ -109,8 +114,10 @@ impl ObservedLockValue {
         }
     }
 
-    /// Returns the value to write to the recovering node: the newest value of the lease, marked as
-    /// revoked or released if any source node has recorded that.
+    /// Returns the lock value to write to the recovering node.
+    ///
+    /// This is the newest value of the lease. It is marked as revoked or released if any source
+    /// node has recorded that.
     fn value_to_copy(&self) -> Option<Arc<str>> {
         let value = self.value.clone()?;
         let form = self.identity.map_or(LeaseForm::Active, |identity| identity.form);
@@ -154,7 +161,7 @@ impl ObservedLockValue {
 #[derive(Default)]
 pub(super) struct ObservedLockValues(Vec<ObservedLockValue>);
 
-/// The content that a recovering node must have under one key. Times are in milliseconds.
+/// The state to restore for one lock key on a recovering node. Times are in milliseconds.
 pub(super) enum KeyRecoveryPlan {
     Empty,
     Exclusive(Arc<str>, u64),

@@ -8,12 +8,12 @@ use std::time::Duration;
 /// The name prefix that redlockd reserves for its own keys.
 pub const RESERVED_PREFIX: &str = "redlockd:";
 
-/// The prefix of the internal Redis keys that lock a whole subtree of hierarchical lock names, such
-/// as everything below `//a/b`.
+/// The prefix of the internal keys that lock a subtree of names, such as all below `//a/b`.
 const SUBTREE_PREFIX: &str = "redlockd:tree:";
 
-/// Returns the lock name at the root of a subtree, given the internal key that locks the subtree.
-/// Returns any other name unchanged.
+/// Removes the `redlockd:tree:` prefix from `text`, if it has one.
+///
+/// For the internal key that locks a subtree, the result is the lock name at the subtree's root.
 pub(super) fn strip_subtree_prefix(text: &str) -> &str {
     text.strip_prefix(SUBTREE_PREFIX).unwrap_or(text)
 }
@@ -47,8 +47,7 @@ impl LockName {
         Self(format!("{SUBTREE_PREFIX}{}", self.as_str()).into())
     }
 
-    /// Returns the name at the root of the subtree if this is an internal key that locks a subtree.
-    /// Returns `None` for an ordinary lock name.
+    /// Returns the root name of the subtree that this key locks, or `None` for an ordinary lock.
     pub fn subtree_root(&self) -> Option<&str> {
         self.0.strip_prefix(SUBTREE_PREFIX)
     }
@@ -257,8 +256,9 @@ pub struct TtlBounds {
     pub longest: Ttl,
 }
 
-/// The ID of one attempt of an acquire request. It lets a retry take over a lock that an earlier
-/// attempt left behind.
+/// Identifies one attempt to acquire a lock.
+///
+/// It lets a retry of the same request take over a lock that an earlier attempt left behind.
 ///
 /// The ID is the prefix `request.attempt.try.` of the lock value. A new value overwrites a stored
 /// one only if both are from the same request and the stored one has a lower attempt number.
@@ -270,8 +270,7 @@ pub struct AcquireAttemptId {
     pub request: u128,
     /// The client's attempt number, which increases with each retry.
     pub attempt: u32,
-    /// The proxy's own attempt number, which increases each time the proxy tries to acquire the
-    /// lock.
+    /// A counter that the proxy increases each time it tries to acquire the lock.
     pub try_number: u64,
 }
 
@@ -294,8 +293,9 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// The value that nodes store for a lease: a secret of 128 random bits, new for every attempt, and
-/// the public owner label.
+/// The secret value that nodes store in a lock's key for one lease.
+///
+/// It has 128 random bits (the nonce), new for every attempt, and the public owner label.
 ///
 /// The format is `[request.attempt.try.]nonce[;owner]`. The value must never be logged, so `Debug`
 /// hides it.
@@ -323,10 +323,9 @@ impl LockValue {
         Self(text.into())
     }
 
-    /// Builds the lock value of a new lease, prefixed with a request identifier.
+    /// Builds the lock value of a new lease, always with the `request.attempt.try.` prefix.
     ///
-    /// The prefix is always present, so that node recovery can distinguish the value from those of
-    /// other programs.
+    /// The prefix lets node recovery distinguish the value from those of other programs.
     pub fn with_head(
         nonce: u128,
         request: Option<AcquireAttemptId>,
@@ -337,14 +336,16 @@ impl LockValue {
         Self::new(nonce, Some(request.unwrap_or(anonymous)), owner)
     }
 
-    /// Returns whether the value is only 32 hex digits, without a request identifier or an owner
-    /// label. Other programs write such values too.
+    /// Returns whether the value is only 32 hex digits, with no prefix and no owner label.
+    ///
+    /// Other programs write such values too.
     pub(super) fn is_bare(&self) -> bool {
         self.0.len() == 32
     }
 
-    /// Parses a value taken from a lock ID. Returns `None` unless it has the format of
-    /// [`LockValue::new`].
+    /// Parses a lock value, such as the one inside a client's lock ID.
+    ///
+    /// Returns `None` unless it has the format of [`LockValue::new`].
     pub fn parse(text: &str) -> Option<Self> {
         let (secret, label) = match text.split_once(';') {
             Some((secret, label)) => (secret, Some(label)),
@@ -377,7 +378,9 @@ impl LockValue {
         self.with_reserved_head(lease, REVOKED_MARKER)
     }
 
-    /// Returns this value with everything before the nonce replaced by `lease` and `marker`.
+    /// Returns a copy of this value whose prefix marks the lease as revoked or released.
+    ///
+    /// The new prefix is `lease` followed by `marker`. It replaces everything before the nonce.
     pub(crate) fn with_reserved_head(&self, lease: LeaseId, marker: &str) -> Self {
         let (secret, label) = self
             .0
@@ -394,8 +397,9 @@ impl LockValue {
         LeaseId::parse(lease).filter(|_| rest.starts_with(REVOKED_MARKER))
     }
 
-    /// Returns whether this is a special value that blocks the lock after its lease was revoked or
-    /// released.
+    /// Returns whether this value is a placeholder for a revoked or released lease.
+    ///
+    /// Such a value still blocks the lock.
     ///
     /// A released lease keeps blocking the lock until its minimum hold has passed.
     ///

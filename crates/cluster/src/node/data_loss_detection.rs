@@ -69,15 +69,15 @@ pub(super) struct DataLossDetector {
 #[derive(Debug, Default)]
 struct EvictedKeyCounts {
     latest: Option<u64>,
-    /// The `evicted_keys` count that has already been handled. A higher count means that the server
-    /// has evicted more keys since.
+    /// The baseline for `evicted_keys`. A higher count means that the server has evicted more keys.
     accounted: Option<u64>,
     /// The latest `total_commands_processed`. A lower value means that the statistics were reset.
     commands: u64,
-    /// Whether the Lua script that checks for evicted keys has run on this connection since the
-    /// statistics were last reset.
+    /// Whether the eviction check script has run on this connection.
+    ///
+    /// Cleared when the server's statistics are reset.
     has_baseline: bool,
-    /// Whether Redis might evict the key in which the proxy saves the server's eviction count.
+    /// Whether Redis might evict `BASELINE_KEY` itself.
     ///
     /// This is possible under an `allkeys` eviction policy.
     may_lose_baseline: bool,
@@ -122,8 +122,9 @@ impl DataLossDetector {
         self.is_check_requested.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the `INFO` sections to request after a round trip in order to detect a failover or
-    /// evicted keys.
+    /// Returns the `INFO` sections needed to detect a failover or evicted keys.
+    ///
+    /// They are requested after a round trip.
     pub(super) fn sections(&self, is_check_requested: bool) -> &'static [&'static str] {
         let may_fail_over =
             is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
@@ -218,9 +219,10 @@ impl DataLossDetector {
             && (!evictions.has_baseline || evictions.latest != evictions.accounted)
     }
 
-    /// Returns the number of eviction checks on this connection that might have invalidated the
-    /// node's membership record. If the number changes during a call, the record that the call has
-    /// read is unreliable.
+    /// Returns how many eviction checks on this connection might have found data loss.
+    ///
+    /// Such a check invalidates the node's membership record. If the count changes during a call,
+    /// the record that the call has read is unreliable.
     pub(super) fn invalidations(&self) -> u64 {
         self.invalidations.load(Ordering::Relaxed)
     }

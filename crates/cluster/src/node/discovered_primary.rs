@@ -1,18 +1,18 @@
-//! Describes the server that currently backs a node without a fixed address.
+//! Describes the primary that was found for a node through Redis Cluster or Sentinel.
 //!
-//! Such a node is either one hash slot of a Redis Cluster (a slot node) or the primary of a Redis
-//! Sentinel service (a Sentinel node).
+//! Such a node has no fixed address. It is either one hash slot of a Redis Cluster (a slot node) or
+//! the primary of a Redis Sentinel service (a Sentinel node).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The Redis Cluster or Sentinel primary that currently backs a node, as found when connecting.
+/// A node's primary server, as found through Redis Cluster or Sentinel when connecting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiscoveredPrimary {
     /// The server's `host:port`.
     pub primary: Arc<str>,
-    /// The reason why the node cannot vote on that server, if there is one.
+    /// The problem that excludes this node from the quorum, if there is one.
     pub problem: Option<HashSlotProblem>,
     /// The highest hash slot of each primary in the Redis Cluster.
     pub one_slot_per_primary: Vec<u16>,
@@ -20,8 +20,9 @@ pub struct DiscoveredPrimary {
     pub requires_full_coverage: bool,
     /// The value of `cluster-node-timeout`, or `None` if the server does not report it.
     pub node_timeout: Option<Duration>,
-    /// The number of keys that `SCAN` must visit to scan one hash slot, which is all keys on the
-    /// server. Zero if the server can restrict a scan to one slot.
+    /// The number of keys that `SCAN` must visit to list one hash slot.
+    ///
+    /// This is the server's total key count, or zero if the server can restrict a scan to one slot.
     pub keys_per_scan: u64,
     /// The number of Sentinels that monitor the service but are missing from the configured URL.
     pub unlisted_sentinels: usize,
@@ -29,15 +30,14 @@ pub struct DiscoveredPrimary {
 
 impl DiscoveredPrimary {
     /// The start of the error message for a node whose Sentinels do not agree on a primary.
-    pub const NO_SENTINEL_MAJORITY: &str = "no majority of the Sentinels names one primary";
+    pub const NO_SENTINEL_MAJORITY: &str = "no majority of the Sentinels agrees on the primary";
 
     pub(super) fn on(primary: &impl ToString) -> Self {
         Self { primary: primary.to_string().into(), ..Self::default() }
     }
 }
 
-/// The reason why a Redis Cluster hash slot cannot act as a voting node on the server that owns the
-/// slot.
+/// The reason why a Redis Cluster hash slot cannot currently be used as a lock node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HashSlotProblem {
@@ -47,11 +47,10 @@ pub enum HashSlotProblem {
     /// The server refuses commands with `CLUSTERDOWN`.
     #[error("the Redis Cluster is down and refuses commands")]
     ClusterDown,
-    /// The server also owns a hash slot that acts as another node, and a server must not vote
-    /// twice.
-    #[error("the slot has the same primary as slot {voting_slot}, and a server votes only once")]
+    /// Another configured hash slot is on the same server, and each server has only one vote.
+    #[error("the slot has the same primary as slot {voting_slot}; each server has only one vote")]
     SharedPrimary {
-        /// The hash slot of the node that casts this server's vote.
+        /// The other hash slot, which keeps the server's vote.
         voting_slot: u16,
     },
     /// The URL is a cluster URL, but the server does not run in cluster mode.

@@ -87,7 +87,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/batch_end.lua"),
 );
 
-/// One operation for the Lua batch script, which either runs it or only publishes its lock event.
+/// One step of the Lua batch script: run an operation, or only publish its lock event.
 #[derive(Clone, Copy, Debug)]
 pub enum LuaScriptOperation<'a> {
     /// Runs the operation on the node.
@@ -111,8 +111,7 @@ impl<'a> LuaScriptOperation<'a> {
     }
 }
 
-/// The two Redis keys that every batch reads. They store the node's cluster membership data and the
-/// highest reserved fencing token.
+/// The keys that every batch reads: the membership record and the highest reserved fencing token.
 pub const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
 
 /// Returns the `KEYS` for the Lua script that runs a batch of operations.
@@ -132,8 +131,7 @@ pub enum ScriptArg<'a> {
     Text(&'a str),
     /// An integer argument, sent in decimal.
     Number(u64),
-    /// The number of a pub/sub channel for lock release notifications. It is sent as the channel's
-    /// full name.
+    /// A pub/sub channel for lock release notifications, given by number and sent as its full name.
     Channel(u8),
 }
 

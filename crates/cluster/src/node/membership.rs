@@ -99,8 +99,10 @@ impl SharedMembershipState {
         result
     }
 
-    /// Refreshes the values that are cached outside the mutex. If the nodes must be updated, also
-    /// requests an immediate health check of each.
+    /// Refreshes the values that are cached outside the mutex.
+    ///
+    /// If a cluster change must be sent to the nodes, also requests an immediate health check of
+    /// each.
     fn publish(&self, members: &mut MembershipView) {
         self.suspend_count.store(members.suspend_count(), Ordering::Relaxed);
         self.quorum.store(members.quorum().to_bits(), Ordering::Relaxed);
@@ -128,13 +130,16 @@ impl SharedMembershipState {
         self.members().stored_key_prefixes()
     }
 
-    /// Returns the key prefixes that a node's recovery must scan: `own` and those of other proxies.
+    /// Returns the key prefixes to scan when recovering a node.
+    ///
+    /// These are this proxy's prefix, `own`, and the prefixes of other proxies.
     pub(crate) fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         self.members().prefixes_to_recover(own)
     }
 
-    /// Returns the quorum that applies when a recovering node copies its data from `sources`. See
-    /// [`MembershipView::resync_quorum`].
+    /// Returns the quorum to use when copying data from `sources` to a recovering node.
+    ///
+    /// See [`MembershipView::resync_quorum`].
     pub(crate) fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
         self.members().resync_quorum(sources)
     }
@@ -150,8 +155,10 @@ impl SharedMembershipState {
         self.members().stored_settings()
     }
 
-    /// Returns which of the settings stored on the nodes this proxy wants to replace with its
-    /// configured values. It replaces one only when no other proxy uses it.
+    /// Returns the cluster-wide settings that this proxy intends to overwrite with its own values.
+    ///
+    /// The nodes store these settings. The proxy overwrites one only when no other proxy uses the
+    /// stored value.
     pub(crate) fn wanted_changes(&self) -> SettingFlags {
         self.members().wanted_changes()
     }
@@ -165,8 +172,8 @@ impl SharedMembershipState {
         now.saturating_duration_since(self.epoch)
     }
 
-    /// Records whether the counter server is still unused. An unused server is evidence that the
-    /// cluster is new.
+    /// Records whether the counter server has never been used, which suggests that the cluster is
+    /// new.
     pub fn on_counter(&self, untouched: bool) {
         self.update_bootstrap_state(|members| members.on_counter(untouched));
     }
@@ -190,8 +197,9 @@ impl SharedMembershipState {
         self.members().recovering_nodes(self.since_epoch(now))
     }
 
-    /// Returns the recovering nodes that must wait until the leases they lost have expired (a
-    /// quarantine), because too few voting nodes are left to copy the data from.
+    /// Returns the recovering nodes that must wait until the leases they lost have expired.
+    ///
+    /// This wait (a quarantine) is needed when too few voting nodes are left to copy the data from.
     pub(crate) fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
         self.members().quarantined_nodes()
     }
@@ -202,8 +210,9 @@ impl SharedMembershipState {
         self.members().may_lack_leases(recovering.node, &recovering.mark, self.since_epoch(now))
     }
 
-    /// Starts copying the highest fencing token counters to a quorum of nodes, before a node is
-    /// added or removed.
+    /// Starts copying the fencing token counters in preparation for adding or removing a node.
+    ///
+    /// The highest counter values are copied to a quorum of nodes.
     ///
     /// Returns `None` unless a pending change of the node list requires the copy. See
     /// [`MembershipView::begin_handoff`].
@@ -239,8 +248,7 @@ impl SharedMembershipState {
         self.members().admission_change(node, mark, lift)
     }
 
-    /// Returns the highest reserved fencing token that any node has reported, in its stored text
-    /// form.
+    /// Returns the highest reserved fencing token that any node has reported, as unparsed text.
     ///
     /// This is the end of the latest token block. Empty if there is none.
     pub fn latest_block(&self) -> Arc<str> {
@@ -303,20 +311,24 @@ impl SharedMembershipState {
         self.members().quarantine()
     }
 
-    /// Returns the lowest `max_ttl` that any node stores. Every proxy assumes that a lease can last
-    /// at least this long.
+    /// Returns the lowest `max_ttl` setting stored on the nodes.
+    ///
+    /// Every proxy assumes that a lease can last at least this long.
     pub(crate) fn stored_max_ttl(&self) -> Duration {
         Duration::from_millis(self.members().longest_lease_ms())
     }
 
-    /// Returns whether the whole group has lost its data: every node responds, is still recovering
-    /// and has no routing table.
+    /// Returns whether every node in the group has lost its data.
+    ///
+    /// That is the case if every node responds, is still recovering and has no routing table.
     pub(crate) fn has_lost_everything(&self) -> bool {
         self.members().has_lost_everything()
     }
 
-    /// Records whether no other group stores a routing table. Only then is this group allowed to
-    /// restore the table from the configuration. See [`MembershipView::on_other_groups`].
+    /// Records whether the routing table is missing from all other node groups.
+    ///
+    /// Only then is this group allowed to restore the table from the configuration. See
+    /// [`MembershipView::on_other_groups`].
     pub(crate) fn on_other_groups(&self, have_no_table: bool) {
         self.members().on_other_groups(have_no_table);
     }
@@ -344,14 +356,13 @@ impl RoutingTableListener for SharedMembershipState {
 pub struct VoteEligibility {
     /// Evidence that the node was allowed to vote when it replied, or the reason why it was not.
     pub vote: Result<MembershipProof, VoteStatus>,
-    /// The longest lease TTL that may be granted, in milliseconds. The node's vote is discarded for
-    /// a request with a longer TTL.
+    /// The maximum lease TTL in milliseconds. Votes for a longer TTL are discarded.
     longest_ms: u64,
     /// Whether the cluster membership data stored on the node might need to be updated.
     pub is_unsettled: bool,
     /// Whether the proxy must resolve the node's hostname again and reconnect.
     pub must_reconnect: bool,
-    /// The lock names that the node may vote on, or `None` for all names.
+    /// The locks for which this node's votes count, or `None` for all locks.
     serves: Option<ServedLockNames>,
 }
 
@@ -422,14 +433,16 @@ impl MembershipHandle {
         duplicate
     }
 
-    /// Forgets the `run_id` of this node's last server, so that another node can connect to that
-    /// server without being reported as a duplicate.
+    /// Forgets the `run_id` of this node's last server.
+    ///
+    /// Another node can then connect to that server without being reported as a duplicate.
     pub(super) fn forget_server(&self) {
         self.membership.identities.lock().remove(&self.node);
     }
 
-    /// Records that this node's server is found through Redis Cluster or Sentinel, and so can
-    /// change in a failover. See [`MembershipView::on_discovered`].
+    /// Records that this node uses Redis Cluster or Sentinel, so a failover can change its server.
+    ///
+    /// See [`MembershipView::on_discovered`].
     pub(super) fn on_discovered(&self) {
         self.membership.members().on_discovered(self.node);
     }
@@ -516,14 +529,16 @@ impl MembershipHandle {
         self.membership.members().may_be_new()
     }
 
-    /// Records whether the node is unused, meaning that it stores no fencing token counters from an
-    /// earlier cluster.
+    /// Records whether the node has never been used.
+    ///
+    /// A used node still stores fencing token counters from an earlier cluster.
     pub fn on_untouched(&self, untouched: bool) {
         self.membership
             .update_bootstrap_state(|members| members.on_node_counters(self.node, untouched));
     }
 
-    /// Returns the next update to the cluster membership data stored on the node, if one is due.
+    /// Returns the next update to the node's membership record, if one is due.
+    ///
     /// `fresh` generates random bits for new IDs.
     pub fn due_change(
         &self,

@@ -102,8 +102,9 @@ pub trait Connection: Send + Sync {
         None
     }
 
-    /// Makes the next call check for a failover and for evicted keys, even if the server has no
-    /// replica and no eviction policy.
+    /// Makes the next call check for a failover and for evicted keys.
+    ///
+    /// The check runs even if the server has no replica and no eviction policy.
     #[doc(hidden)]
     fn request_data_loss_check(&self) {}
 
@@ -160,11 +161,11 @@ pub enum PubSubChannel {
     Wake(u8),
     /// A channel that announces all lock events, for clients that watch locks.
     Watch(u8),
-    /// A channel that a proxy subscribes to while it has clients watching locks.
+    /// A channel whose subscriber count shows whether any proxy has clients watching locks.
     ///
     /// It carries no messages. Nodes publish lock events only while it has a subscriber.
     Watchers,
-    /// A channel that a proxy subscribes to while it has clients waiting for locks.
+    /// A channel whose subscriber count shows whether any proxy has clients waiting for locks.
     ///
     /// It carries no messages. Nodes announce lock releases only while it has a subscriber.
     Waiters,
@@ -230,15 +231,14 @@ pub struct BatchReplies {
     pub replies: Vec<Reply>,
 }
 
-/// The details that accompany a node's reply: when the operation was sent and ran, and whether the
-/// node was allowed to vote.
+/// The timestamps of a node's reply, and whether the reply counts as a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplyMetadata {
     /// The node's clock when it ran the operation.
     pub time: NodeTimestamp,
     /// The proxy's clock just before the operation was sent.
     pub sent: Instant,
-    /// Evidence that the node was allowed to vote when it replied, or `None` if it was not.
+    /// Proof that the reply counts as a vote, or `None` if the node was not allowed to vote.
     pub vote: Option<MembershipProof>,
 }
 

@@ -34,8 +34,7 @@ pub enum Op {
         /// increment one.
         bucket: Option<u16>,
     },
-    /// Raises one of the node's fencing token counters to at least `token`, provided that the node
-    /// still holds the lease.
+    /// Raises a fencing token counter to at least `token`, if the node still holds the lease.
     RaiseBucket {
         /// The lock's Redis key.
         key: Key,
@@ -58,11 +57,11 @@ pub enum Op {
     LiftCounters {
         /// The key of the Redis hash that stores the fencing token counters.
         key: Key,
-        /// The ID of the node's current recovery from data loss, or empty outside a recovery.
+        /// The ID of the node recovery that this operation is part of, or empty if there is none.
         ///
         /// If it is not empty, the node ignores the operation unless that recovery is in progress.
         mark: Arc<str>,
-        /// The minimum starting value for fencing token counters that have not been used yet.
+        /// The lowest value from which an unused fencing token counter may start.
         base: u64,
         /// The minimum values of the fencing token counters, as comma-separated `index=value`
         /// pairs.
@@ -92,8 +91,7 @@ pub enum Op {
         /// The index of the fencing token counter to increment, or `None` if the node should not
         /// increment one.
         bucket: Option<u16>,
-        /// The pub/sub notification that wakes other waiters. Used only if this operation is
-        /// reduced to a plain lock release.
+        /// The notification that wakes other waiters if the handover falls back to a plain release.
         wake: ReleaseNotification,
     },
     /// Renews an exclusive lease by resetting the TTL of its Redis key, if the key still contains
@@ -123,8 +121,7 @@ pub enum Op {
         key: Key,
         /// The lease's current value.
         value: LockValue,
-        /// An earlier secret value of the same lease. If the key still contains it, it is
-        /// overwritten.
+        /// A previous value of the same lease, which the copy is allowed to overwrite.
         before: LockValue,
         /// The TTL of the copy, counted from when the node runs the operation.
         ttl: Ttl,
@@ -134,9 +131,10 @@ pub enum Op {
         /// Whether the lease is exclusive or shared.
         mode: HoldMode,
     },
-    /// Revokes a lease by replacing its secret value, so that the holder cannot renew it. The TTL
-    /// is unchanged. The operation also applies if the key has another session's value for the same
-    /// lease.
+    /// Revokes a lease by replacing its secret value, so that the holder cannot renew it.
+    ///
+    /// The TTL is unchanged. The operation also applies if the lease's value has changed because it
+    /// moved to another session.
     Revoke {
         /// The lock's Redis key.
         key: Key,
@@ -145,8 +143,9 @@ pub enum Op {
         /// The placeholder value that marks the lease as revoked until it expires.
         new: LockValue,
     },
-    /// Releases a lease, whether it is exclusive, shared or revoked. If the lease is exclusive and
-    /// not revoked, the lock stays unavailable for another `ms` milliseconds.
+    /// Releases a lease, but keeps an exclusive lock unavailable for another `ms` milliseconds.
+    ///
+    /// A shared or revoked lease is released without that delay.
     Keep {
         /// The lock's Redis key.
         key: Key,
@@ -267,18 +266,18 @@ pub enum Op {
     ///
     /// The reply has the same format as that of `Scan`.
     Look {
-        /// A representative key or prefix, used only to order the operation within its batch.
+        /// A key or prefix that stands in for `keys` when operations are ordered within a batch.
         key: Key,
         /// The keys to read, encoded by [`super::lua_scripts::pack`].
         keys: Arc<str>,
     },
     /// Reads which slots of a semaphore are taken.
     Slots {
-        /// The semaphore's Redis key, which also stores the holder of its first slot.
+        /// The semaphore's Redis key, which is also the lock key of its first slot.
         key: Key,
         /// The number of slots in the semaphore.
         slots: u32,
-        /// The prefix that all lease values of the current acquire request share. May be empty.
+        /// The lease value prefix that identifies the current acquire request. May be empty.
         ///
         /// It identifies the semaphore slots that the request already holds.
         request: Arc<str>,
@@ -307,8 +306,7 @@ pub enum Op {
         line: Arc<str>,
         /// The metadata's TTL in milliseconds.
         ms: u64,
-        /// The Redis key of the lease's previous metadata, if the lease has been given a new secret
-        /// value.
+        /// The key of the lease's old metadata, if the lease's secret value has changed.
         ///
         /// The reason for holding the lock is copied from there.
         before: Option<Key>,
@@ -328,8 +326,8 @@ pub enum Op {
         /// The number of tokens to take. Zero only reads the counter.
         count: usize,
     },
-    /// Gives the counter server a newly reserved range of tokens, and takes `count` tokens from
-    /// that range.
+    /// Assigns a newly reserved token range to the counter server, and takes `count` tokens from
+    /// it.
     GiveBlock {
         /// The Redis key of the counter on the counter server.
         key: Key,
@@ -342,8 +340,8 @@ pub enum Op {
         /// It is stored with the token block, so that the block is not reused after a failover.
         replid: Arc<str>,
     },
-    /// Reserves a range of fencing tokens by raising the highest reserved token that a node stores
-    /// to `end`.
+    /// Reserves the fencing tokens up to `end`, by storing `end` on the node as the new upper
+    /// limit.
     ///
     /// The stored value is never lowered.
     RaiseBlock {
@@ -374,8 +372,9 @@ pub enum Op {
         /// The lease to write to the recovering node, or to delete from it.
         lesson: ResyncOp,
     },
-    /// Extends lock TTLs to compensate for a forward jump of the node's clock. Processes one `SCAN`
-    /// page of keys.
+    /// Extends lock TTLs to compensate for a forward jump of the node's clock.
+    ///
+    /// Each operation processes one `SCAN` page of keys.
     Lengthen {
         /// The prefix of all lock keys.
         key: Key,
@@ -513,8 +512,7 @@ impl Op {
         matches!(self, Self::Release { .. } | Self::Leave { .. })
     }
 
-    /// Returns the part of this operation that releases a lock, as an operation of its own. Returns
-    /// `None` if this operation releases no lock.
+    /// Returns only the lock release in this operation, or `None` if it releases no lock.
     ///
     /// Only the release is resent after a lost connection.
     pub fn release_of(&self) -> Option<Self> {

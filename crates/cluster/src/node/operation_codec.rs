@@ -1,4 +1,4 @@
-//! Encodes and decodes the operations that have no [`Op`] variant of their own.
+//! Encodes newer operations as existing [`Op`] variants, and decodes them again.
 //!
 //! `Op` is public API, so adding a variant would be a breaking change. Each newer operation reuses
 //! a variant whose reply has the same form, and is marked by a reserved key or prefix. The
@@ -19,41 +19,46 @@ use super::reserved_keys::RECORD_KEY;
 /// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
 const TOMBSTONE_KEY: &str = "redlockd:ended";
 
-/// The key of the ballot that decides whether a prefix migration commits or aborts (see
-/// `redlockd_engine::migration`).
+/// The key that stores the decision to commit or abort the migration of a lock name prefix.
+///
+/// See `redlockd_engine::migration`.
 const BALLOT_KEY: &str = "redlockd:migration";
 
-/// The key of the sorted set in which a node lists its long holds (see
-/// `redlockd_engine::long_hold`).
+/// The key of the sorted set that lists a node's long holds: lock keys that outlive their lease.
+///
+/// See `redlockd_engine::long_hold`.
 const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
-/// The prefix in the `mark` field that makes an [`Op::Teach`] write a long hold through
-/// `holds.lua`. Without the prefix, the field is a recovery ID.
+/// The marker prefix that makes an [`Op::Teach`] run `holds.lua`.
+///
+/// It goes in the `mark` field, and the operation then writes a long hold. Without the prefix, the
+/// field is a recovery ID.
 const HOLD_ACTION: &str = "hold:";
 
-/// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
+/// The marker that makes an [`Op::Note`] run `permissions.lua`. It goes in the `list` field.
 const PERMISSION_TEST: &str = "redlockd:check";
 
-/// The value of the `list` field that makes an [`Op::Note`] run `write_probe.lua`.
+/// The marker that makes an [`Op::Note`] run `write_probe.lua`. It goes in the `list` field.
 pub(super) const WRITE_PROBE: &str = "redlockd:probe";
 
-/// The condition that a node must meet for a long hold to be copied to it.
+/// The precondition for copying a long hold, a lock key that outlives its lease, to a node.
 pub(crate) enum HoldCopyCondition {
     Always,
     /// The node's routing table shows a migration in progress.
     Migrating,
-    /// The node is recovering under this recovery ID.
+    /// The node's current recovery from data loss has this ID.
     Recovering(Arc<str>),
 }
 
-/// The character that marks a scan cursor as paging through the holders of one shared lock.
+/// The prefix of a cursor that pages through the holders of one shared lock.
 const HOLDER_CURSOR: char = '@';
 
-/// An [`Op`] decoded into the operation that it stands for. Each variant is documented on the `Op`
-/// constructor of the same name.
+/// The decoded form of an [`Op`], with a separate variant for each kind of operation.
+///
+/// Each variant is documented on the `Op` constructor of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation<'a> {
-    /// An ordinary operation, with no reserved key or prefix to decode.
+    /// An ordinary operation, which needs no decoding.
     Plain(&'a Op),
     AddTombstones {
         members: &'a str,
@@ -90,8 +95,9 @@ pub(super) enum Operation<'a> {
 }
 
 impl Op {
-    /// Decodes this `Op` into a typed [`Operation`]. No other function inspects the reserved keys
-    /// and prefixes.
+    /// Decodes this `Op` into a typed [`Operation`].
+    ///
+    /// No other function inspects the reserved keys and prefixes that mark an encoded operation.
     #[inline]
     pub(super) fn view(&self) -> Operation<'_> {
         match self {
@@ -126,8 +132,9 @@ impl Op {
         }
     }
 
-    /// Builds the operation that stores tombstones (records of ended leases) for `ms` milliseconds.
-    /// `members` lists them, separated by spaces.
+    /// Builds the operation that records leases as ended, by storing tombstones for them.
+    ///
+    /// `members` lists the tombstones, separated by spaces. They last for `ms` milliseconds.
     ///
     /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). If a key
     /// outlives its lease (a long hold), its tombstone lasts as long as the key.
@@ -143,8 +150,9 @@ impl Op {
         Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
     }
 
-    /// Builds the operation that tests whether the server accepts writes. It runs `write_probe.lua`
-    /// on the unused key `key_prefix` + `key`.
+    /// Builds the operation that tests whether the server accepts writes.
+    ///
+    /// It runs `write_probe.lua` on the unused key `key_prefix` + `key`.
     pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
         let text = [key_prefix, key].concat().into();
         Self::Note {
@@ -155,8 +163,7 @@ impl Op {
         }
     }
 
-    /// Builds the operation that changes the long hold on the lock `key`. `action` selects the
-    /// change in `holds.lua`.
+    /// Builds the operation that runs `action` from `holds.lua` on the lock `key`.
     fn write_hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
         Self::Teach {
             key,
@@ -165,13 +172,14 @@ impl Op {
         }
     }
 
-    /// Builds the operation that turns a granted lease into a long hold: it extends the key's TTL
-    /// to `ms`, and adds the key to the hold index.
+    /// Builds the operation that makes a lock key outlive its lease, as a long hold.
+    ///
+    /// It extends the key's TTL to `ms`, and adds the key to the hold index.
     pub(crate) fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
         Self::write_hold(key, "extend", value.as_str().into(), ms)
     }
 
-    /// Builds the operation that copies a long hold to a node, if the node meets `condition`.
+    /// Builds the operation that copies a long-held lock to a node, if the node meets `condition`.
     pub(crate) fn copy_hold(
         key: Arc<str>,
         write: &HoldWrite,
@@ -192,26 +200,32 @@ impl Op {
         Self::write_hold(key, &action, write.value.as_str().into(), write.min_ms)
     }
 
-    /// Builds the operation that deletes `key` if it contains `value`. An empty `value` matches any
-    /// placeholder that node recovery wrote and that has more than `ms` milliseconds left.
+    /// Builds the operation that deletes `key` if it contains `value`.
+    ///
+    /// An empty `value` matches any guard that has more than `ms` milliseconds left. A guard is a
+    /// value that node recovery writes to block a lock.
     pub(crate) fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
         Self::write_hold(key, "drop", value, ms)
     }
 
-    /// Builds the operation that deletes a long hold, and its index `entry`, after the lock has
-    /// migrated to another group. The node must store version `table` of the routing table.
+    /// Builds the operation that deletes a long-held lock after it has migrated to another group.
+    ///
+    /// It also deletes `entry` from the hold index. The node must store version `table` of the
+    /// routing table.
     pub(crate) fn drop_moved_hold(key: Arc<str>, entry: Arc<str>, table: u64) -> Self {
         Self::write_hold(key, &format!("moved {table}"), entry, 1)
     }
 
-    /// Builds the operation that reads one page of the node's index of long holds. The first cursor
-    /// is `0`.
+    /// Builds the operation that reads one page of the node's index of long-held locks.
+    ///
+    /// The first cursor is `0`.
     pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
         Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
     }
 
-    /// Builds the operation that adds entries to the node's index of long holds, each with a TTL in
-    /// milliseconds. A TTL of zero removes the entry.
+    /// Builds the operation that updates the node's index of long-held locks.
+    ///
+    /// Each entry has a TTL in milliseconds. A TTL of zero removes the entry.
     pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
         let words: Vec<Arc<str>> = members
             .iter()
@@ -234,14 +248,16 @@ impl Op {
         Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
     }
 
-    /// Builds the operation that reads one page of tombstones (records of ended leases), latest
-    /// expiry first. The page starts at offset `skip`.
+    /// Builds the operation that reads one page of tombstones, which record ended leases.
+    ///
+    /// They are ordered by latest expiry first. The page starts at offset `skip`.
     pub(crate) fn read_tombstones(skip: usize) -> Self {
         Self::ReadNotes { key: TOMBSTONE_KEY.into(), keys: skip.to_string().into() }
     }
 
-    /// Builds the operation that reads or updates the commit-or-abort ballot of a prefix migration
-    /// (see `migration_ballot.lua`).
+    /// Builds the operation that reads or updates the decision to commit or abort a migration.
+    ///
+    /// See `migration_ballot.lua`.
     pub(crate) fn ballot(request: String) -> Self {
         Self::ReadNotes { key: BALLOT_KEY.into(), keys: request.into() }
     }

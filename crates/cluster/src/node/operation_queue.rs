@@ -44,8 +44,9 @@ pub trait ReplyHandler: Send + Sync {
         true
     }
 
-    /// Returns a request for more fencing tokens that replaces the queued request, or `None` if no
-    /// more tokens are needed.
+    /// Returns an up-to-date fencing token request to send in place of the queued one.
+    ///
+    /// Returns `None` if no more tokens are needed.
     ///
     /// Called just before sending.
     fn more_tokens(&self) -> Option<Op> {
@@ -60,7 +61,7 @@ pub trait ReplyHandler: Send + Sync {
         false
     }
 
-    /// Returns the reply handler to use if only the lock release in this operation is sent.
+    /// Returns the reply handler to use if the operation falls back to a plain lock release.
     ///
     /// This applies to a handover, which releases a lock and grants it to the next waiter in one
     /// operation.
@@ -113,7 +114,7 @@ impl Reachability {
 /// A reservation of capacity for one operation in a node's queue, released on drop.
 #[derive(Debug)]
 pub struct QueuePermit {
-    /// A clone of the queue's `Arc`, whose strong count tracks the number of permits in use.
+    /// A shared `Arc` whose strong count tracks the number of permits in use.
     _taken: Arc<()>,
 }
 
@@ -346,8 +347,9 @@ impl OperationQueue {
         }
     }
 
-    /// Puts lock releases back at the front of the queue after the connection broke. The releases
-    /// are resent once the node has been reconnected and validated.
+    /// Puts lock releases back at the front of the queue after the connection broke.
+    ///
+    /// They are resent once the proxy has reconnected and checked the server.
     pub fn requeue(&self, releases: Vec<QueuedOp>) {
         let mut state = self.state();
         for entry in releases.into_iter().rev() {

@@ -1,5 +1,7 @@
-//! The [`Node`] implementation for real Redis servers. Commands use a [`RedisConnection`]. Pub/sub
-//! uses the `fred` client, except on Redis Cluster and Sentinel nodes (see [`super::discovery`]).
+//! The [`Node`] implementation for real Redis servers.
+//!
+//! Commands use a [`RedisConnection`]. Pub/sub uses the `fred` client, except on Redis Cluster and
+//! Sentinel nodes (see [`super::discovery`]).
 //!
 //! Reconnects and retries in `fred` are disabled, because a subscriber must know when it might have
 //! missed messages. Each client therefore lives only as long as its one connection.
@@ -37,7 +39,7 @@ use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
 /// `fred` allocates a queue of this length for each event type, which takes megabytes.
 const MESSAGE_BUFFER: usize = 4_096;
 
-/// The capacity, in messages, of the pub/sub buffer used to test a Redis server before it is used.
+/// The capacity of the pub/sub buffer, in messages, for the preflight check of a Redis server.
 ///
 /// The test waits for only one message.
 const PREFLIGHT_MESSAGE_BUFFER: usize = 512;
@@ -56,7 +58,7 @@ pub struct RedisNode {
     is_lock_node: bool,
     message_buffer: usize,
     endpoint: Arc<SharedDataLossState>,
-    /// The factory that is used instead if the node has no fixed address.
+    /// The connection factory for a Redis Cluster or Sentinel node. `None` for a fixed address.
     discovery: Option<Discovery>,
 }
 

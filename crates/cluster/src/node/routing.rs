@@ -50,8 +50,9 @@ impl SharedRoutingTable {
         self.mismatches.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns a counter that increases whenever the routing table changes or a node rejects a
-    /// request because its table differs.
+    /// Returns the total number of routing table changes and mismatches.
+    ///
+    /// A mismatch is a request that a node rejected because its table differs from the proxy's.
     ///
     /// If the counter increased while a request failed, the request is worth retrying, because the
     /// tables converge shortly.

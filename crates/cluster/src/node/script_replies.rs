@@ -84,8 +84,7 @@ pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc
     }
 }
 
-/// Builds the reply to a lock release that found a placeholder in the lock's key instead of a
-/// lease.
+/// Builds the reply to a release whose key holds a recovery placeholder instead of a lease.
 ///
 /// Placeholders block keys while a node recovers. Their exact value and TTL are not needed here.
 fn guard_reply() -> Reply {

@@ -76,8 +76,9 @@ pub(super) fn parse_replication(info: &str) -> ReplicationInfo {
     }
 }
 
-/// Parses the `CONFIG GET` replies for `SETTINGS`, and returns `repl-backlog-ttl` separately. A
-/// refused or missing setting becomes `None`.
+/// Parses the `CONFIG GET` replies for `SETTINGS`.
+///
+/// The second result is `repl-backlog-ttl`. A refused or missing setting becomes `None`.
 pub(super) fn settings(
     answers: impl Iterator<Item = RespReply>,
 ) -> (ServerSettings, Option<Duration>) {

@@ -1,4 +1,6 @@
-//! Marks the cluster-wide settings that this proxy relies on as in use (protocol section 6).
+//! Stops other proxies from overwriting the cluster-wide settings that this proxy uses.
+//!
+//! See protocol section 6.
 //!
 //! The nodes store two such settings: the node list and `max_ttl`. An announcement is an expiring
 //! key that marks one of them as in use. While it exists, no other proxy overwrites the setting
@@ -17,11 +19,12 @@ use super::Op;
 pub(crate) const NODES_IN_USE_KEY: &str = "redlockd:in-use:nodes";
 pub(crate) const MAX_TTL_IN_USE_KEY: &str = "redlockd:in-use:max-ttl";
 
-/// The minimum TTL of the key that marks a setting as in use. The TTL is longer if health checks
-/// are infrequent.
+/// The minimum TTL of the key that marks a setting as in use.
+///
+/// The TTL is longer if health checks are infrequent.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
-/// The maximum number of times per TTL that the key which marks a setting as in use is refreshed.
+/// The ratio of an in-use marker's TTL to its refresh interval.
 const INTERVAL_DIVISOR: u32 = 4;
 
 /// The time at which this proxy last marked its settings as in use on one node.
@@ -29,9 +32,9 @@ const INTERVAL_DIVISOR: u32 = 4;
 pub(super) struct SettingsInUseAnnouncer(Mutex<Option<Instant>>);
 
 impl SettingsInUseAnnouncer {
-    /// Returns the operations that mark this proxy's settings as still in use, or none if no
-    /// refresh is due at `now`. `in_use` returns those settings, and is called only if a refresh is
-    /// due.
+    /// Returns the operations that refresh this proxy's in-use markers, if a refresh is due.
+    ///
+    /// `in_use` returns the settings to mark. It is called only if a refresh is due at `now`.
     pub(super) fn due(
         &self,
         now: Instant,

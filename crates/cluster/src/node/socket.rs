@@ -1,5 +1,7 @@
-//! The command connection to a Redis server. The calling task reads and writes the socket
-//! itself. If calls overlap, each reads its replies after those of the earlier round trips.
+//! The command connection to a Redis server.
+//!
+//! The calling task reads and writes the socket itself. Concurrent calls read their replies in the
+//! order in which their commands were sent.
 //!
 //! A client library would add a task and two queues, and allocate a value for every argument and
 //! reply entry. With one call for every few locks, that costs more than all the locking logic. This
@@ -169,8 +171,9 @@ impl RedisConnection {
         }
     }
 
-    /// Reads the server's identity, role and settings. Commands that access a key are sent through
-    /// `wire`, which may rewrite the key.
+    /// Reads the server's identity, role and settings.
+    ///
+    /// Commands that access a key are sent through the transport `wire`, which may rewrite the key.
     ///
     /// `serves_slot` means that the node is a Redis Cluster hash slot. The result then does not
     /// report cluster mode, which would make the server unusable.

@@ -45,7 +45,7 @@ impl WriteProbe {
         self.0.lock()
     }
 
-    /// Makes the test writes use the commands and the key prefix of an acquire.
+    /// Makes the write check use the same Redis commands and key prefix as a lock acquire.
     pub(super) fn test_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
         self.state().acquire_test =
             Some(Op::probe_writes(key_prefix, PROBE_KEY, has_quorum_counter));

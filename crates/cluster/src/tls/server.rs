@@ -65,8 +65,9 @@ struct LoadedConfig {
     config: Arc<ServerConfig>,
     expiry: Option<Duration>,
     contents: FileHashes,
-    /// Set if the last reload failed. Holds the hashes of the invalid TLS files, and whether the
-    /// failure has been logged.
+    /// The hashes of the files that last failed to load, and whether that failure has been logged.
+    ///
+    /// `None` unless the last reload failed.
     invalid: Option<(FileHashes, bool)>,
 }
 

@@ -1,4 +1,4 @@
-//! The macro with which each crate keeps the old names of its renamed methods.
+//! A macro that keeps the old names of renamed methods as deprecated aliases.
 
 /// Defines hidden, deprecated methods that pass their arguments to a renamed method. This macro is
 /// not offered to users.

@@ -1,4 +1,4 @@
-//! The routing table methods of the migration protocol that could not be aborted.
+//! Deprecated routing table methods from before migrations could be aborted.
 
 use crate::routing_table::{
     MigrationPhase, MigrationTransition, PrefixMigrationError, RoutingTable,

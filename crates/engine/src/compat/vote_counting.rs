@@ -14,14 +14,14 @@ use crate::round::{
 use crate::semaphore::{SemaphoreSlotQuery, SlotAvailability};
 use crate::vote_tally::{VoteTally, VoterEligibility};
 
-/// Stores whether a node may vote, for use when its next reply is counted. `None` means that it may
-/// not.
+/// Records whether the node's next reply counts as a vote. `None` means that it does not.
 fn announce<T: Clone>(tally: &mut VoteTally<T>, node: NodeIndex, vote: Option<MembershipProof>) {
     tally.record(node, tally[node].clone(), vote);
 }
 
-/// Returns the evidence of a node's right to vote that `announce` stored. If none was stored, the
-/// node is assumed to be allowed to vote.
+/// Returns the membership proof that `announce` stored for the node.
+///
+/// If `announce` was not called, the node is assumed to be allowed to vote.
 fn announced<T: Clone>(tally: &VoteTally<T>, node: NodeIndex) -> Option<MembershipProof> {
     match tally.proof(node) {
         VoterEligibility::Pending => Some(MembershipProof::default()),

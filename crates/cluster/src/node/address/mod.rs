@@ -173,8 +173,9 @@ impl RedisAddress {
         matches!(self.transport, Transport::Tcp { tls: true, .. })
     }
 
-    /// Returns `host:port` or the socket path, without credentials. For a cluster or Sentinel URL,
-    /// returns the node's name.
+    /// Returns a label for logs: `host:port` or the socket path, without credentials.
+    ///
+    /// For a cluster or Sentinel URL, the label is the hash slot (`slot-5000`) or the service name.
     pub fn label(&self) -> String {
         if let Some(topology) = self.topology() {
             return topology.node_name();
@@ -216,7 +217,7 @@ impl fmt::Display for RedisAddress {
 const UNIX_SCHEME: &str = "redis+unix://";
 
 const EXPECTED_FORMS: &str = "expected redis://host:6379, rediss://host:6379 or \
-    redis+unix:///path/to/socket, or in nodes.urls a redis+cluster:// or redis+sentinel:// URL";
+    redis+unix:///path/to/socket; nodes.urls also accepts redis+cluster:// and redis+sentinel://";
 
 /// Adds the most likely remedy to the error for a URL with credentials.
 fn with_encoding_hint(error: &str, url: &str) -> String {

@@ -47,7 +47,7 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// The way to find the current server of a node that has no fixed address.
+/// The Redis Cluster or Sentinel settings used to look up a node's current server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Topology {
@@ -56,7 +56,7 @@ pub enum Topology {
     Slot {
         /// The slot that stores this node's keys.
         slot: u16,
-        /// The hash slots of all nodes on this Redis Cluster.
+        /// All hash slots that the URL configures as lock nodes, including this one.
         slots: Vec<u16>,
         /// The Redis Cluster members to query first for the slot's primary.
         seeds: Vec<HostPort>,
@@ -84,7 +84,9 @@ impl Topology {
         }
     }
 
-    /// Returns the scheme's suffix, and the part of the URL between credentials and database.
+    /// Returns `cluster` or `sentinel` for the URL scheme, and the URL's host list.
+    ///
+    /// The host list is followed by the `?slots=` query or the service name, if there is one.
     pub(super) fn url_parts(&self) -> (&'static str, String) {
         match self {
             Self::Slot { slots, seeds, .. } if *slots == DEFAULT_SLOTS => ("cluster", join(seeds)),
@@ -155,7 +157,7 @@ impl RedisAddress {
         }
     }
 
-    /// Sets the credentials for the Sentinels of a Sentinel node. Other nodes are unchanged.
+    /// Sets the credentials for logging in to the Sentinels. Does nothing for a non-Sentinel URL.
     #[doc(hidden)]
     pub fn set_sentinel_login(&mut self, username: Option<String>, password_file: Option<PathBuf>) {
         if let (Some(Topology::Sentinel { service, sentinels, .. }), Transport::Tcp { host, .. }) =
@@ -166,8 +168,10 @@ impl RedisAddress {
     }
 }
 
-/// Rejoins the URLs in a list that was split at every comma. Redis Cluster and Sentinel URLs
-/// contain commas themselves, so after such a URL only an entry with a scheme starts a new one.
+/// Rejoins URLs that were broken apart when a list was split at every comma.
+///
+/// Redis Cluster and Sentinel URLs contain commas themselves. After such a URL, only an entry with
+/// a scheme starts a new one.
 pub fn join_url_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for entry in entries {
@@ -266,7 +270,7 @@ fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String>
     }
     if sentinels.len() < MIN_SENTINELS {
         return Err(format!(
-            "the URL lists {} of the Sentinels, but must list all of them, and at least \
+            "the URL lists too few Sentinels ({}); list every Sentinel, and run at least \
              {MIN_SENTINELS}",
             sentinels.len()
         ));

@@ -78,7 +78,7 @@ fn list(value: &RespValue) -> &[RespValue] {
     if let RespValue::List(entries) = value { entries } else { &[] }
 }
 
-/// Parses one server of a slot range: its host, port, ID and a list of further names.
+/// Parses one server entry of a `CLUSTER SLOTS` reply into its cluster node ID and address.
 fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerEndpoint)> {
     let string = |value: &RespValue| match value {
         RespValue::Bytes(bytes) => text::visible(&String::from_utf8_lossy(bytes)).into_owned(),
@@ -118,8 +118,9 @@ impl ClusterMembers {
         }
     }
 
-    /// Returns whether `map` shares a server with the slot map of the latest lookup. This detects a
-    /// former member whose address now belongs to another Redis Cluster.
+    /// Returns whether `map` has a server in common with the last known slot map.
+    ///
+    /// This detects a former member whose address now belongs to another Redis Cluster.
     pub(super) fn is_same_cluster(&self, map: &SlotMap) -> bool {
         let known = &self.state.lock().map;
         map.servers().any(|(id, _)| known.servers().any(|(known, _)| known == id))

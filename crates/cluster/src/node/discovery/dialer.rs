@@ -19,7 +19,7 @@ pub(super) struct ServerEndpoint {
     pub address: HostPort,
     /// The hostname that Redis Cluster reports for the server in addition to its IP address.
     hostname: Option<String>,
-    /// The configured hostname through which the server was found.
+    /// The hostname of the configured seed server or Sentinel from which discovery started.
     seed_name: Option<String>,
 }
 
@@ -30,8 +30,10 @@ impl ServerEndpoint {
         Self { address, hostname: None, seed_name }
     }
 
-    /// Creates the endpoint for an address that this server has reported, such as that of a
-    /// primary. An empty `host` means the same host as this server.
+    /// Creates the endpoint for an address that the server `self` has reported, such as a
+    /// primary's.
+    ///
+    /// An empty `host` means the same host as `self`.
     pub(super) fn announced(&self, host: &str, port: u16, hostname: Option<&str>) -> Self {
         let host = if host.is_empty() { &self.address.host } else { host }.to_owned();
         Self {
@@ -41,8 +43,10 @@ impl ServerEndpoint {
         }
     }
 
-    /// Returns the hostname to try first when verifying the TLS certificate of a server that is
-    /// reached by IP address. `None` means that only the host in `address` is verified.
+    /// Returns the hostname to check the TLS certificate against when connecting by IP address.
+    ///
+    /// This name is tried before the IP address. `None` means that only the host in `address` is
+    /// verified.
     fn certificate_name(&self) -> Option<&str> {
         let name = self.hostname.as_deref().or(self.seed_name.as_deref());
         name.filter(|_| is_ip_address(&self.address.host))
@@ -68,8 +72,10 @@ impl Dialer {
         self.connect_timeout.mul_f32(0.7)
     }
 
-    /// Connects to `server` and logs in. `login` is the node's configured address, which supplies
-    /// the credentials, the database and whether to use TLS.
+    /// Connects to `server` and logs in.
+    ///
+    /// `login` is the node's configured address. It supplies the credentials, the database and
+    /// whether to use TLS.
     pub(super) async fn open(
         &self,
         server: &ServerEndpoint,

@@ -44,7 +44,8 @@ pub(super) struct Discovery {
     login: RedisAddress,
     dialer: Arc<Dialer>,
     kind: Arc<NodeKind>,
-    /// The server of the latest command connection, and a token that is cancelled when it ends.
+    /// The server of the latest command connection, and a token cancelled when that connection
+    /// ends.
     current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
 }
 
@@ -96,8 +97,10 @@ impl Discovery {
         }))
     }
 
-    /// Opens a pub/sub connection to the server of the command connection, once there is one. It
-    /// ends with that connection, because a former primary receives no further events.
+    /// Opens a pub/sub connection to the same server as the command connection.
+    ///
+    /// Waits for a command connection if there is none yet. The pub/sub connection closes with it,
+    /// because a former primary receives no further events.
     pub(super) async fn listen(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
         let mut current = self.current.subscribe();
         let open = current

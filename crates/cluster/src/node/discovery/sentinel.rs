@@ -1,5 +1,6 @@
-//! Finds and verifies the server of a Sentinel node: the primary that a majority of the configured
-//! Redis Sentinels reports.
+//! Finds and verifies a node's primary by querying Redis Sentinel.
+//!
+//! A majority of the configured Sentinels must report the same primary.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -27,7 +28,9 @@ const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a Sentinel may take to accept a connection and answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the credentials for the Sentinels of `node`. They use TLS if the node does.
+/// Returns the login settings for the Sentinels that monitor `node`.
+///
+/// Connections to the Sentinels use TLS if the node does.
 pub(super) fn login(
     node: &RedisAddress,
     username: Option<String>,
@@ -57,7 +60,7 @@ struct SentinelQueries {
     states: watch::Sender<Vec<SentinelState>>,
 }
 
-/// The state that all connections of one Sentinel node share.
+/// The state shared by all connections to one Sentinel-managed node.
 pub(super) struct SentinelNode {
     poll: Arc<SentinelQueries>,
     /// One task per Sentinel. The tasks start with the first connection and end with the node.
@@ -106,8 +109,10 @@ impl SentinelNode {
         }
     }
 
-    /// Sends a pipeline to `server`. Fails unless a majority of the Sentinels reports that server
-    /// as the primary, both before the pipeline is sent and after its replies have arrived.
+    /// Sends a pipeline to `server`, and fails unless the Sentinels confirm it as the primary.
+    ///
+    /// A majority must report that server both before the pipeline is sent and after its replies
+    /// have arrived.
     pub(super) async fn exchange(
         &self,
         socket: &RedisConnection,
@@ -202,7 +207,7 @@ impl SentinelQueries {
         let [host, port] = &address[..] else {
             return Err(format!("it monitors no service named {}", self.service));
         };
-        let port = port.parse().map_err(|_| "it names an invalid port")?;
+        let port = port.parse().map_err(|_| "it reports an invalid port")?;
         let peers = details.chunks_exact(2).find(|pair| pair[0] == "num-other-sentinels");
         Ok(SentinelState {
             answer: Some(SentinelAnswer::new(id, HostPort { host: host.clone(), port }, asked)),

@@ -1,5 +1,6 @@
-//! Finds and verifies the server of a slot node: a node whose keys are all in one hash slot of a
-//! Redis Cluster.
+//! Finds and verifies the server of a Redis Cluster hash slot that is used as a lock node.
+//!
+//! All keys of such a node (a slot node) are in that one hash slot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +50,9 @@ impl HashSlotError {
         }
     }
 
-    /// Returns the Redis Cluster errors (such as `MOVED`) in the replies to one pipeline. `exec` is
-    /// the position of the `EXEC` reply, whose nested errors are parsed as strings.
+    /// Returns the Redis Cluster errors, such as `MOVED`, in the replies to one pipeline.
+    ///
+    /// `exec` is the position of the `EXEC` reply, whose nested errors are parsed as strings.
     fn all_in(replies: &[RespReply], exec: Option<usize>) -> impl Iterator<Item = Self> {
         let results = match exec.and_then(|position| replies.get(position)) {
             Some(Ok(RespValue::List(results))) => &results[..],
@@ -68,12 +70,13 @@ impl HashSlotError {
 /// The state that all connections to one Redis Cluster hash slot share.
 pub(super) struct SlotNode {
     slot: u16,
-    /// The hash slots of all nodes on this Redis Cluster, each with its key prefix.
+    /// All hash slots that the URL configures as lock nodes, each with its key prefix.
     slots: Vec<(u16, String)>,
     members: ClusterMembers,
     commands: SlotCommands,
-    /// The `run_id` of a server on which the slot was seen migrating. Cleared once the node's
-    /// membership record has been invalidated.
+    /// The `run_id` of the server on which this slot was seen migrating.
+    ///
+    /// Cleared once the node's membership record has been invalidated.
     migrated_from: Mutex<Option<Arc<str>>>,
 }
 
@@ -101,8 +104,9 @@ impl SlotNode {
         self.members.find_primary(self.slot, dialer, login).await
     }
 
-    /// Sends a pipeline to the slot. Fails if the server refuses any of its commands for that slot,
-    /// because the other commands might have seen only a part of the data.
+    /// Sends a pipeline to the slot's server. Fails if any command gets a Redis Cluster error.
+    ///
+    /// The whole pipeline fails because the other commands might have seen only a part of the data.
     pub(super) async fn exchange(
         &self,
         socket: &RedisConnection,
@@ -130,8 +134,7 @@ impl SlotNode {
         closed(format_args!("slot {} has moved to another server", self.slot))
     }
 
-    /// Checks whether the server of a new connection owns this node's hash slot and may vote for
-    /// it.
+    /// Checks that a newly connected server owns this hash slot and can be used as a lock node.
     pub(super) async fn inspect(
         &self,
         socket: &RedisConnection,
@@ -190,9 +193,10 @@ impl SlotNode {
         Ok(placement)
     }
 
-    /// Returns why this node cannot vote on the server `run_id`, or `None` if it can. `records` has
-    /// one reply per configured hash slot, from reading that slot's membership record on the
-    /// server.
+    /// Returns the problem that excludes this hash slot from the quorum, if there is one.
+    ///
+    /// `run_id` identifies the connected server. `records` has one reply per configured hash slot,
+    /// from reading that slot's membership record on the server.
     fn ownership_problem(
         &self,
         records: impl Iterator<Item = RespReply>,
@@ -221,8 +225,9 @@ impl SlotNode {
         Ok(other.map(|voting_slot| HashSlotProblem::SharedPrimary { voting_slot }))
     }
 
-    /// Invalidates the node's membership record if its hash slot was seen migrating, because a
-    /// migration counts as data loss.
+    /// Marks the node as having lost data if its hash slot was seen migrating.
+    ///
+    /// A migration counts as data loss, so this invalidates the node's membership record.
     ///
     /// If the server refuses the write, this fails only if `would_vote` is set. Otherwise the next
     /// connection tries again.
@@ -246,7 +251,7 @@ impl SlotNode {
     }
 }
 
-/// Returns whether the first of `values` is a membership record of the server `run_id`.
+/// Returns whether an `MGET` reply starts with a membership record that has this `run_id`.
 fn has_run_id(values: &RespValue, run_id: &str) -> bool {
     let RespValue::List(values) = values else { return false };
     let Some(RespValue::Bytes(text)) = values.first() else { return false };

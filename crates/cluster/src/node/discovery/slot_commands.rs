@@ -12,8 +12,9 @@ use crate::node::resp;
 
 const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
 
-/// A key that never exists, used to detect that a slot is migrating: Redis then refuses every
-/// command with a missing key.
+/// A key that never exists, read to detect that a hash slot is migrating.
+///
+/// During a migration, Redis refuses every command with a missing key.
 pub(super) const ABSENT_KEY: &str = "redlockd:absent";
 
 /// Returns the prefix of all keys and channels in `slot`, such as `redlockd:{1324}:`.
@@ -30,7 +31,8 @@ pub fn slot_prefix(slot: u16) -> String {
 pub(super) struct SlotCommands {
     pub prefix: String,
     prelude: String,
-    /// The SHA-1 hash of each Lua script, without and with `prelude` prepended.
+    /// Two SHA-1 hashes per Lua script: of the original, and of the script with `prelude`
+    /// prepended.
     hashes: [(Arc<str>, String); 2],
 }
 

@@ -31,8 +31,10 @@ const SUSPENDED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// [`BatchRoundTripLimit`]).
 const MAX_ROUND_TRIPS: u32 = 3;
 
-/// The interval between checks for data loss (a failover or evicted keys). Once it has passed, the
-/// next call that grants or extends a lease, or takes fencing tokens, includes a check.
+/// The minimum interval between checks for data loss (a failover or evicted keys).
+///
+/// Once it has passed, the next call that grants or extends a lease, or takes fencing tokens,
+/// includes a check.
 ///
 /// The interval applies to a server without a replica or an eviction policy, which cannot plausibly
 /// gain one and lose data between two checks. Other servers are checked in every call.
@@ -65,8 +67,10 @@ impl NodeLink {
         }
     }
 
-    /// Reports an unknown result for a batch that the server rejected as a whole. The script might
-    /// have failed halfway and kept its earlier writes.
+    /// Fails every operation of a batch that the server rejected as a whole.
+    ///
+    /// Their results are reported as unknown, because the script might have failed halfway and kept
+    /// its earlier writes.
     pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
         if mutant!("error-is-refusal") {
             let refusal = Reply::Other(StoredLock::default());
@@ -77,8 +81,9 @@ impl NodeLink {
         self.fail_batch(batch, &NodeErrorKind::ServerError(error), true);
     }
 
-    /// Retries the releases in `rejected`, and waits for an open circuit breaker to close. Call
-    /// this only while no call is in flight. Fails if the connection is no longer usable.
+    /// Retries the lock releases in `rejected`, then waits until the circuit breaker is closed.
+    ///
+    /// Call this only while no call is in flight. Fails if the connection is no longer usable.
     pub(super) async fn recover(
         &self,
         connection: &dyn Connection,
@@ -224,8 +229,10 @@ impl NodeLink {
         outcome
     }
 
-    /// Sends one batch and waits for its replies. At the call timeout, reports an unknown result
-    /// for its operations and keeps waiting.
+    /// Sends one batch and waits for its replies.
+    ///
+    /// At the call timeout, the operations fail with an unknown result, but this keeps waiting for
+    /// the late replies.
     pub(super) async fn call(
         &self,
         connection: &dyn Connection,
@@ -252,7 +259,7 @@ impl NodeLink {
         outcome
     }
 
-    /// Returns whether a call with `ops` must check for data loss, and if so, records that it does.
+    /// Returns whether a call with `ops` must check for data loss. If so, restarts the interval.
     fn is_data_loss_check_due(&self, ops: &[&Op], now: Instant) -> bool {
         let last_check = &mut self.state().last_check;
         let grants = |op: &&Op| op.granted_ttl().is_some() || matches!(op, Op::Tokens { .. });
@@ -264,8 +271,7 @@ impl NodeLink {
         is_due
     }
 
-    /// Waits for a call to the node to finish. Returns the call's timeout state together with its
-    /// result.
+    /// Waits for a call to the node to finish. Returns whether it timed out, and its result.
     ///
     /// Runs `on_timeout` at the call timeout, and reports the connection as closed at the longer
     /// `replace` timeout.

@@ -17,20 +17,19 @@ use crate::node::Op;
 use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::operation_codec::Operation;
 
-/// The round-trip time at or above which a server counts as distant, so that several batches can be
-/// in flight to it.
+/// The minimum round-trip time to a server at which batches are sent to it concurrently.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
 
-/// The size of the window in which the lowest round-trip time is measured: its minimum duration and
-/// its minimum number of calls.
+/// The minimum duration and minimum number of calls of one latency measurement window.
 ///
-/// The lowest time is used because a busy machine delays many calls, but rarely all of them.
+/// The lowest round-trip time in the window is used, because a busy machine delays many calls, but
+/// rarely all of them.
 const WINDOW: (Duration, u32) = (Duration::from_secs(1), 16);
 
 /// The maximum number of calls in flight to one server.
 const MAX_CALLS: usize = 16;
 
-/// The maximum number of concurrent calls to a server that can start without a pause between them.
+/// The maximum number of concurrent calls to a server that can start back to back.
 ///
 /// Further calls are spread over one round trip, so that a burst does not reach `MAX_CALLS` at
 /// once.
@@ -64,13 +63,15 @@ impl NetworkLatency {
         self.previous.min(self.current)
     }
 
-    /// Returns whether the server is far enough away for batches to overlap.
+    /// Returns whether the latency is high enough to send batches concurrently.
     pub(super) fn is_distant(&self) -> bool {
         self.round_trip() >= DISTANT_ROUND_TRIP
     }
 
-    /// Returns how long to pause after the latest call before starting another, or `None` if a call
-    /// must finish first. `calls` and `operations` count those that are in flight.
+    /// Returns the minimum delay between the start of the latest call and the next one.
+    ///
+    /// Returns `None` if a call must finish first. `calls` and `operations` count those that are in
+    /// flight.
     ///
     /// The limit on operations keeps a call from timing out behind the work of earlier calls.
     pub(super) fn pause(&self, calls: usize, operations: usize) -> Option<Duration> {
@@ -87,7 +88,7 @@ impl NetworkLatency {
     }
 }
 
-/// The keys that the calls in flight use.
+/// The Redis keys accessed by in-flight calls.
 pub(super) struct KeysInFlight<'a>(FxHashSet<&'a str>);
 
 impl<'a> KeysInFlight<'a> {
@@ -115,13 +116,13 @@ impl<'a> KeysInFlight<'a> {
     }
 }
 
-/// The set of other operations that an operation must not be reordered with.
+/// The ordering constraint between one operation and the others.
 enum RequiredOrder {
-    /// None: the operation can run in any order.
+    /// The operation can run in any order.
     Any,
-    /// The operations on the same key.
+    /// The operation must stay in order with operations on the same key.
     PerKey,
-    /// All other operations.
+    /// The operation must stay in order with all other operations.
     Total,
 }
 

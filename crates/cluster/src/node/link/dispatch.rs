@@ -42,8 +42,10 @@ struct UnfinishedBatches<'a> {
     sent: Vec<SentBatch>,
     /// The pending call of each batch in `sent`, in the same order.
     calls: Vec<BoxFuture<'a, CallResult>>,
-    /// The operations of calls that the server rejected. Their releases are retried once no call is
-    /// in flight, and nothing else is sent until then.
+    /// The operations of the batches that the server rejected.
+    ///
+    /// The lock releases among them are retried once no call is in flight. Nothing else is sent
+    /// until then.
     rejected: Vec<QueuedOp>,
 }
 
@@ -151,8 +153,10 @@ impl NodeLink {
         Ok(())
     }
 
-    /// Returns the next batch to send to a high-latency server while the batches in `sent` are
-    /// still in flight. Never returns if the batch conflicts with one of them. Cancel safe.
+    /// Waits for a batch that can be sent while the batches in `sent` are still in flight.
+    ///
+    /// Used for high-latency servers. Never returns if the next batch conflicts with one in `sent`.
+    /// Cancel safe.
     ///
     /// If any operation conflicts, the whole batch waits. Sending only the operations before the
     /// conflict would make the batches ever smaller while clients reuse their keys.

@@ -35,7 +35,7 @@ mod reply_delivery;
 /// This is slightly more than twice the default limit of in-flight requests.
 const MAILBOX_CAPACITY: usize = 32_768;
 
-/// The grace period added to a node's reply timeout after the proxy process itself has stalled.
+/// The extra time to wait for a reply if the proxy process was paused when the timeout expired.
 ///
 /// A timer that fires late reveals the stall. After a stall, timers and sockets become ready
 /// together, and the node might not be at fault.
@@ -100,8 +100,9 @@ pub trait LinkObserver: Send + Sync + 'static {
     fn on_vote_status(&self, _status: &VoteStatus) {}
     /// Reports a successful reply that was ignored because the node was not allowed to vote.
     fn on_vote_lost(&self) {}
-    /// Reports how many long holds (lock keys that outlive their lease) were copied to the node at
-    /// the end of its recovery from data loss.
+    /// Reports how many long holds were copied to the node at the end of its recovery.
+    ///
+    /// A long hold is a lock key that outlives its lease.
     fn on_holds_restored(&self, _holds: u64) {}
 }
 
@@ -136,7 +137,7 @@ pub struct LinkStatus {
 #[derive(Debug, Default)]
 struct LinkState {
     probe: Option<ServerInfo>,
-    /// The address at which the node was last found, or `None` if it has a fixed address.
+    /// The last known Redis Cluster or Sentinel primary, or `None` if the node has a fixed address.
     primary: Option<Arc<str>>,
     /// The time at which the server's identity and settings were read, just after connecting.
     probed: Option<Instant>,
@@ -178,8 +179,9 @@ pub struct NodeLink {
     is_distant: AtomicBool,
 }
 
-/// The reply handler for writes to the cluster membership data that a node stores. At most one such
-/// write is in flight.
+/// The reply handler for updates to a node's membership record.
+///
+/// At most one such update is in flight.
 #[derive(Default)]
 struct MembershipUpdateHandler {
     in_flight: AtomicBool,
@@ -196,8 +198,9 @@ impl ReplyHandler for MembershipUpdateHandler {
     }
 }
 
-/// A reply handler that records whether a node stores fencing token counters from an earlier
-/// cluster.
+/// A reply handler that records whether a node already stores fencing token counters.
+///
+/// Such counters are left over from an earlier cluster.
 ///
 /// Used while a new cluster is being set up.
 struct TokenCounterCheckHandler(MembershipHandle);
@@ -372,7 +375,7 @@ impl NodeLink {
         self.reconnect_request.notify_one();
     }
 
-    /// Makes the periodic test writes use the same commands and key prefix as an acquire.
+    /// Makes the periodic write check use the same Redis commands and key prefix as a lock acquire.
     pub(crate) fn probe_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
         self.writes.test_acquires(key_prefix, has_quorum_counter);
     }
@@ -401,14 +404,17 @@ impl NodeLink {
         self.timing.look
     }
 
-    /// Returns the lowest `max_ttl` that a node of the group stores, or `None` for the counter
-    /// server.
+    /// Returns the lowest `max_ttl` setting stored on the group's nodes.
+    ///
+    /// Returns `None` for the counter server.
     pub(crate) fn stored_max_ttl(&self) -> Option<Duration> {
         self.membership.as_ref().map(MembershipHandle::stored_max_ttl)
     }
 
-    /// Counts long holds (lock keys that outlive their lease) that were copied to the node at the
-    /// end of its recovery from data loss.
+    /// Reports to the observer how many long holds were copied to the node.
+    ///
+    /// A long hold is a lock key that outlives its lease. They are copied at the end of the node's
+    /// recovery from data loss.
     pub(crate) fn on_holds_restored(&self, holds: u64) {
         self.observer.on_holds_restored(holds);
     }
@@ -418,8 +424,9 @@ impl NodeLink {
         self.membership.as_ref().map(MembershipHandle::quorum)
     }
 
-    /// Returns the quorum of the group's previous node list, after a node was added or removed.
-    /// Returns `None` once that list can no longer reach a quorum.
+    /// Returns the quorum that applied before a node was added to or removed from the group.
+    ///
+    /// Returns `None` once the previous node list can no longer reach a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.membership.as_ref()?.previous_quorum()
     }

@@ -62,7 +62,7 @@ impl NodeLink {
         }
     }
 
-    /// Replaces a successful reply with an unknown result, because the node is excluded from the
+    /// Turns a successful reply into `Reply::Unknown`, because the node is excluded from the
     /// quorum.
     ///
     /// The operation might still have taken effect.

@@ -33,8 +33,10 @@ pub(super) struct BatchProgress<'a> {
     round_trip: RoundTripCommands,
     /// The sequence number of the current round trip, counted per connection.
     sequence: u64,
-    /// The follow-up operations that raise a fencing token counter above its base value, each with
-    /// the batch index of the acquire that needs it.
+    /// The follow-up operations for fencing token counters that were too low.
+    ///
+    /// Each raises a counter above its base value, and is paired with the batch index of the
+    /// acquire that needs it.
     raises: Vec<(usize, Op)>,
 }
 
@@ -57,8 +59,9 @@ impl<'a> BatchProgress<'a> {
         }
     }
 
-    /// Assigns a sequence number to the next round trip, and returns its number of commands. Zero
-    /// means that the batch is finished.
+    /// Starts the next round trip, and returns how many commands it has.
+    ///
+    /// Zero means that the batch is finished. The round trip gets a new sequence number.
     pub(super) fn start_round_trip(&mut self) -> usize {
         self.sequence = self.planner.round_trips.fetch_add(1, Ordering::Relaxed);
         self.round_trip.commands(self.batch)
@@ -255,8 +258,9 @@ impl<'a> BatchProgress<'a> {
         None
     }
 
-    /// Processes the result of an acquire that was sent in a transaction. Returns the operation
-    /// that the script must run next, if any.
+    /// Processes the result of an acquire that was sent in a transaction.
+    ///
+    /// Returns a follow-up operation for the Lua batch script, if one is needed.
     fn process_counted(
         &mut self,
         index: usize,
@@ -285,7 +289,7 @@ impl<'a> BatchProgress<'a> {
                 )
             }
             (AcquireResult::BelowBase(_), _) => {
-                (server_error("an acquire without a bucket was counted".to_owned()), None)
+                (server_error("the acquire has no fencing counter to raise".to_owned()), None)
             }
             (AcquireResult::NotSet, _) => return Some(LuaOperationIndex::Run(index)),
             (AcquireResult::Failed(error), _) => (server_error(error), None),
@@ -314,7 +318,7 @@ impl<'a> BatchProgress<'a> {
                         | (LuaOperationIndex::Raise(_), Reply::Yes) => {}
                         (LuaOperationIndex::Raise(raise), reply) => {
                             let error = format!(
-                                "cannot raise the fencing token counter above its base: {reply:?}"
+                                "cannot raise the fencing counter above earlier tokens: {reply:?}"
                             );
                             self.replies[self.raises[raise].0] = Some(server_error(error));
                         }
@@ -436,8 +440,9 @@ fn is_script_missing(error: &str, by: ScriptEvalMode) -> bool {
     by == ScriptEvalMode::Hash && error.starts_with("NOSCRIPT")
 }
 
-/// Encodes each lock acquire in `sets` as a Redis `SET NX PX` command, followed by the increment of
-/// its fencing token counter if it has one.
+/// Encodes each lock acquire in `sets` as a Redis `SET NX PX` command.
+///
+/// If the acquire has a fencing token counter, a command that increments it follows.
 ///
 /// The encoded options are reused while the TTL stays the same.
 fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {

@@ -1,4 +1,4 @@
-//! Merges consecutive operations that store tombstones (records of ended leases) into one.
+//! Merges consecutive tombstone writes into one operation. A tombstone records an ended lease.
 //!
 //! While a node is down, every release stores a tombstone on the other nodes. All tombstones are
 //! members of one sorted set, so a merged operation needs only one command to add them and one to
@@ -13,8 +13,9 @@ use crate::node::operation_codec::Operation;
 
 /// A batch in which consecutive tombstone operations with the same TTL have been merged into one.
 pub(super) struct MergedTombstones<'a> {
-    /// The original operations, split into consecutive runs. A run of several operations is paired
-    /// with the merged operation that replaces it.
+    /// Groups of consecutive operations, each with its merged replacement.
+    ///
+    /// The replacement is `None` for a group of one.
     runs: Vec<(&'a [&'a Op], Option<Op>)>,
 }
 
@@ -52,8 +53,9 @@ struct Tombstone<'a> {
     packed_keys: &'a str,
 }
 
-/// Returns the arguments of `op` if it stores tombstones and lists the lock key of each. An
-/// operation without keys cannot be merged, because the script pairs tombstones with keys by
+/// Returns the arguments of `op` if it is a tombstone write that can be merged.
+///
+/// It must list the lock key of each tombstone, because the script pairs tombstones with keys by
 /// position.
 fn tombstone(op: &Op) -> Option<Tombstone<'_>> {
     match op.view() {

@@ -92,7 +92,7 @@ pub struct PipelinePlanner {
     counting: Mutex<AcquireTransactionState>,
     /// The number of round trips started so far.
     round_trips: AtomicU64,
-    /// The newest reading of the node's state that a call has returned.
+    /// The newest snapshot of the node's state among the finished calls.
     newest_snapshot: Mutex<Option<MembershipSnapshot>>,
 }
 
@@ -208,8 +208,10 @@ impl PipelinePlanner {
         Ok(replies)
     }
 
-    /// Fails if another call has already returned a newer reading of the node's membership record
-    /// or token block that differs from `snapshot`.
+    /// Fails if `snapshot` is out of date.
+    ///
+    /// It is out of date if another call has already returned a newer snapshot with a different
+    /// membership record or token block.
     ///
     /// That can happen because a call with several round trips can finish after a call that started
     /// later.
@@ -282,8 +284,9 @@ impl PipelinePlanner {
         }
     }
 
-    /// Returns how many operations at the start of `ops` are sent as native `SET`s, and whether
-    /// they need a transaction. An empty transaction tests whether the Redis user may run one.
+    /// Returns how many leading `ops` are sent as plain `SET`s, and whether to use a transaction.
+    ///
+    /// `(0, true)` requests an empty transaction, which tests whether the Redis user may run one.
     fn native_acquires(&self, ops: &[&Op]) -> (usize, bool) {
         let counting = self.counting.lock();
         if counting.support == TransactionSupport::Unknown
@@ -309,8 +312,9 @@ fn is_recovering(record: &str) -> bool {
     record.contains(" joining=")
 }
 
-/// Returns whether two membership records of one node differ in their `run_id`, incarnation ID or
-/// recovery ID.
+/// Returns whether the node's identity changed between two reads of its membership record.
+///
+/// The identity consists of the `run_id`, the incarnation ID and the recovery ID.
 fn has_other_identity(earlier: &str, later: &str) -> bool {
     let identity = |text: &str| {
         let record = MembershipRecord::parse(text);
@@ -349,11 +353,11 @@ enum ScriptEvalMode {
 enum LuaOperationIndex {
     /// Runs the operation at this batch index.
     Run(usize),
-    /// Publishes a "lock granted" event for the acquire at this batch index, which has already run
-    /// as a plain `SET`.
+    /// Publishes a "lock granted" event for the acquire at this batch index.
+    ///
+    /// The acquire has already run as a plain `SET`.
     PublishGrant(usize),
-    /// Raises a fencing token counter, using the operation at this index of
-    /// `BatchProgress::raises`.
+    /// Raises a fencing token counter. The value is an index into `BatchProgress::raises`.
     Raise(usize),
 }
 
