@@ -1,5 +1,4 @@
-//! The former paths of modules that have moved, so that log filters that use those paths keep
-//! working.
+//! Keeps log filters that use old module paths working.
 
 /// A table that maps the current path of each moved module to its paths in earlier releases. Only
 /// modules that write log messages are listed.

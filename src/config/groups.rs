@@ -35,7 +35,9 @@ const GLOBAL_KEYS: [&str; 2] = ["nodes.key_prefix", "nodes.drift_factor"];
 pub struct Group {
     /// The group's name, from `[groups.NAME]`.
     pub name: Arc<str>,
-    /// Lock name prefixes that a newly bootstrapped cluster routes to this group.
+    /// The lock name prefixes that are initially routed to this group.
+    ///
+    /// They apply only when a new cluster is bootstrapped.
     pub prefixes: Vec<Arc<str>>,
     /// The group's lock nodes.
     pub nodes: Nodes,
@@ -223,8 +225,8 @@ impl ConfigValidator<'_> {
                     .filter_map(|server| servers.insert(server, name));
                 found.extend(others.collect::<Vec<_>>().first().map(|other| {
                     format!(
-                        "groups.{name}: the cluster URL has a seed or a slot of group {other}; give \
-                         each group its own Redis Cluster and different ?slots="
+                        "groups.{name}: the cluster URL shares a seed address or hash slot with group \
+                         {other}; give each group its own Redis Cluster and different ?slots="
                     )
                 }));
             }
@@ -258,8 +260,9 @@ impl ConfigValidator<'_> {
     }
 }
 
-/// Returns the identifiers of a group's Redis servers: each node's label and, for a Redis Cluster,
-/// its seed addresses. Used to detect a server that is configured in two groups.
+/// Returns the names of a group's Redis servers, to detect servers that are in two groups.
+///
+/// The names are each node's label and, for a Redis Cluster, the seed addresses.
 fn server_names(nodes: &Nodes) -> BTreeSet<String> {
     let mut names: BTreeSet<String> =
         nodes.addresses.iter().map(|address| address.label()).collect();

@@ -411,8 +411,9 @@ impl Key {
         format!("REDLOCKD_{}", self.path.replace('.', "_").to_uppercase())
     }
 
-    /// Returns `false` if `text` is empty and this configuration key cannot be empty. Such a value
-    /// is ignored.
+    /// Returns whether `text` counts as a value for this key.
+    ///
+    /// An empty string is ignored if the key has a default, unless its kind is `Verbatim`.
     ///
     /// Platforms often set unused environment variables to the empty string, which must not
     /// override a value from the configuration file.

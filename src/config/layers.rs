@@ -112,8 +112,9 @@ pub struct Layers {
     ///
     /// Its contents are then unknown, so no key is reported as missing.
     pub(super) file_unreadable: bool,
-    /// Warnings about ignored settings that must not prevent startup, such as invalid `OTEL_`
-    /// variables.
+    /// Warnings about ignored settings, such as invalid `OTEL_` variables.
+    ///
+    /// Unlike errors, they do not prevent startup.
     pub(super) ignored: Vec<String>,
 }
 
@@ -303,8 +304,10 @@ impl Layers {
         out + &self.print_groups()
     }
 
-    /// Returns the configured `limits.max_ttl` if it is shorter than the built-in default TTL and
-    /// `limits.default_ttl` is unset. The maximum TTL is then used as the default TTL too.
+    /// Returns `limits.max_ttl` if it must also serve as the default TTL.
+    ///
+    /// That is the case if `limits.default_ttl` is unset and its built-in default exceeds the
+    /// maximum.
     fn default_ttl_cap(&self) -> Option<&RawConfigValue> {
         let key = KEYS
             .iter()

@@ -8,9 +8,10 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use crate::compat::log_targets::MOVED_TARGETS;
 
-/// Crate names that a log filter may contain without a `=LEVEL` suffix.
+/// Crate names that are valid on their own in a log filter, as in `info,redlockd`.
 ///
-/// Any other word without that suffix is probably a mistyped level, and would silence all logging.
+/// Any other name needs a `=LEVEL` suffix. Without one, it is probably a mistyped level, and would
+/// silence all logging.
 const KNOWN_CRATES: [&str; 10] = [
     "redlockd",
     "redlockd_cluster",

@@ -55,15 +55,15 @@ pub struct Config {
     pub audit: AuditRules,
     /// Number of serving threads.
     pub threads: usize,
-    /// How long the proxy keeps serving requests during shutdown, after its readiness check has
-    /// started to fail.
+    /// How long the proxy keeps serving requests after shutdown begins.
+    ///
+    /// Its readiness check fails during this time, so that load balancers can stop using it.
     pub drain_delay: Duration,
     /// How long a shutdown waits for in-flight requests.
     pub drain_timeout: Duration,
     /// Names of the startup safety checks that may fail without preventing startup.
     pub allow_unsafe: Vec<String>,
-    /// Name of the node group that the `nodes` and `fencing` fields configure. Empty for the
-    /// default group.
+    /// Name of the node group that `nodes` and `fencing` belong to. Empty for the default group.
     pub group: Arc<str>,
     /// Lock node settings.
     pub nodes: Nodes,
@@ -82,7 +82,9 @@ pub struct Config {
 /// Settings that cannot be added to [`Config`], because new fields would break its public API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExtraConfig {
-    /// The maximum time for which a request may reserve a lock with `hold_for` (`limits.max_hold`).
+    /// The longest `hold_for` duration that a request may specify (`limits.max_hold`).
+    ///
+    /// `hold_for` keeps a lock unavailable even after its lease has ended.
     pub max_hold: Duration,
     /// Upper bound on how long an old Redis primary keeps accepting writes after a failover
     /// (`nodes.failover_margin`).
@@ -158,10 +160,12 @@ pub struct Nodes {
     /// The name of each Redis node, which identifies it as a cluster member. Defaults to the node's
     /// address.
     pub names: Vec<Arc<str>>,
-    /// Whether the operator has declared the cluster new. Empty Redis nodes can then grant locks
-    /// immediately, instead of being treated as having lost their data.
+    /// Whether the operator has declared that this is a new cluster.
+    ///
+    /// If so, empty Redis nodes can grant locks immediately. Otherwise, the proxy assumes that they
+    /// have lost their data.
     pub bootstrap: bool,
-    /// A warning to log at startup if the proxy ignored the setting `nodes.bootstrap = now`.
+    /// The startup warning that `nodes.bootstrap = now` was ignored, if it was.
     ///
     /// With `fencing.counter = quorum`, that setting is accepted only as a command-line flag.
     pub stale_bootstrap: Option<String>,
@@ -176,8 +180,9 @@ pub struct Nodes {
 pub struct Fencing {
     /// Where fencing tokens come from: one dedicated Redis server, or a quorum of the lock nodes.
     pub counter: FencingCounterKind,
-    /// Address of the counter server, a dedicated Redis server that issues fencing tokens. `None`
-    /// if the lock nodes issue them.
+    /// Address of the dedicated Redis server that issues fencing tokens.
+    ///
+    /// `None` if the lock nodes issue them.
     pub address: Option<RedisAddress>,
     /// Timeout for each request to the counter server, which issues fencing tokens.
     pub timeout: Duration,
@@ -201,10 +206,9 @@ pub struct Limits {
     pub max_inflight: usize,
     /// Limits on the number of waiters.
     pub waiters: WaitQueueLimits,
-    /// Maximum number of consecutive handovers, in which a released lock passes directly to a
-    /// waiter at this proxy.
+    /// How many times in a row a released lock may pass directly to a local waiter.
     ///
-    /// Waiters at other proxies then get a turn.
+    /// After that many handovers, waiters at other proxies get a turn.
     pub handover_limit: u32,
 }
 

@@ -5,8 +5,9 @@ use humantime::format_duration;
 use redlockd_engine::membership::StoredSettings;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-/// Compares the cluster settings stored on the Redis nodes of `group` with this proxy's
-/// configuration. Returns a description and a remedy for each difference.
+/// Lists the differences between this proxy's configuration and the settings stored in Redis.
+///
+/// `settings` comes from the nodes of `group`. Each difference is a description and a remedy.
 ///
 /// If an operator set the stored value with a command, the remedy is always to update the
 /// configuration.
@@ -20,7 +21,7 @@ pub(crate) fn differences(settings: &StoredSettings, group: &str) -> Vec<(String
             format!("the {verb} {what} is {target}, but the configuration has {configured}")
         };
         match is_pinned {
-            true => (difference("set"), format!("Update {key} when the change is complete")),
+            true => (difference("set"), format!("Update {key} once the new value is in effect")),
             false => (
                 difference("stored"),
                 format!("Correct {key}, or run `redlockd {command} {configured}`"),

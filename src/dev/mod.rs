@@ -73,8 +73,7 @@ impl Server {
 pub struct Cluster {
     /// The Redis servers that store locks. They run without persistence.
     pub nodes: Vec<Server>,
-    /// The counter server, a dedicated Redis server that issues fencing tokens. `None` if the lock
-    /// nodes issue them.
+    /// The dedicated Redis server that issues fencing tokens, or `None` if the lock nodes do.
     ///
     /// It needs no persistence, because the lock nodes store an upper bound on the tokens issued so
     /// far.
@@ -82,8 +81,9 @@ pub struct Cluster {
     _directory: TempDirectory,
 }
 
-/// Starts `count` Redis servers that store locks. If `designated` is set, also starts a counter
-/// server, which issues fencing tokens.
+/// Starts `count` Redis servers that store locks.
+///
+/// If `designated` is set, this also starts a dedicated server that issues fencing tokens.
 ///
 /// Call this from the main thread: the servers are killed when the *thread* that started them
 /// exits.
@@ -121,7 +121,9 @@ fn find_program(given: Option<&Path>) -> Result<PathBuf, DevError> {
     })
 }
 
-/// Starts a server on a free port. `options` is called for each attempt.
+/// Starts a Redis server on a free port, and retries on another port if it exits.
+///
+/// `options` returns the extra command-line arguments, and is called for each attempt.
 fn start_server(
     program: &Path,
     directory: &Path,
@@ -199,8 +201,9 @@ fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
     }
 }
 
-/// Returns whether the Redis server at `address` is the one started in the directory `home`, and
-/// not another server that took the port first.
+/// Returns whether the Redis server at `address` was started in the directory `home`.
+///
+/// This detects an unrelated server that took the port first.
 fn is_served_from(address: SocketAddr, home: &Path) -> bool {
     let reply = redis_command::send(address, &["CONFIG", "GET", "logfile"], Duration::from_secs(1));
     reply.is_ok_and(|words| {

@@ -7,8 +7,10 @@ use std::time::Duration;
 use redlockd_cluster::node::lua_scripts::RespValue;
 use redlockd_cluster::node::resp;
 
-/// Sends one command on a new connection, and returns the strings and numbers of its reply in
-/// order. `Err` is the server's error or the reason why it did not reply within `timeout`.
+/// Sends one command on a new connection and returns the reply as a flat list of strings.
+///
+/// The list has the reply's strings and numbers, in order. `Err` is the server's error, or the
+/// reason why it did not reply within `timeout`.
 pub(super) fn send(
     address: SocketAddr,
     words: &[&str],

@@ -187,8 +187,9 @@ fn open_tls(front_ends: &FrontEndConfig) -> Result<[Option<Arc<ServerTls>>; 2], 
     Ok([api_tls, admin_tls])
 }
 
-/// Creates the status page service, which accepts requests for the configured host names and for
-/// `host`.
+/// Creates the status page service.
+///
+/// It accepts requests for the names in `page_hosts` and for `host`, this machine's host name.
 fn status_pages(
     config: &Config,
     api: &Api,
@@ -231,7 +232,9 @@ pub fn start(
     start_on(&[Handle::current()], (config, ExtraConfig::default()), registry, background)
 }
 
-/// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
+/// Starts one lock coordinator per node group on each of `threads`.
+///
+/// Each coordinator has its own Redis connections.
 pub(crate) fn start_on(
     threads: &[Handle],
     (config, extra): (&Config, ExtraConfig),
@@ -347,8 +350,9 @@ fn start_shard(
     Ok(WorkerConnections { coordinator, membership: Some(membership) })
 }
 
-/// Registers the metrics of one lock coordinator. The label values are the addresses of its lock
-/// nodes and counter server, and the names of all node groups.
+/// Registers the metrics of one lock coordinator.
+///
+/// The label values are the addresses of its Redis servers and the names of all node groups.
 fn shard_metrics(config: &Config, registry: &Registry) -> Arc<Metrics> {
     let labels: Vec<Arc<str>> =
         config.nodes.addresses.iter().map(|address| address.label().into()).collect();
@@ -396,7 +400,10 @@ async fn notify_when_ready(coordinator: Arc<NodeGroupRouter>, ready: oneshot::Se
     let _ = ready.send(());
 }
 
-/// Periodically updates the gRPC health status, compacts histograms and runs maintenance.
+/// Runs the proxy's periodic tasks.
+///
+/// They update the gRPC health status, compact histograms and run each coordinator's maintenance,
+/// such as removing expired leases from its cache.
 async fn run_housekeeping(
     coordinator: Arc<NodeGroupRouter>,
     registry: Arc<Registry>,

@@ -32,8 +32,7 @@ use crate::telemetry::log_throttle::LogThrottle;
 /// reconnecting clients.
 const MAX_CONCURRENT_HANDSHAKES: usize = 4;
 
-/// Time after which an unfinished TLS handshake stops counting towards the limit on concurrent
-/// handshakes.
+/// Maximum time that one TLS handshake counts towards the concurrency limit.
 ///
 /// A handshake that takes longer is waiting for its client and uses no CPU. Slow or stalled clients
 /// must not keep others from connecting.

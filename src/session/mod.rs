@@ -55,10 +55,10 @@ use throttle::RenewalAndReleaseLimiter;
 #[doc(hidden)]
 pub use crate::compat::aliases::session::*;
 
-/// The error message for a release that asks to keep the lock unavailable afterwards (`keep_for`)
-/// when the lock type does not support that.
+/// The error message for a release that sets `keep_for` on an unsupported lock type.
 ///
-/// Only exclusive, single-name locks support `keep_for`.
+/// `keep_for` keeps a lock unavailable after its release. Only exclusive, single-name locks support
+/// it.
 pub const KEEP_FOR_UNSUPPORTED: &str = "`keep_for` requires an exclusive lock on one name; omit it \
     for shared, multi-name and subtree locks";
 
@@ -107,16 +107,16 @@ pub enum ClientRequest {
         id: LockId,
         /// The TTL to use from now on.
         ttl: Ttl,
-        /// The number of times that the client has attempted this request, which increases with
-        /// each retry.
+        /// The client's attempt number, which increases with each retry.
         attempt: u32,
         /// Maximum time to hold the lease. `None` means no limit.
         max_hold: Option<Duration>,
     },
     /// Releases a lease. The lock then stays unavailable to others for the given duration.
     Release(LeaseNumber, Duration),
-    /// Renews a lease now, optionally with a new TTL. If the flag is `true`, the lock is also
-    /// downgraded from exclusive to shared.
+    /// Renews a lease now, optionally with a new TTL.
+    ///
+    /// If the `bool` is `true`, this also downgrades the lock from exclusive to shared.
     Renew(LeaseNumber, Option<Ttl>, bool),
     /// Cancels the pending acquire with this sequence number.
     Cancel(Seq),
@@ -167,7 +167,9 @@ pub enum RequestError {
     NoSuchLease(LeaseNumber),
     /// The lease cannot be renewed, for the given reason.
     Hindered(RenewalBlocker),
-    /// The lock cannot be downgraded, because it is already shared or is a subtree lock.
+    /// The lock cannot be downgraded from exclusive to shared.
+    ///
+    /// It is either shared already or a subtree lock, which covers a path and everything below it.
     SharedAlready,
     /// The session has reached its maximum number of leases.
     TooManyLeases,
@@ -192,8 +194,9 @@ pub enum ClientInput {
     Broken,
 }
 
-/// The stream of inputs from a session's client. Each is paired with options that apply only to an
-/// acquire request.
+/// The stream of inputs from a session's client.
+///
+/// The `AcquireOptions` are used only if the input is an acquire request.
 type Inbox = BoxStream<'static, (ClientInput, AcquireOptions)>;
 
 /// The registry of a proxy's sessions and the resources that they share.
@@ -221,8 +224,7 @@ struct SessionRegistry {
 struct ResumableSession {
     /// The only identity that may resume the session. `None` if the client has no identity.
     identity: Option<Arc<Identity>>,
-    /// The channel for asking this session to pass its leases to the client's new session after a
-    /// reconnect.
+    /// The channel on which a reconnecting client's new session requests this session's leases.
     resume_tx: mpsc::UnboundedSender<ResumeRequest>,
 }
 
@@ -328,7 +330,7 @@ struct PendingLeaseMove {
     asked: PendingRequest,
     guard: RequestGuard,
     started: Instant,
-    /// The lock ID that the lease had before it moved into this session. `id` is the new lock ID.
+    /// The lease's lock ID before the move, which `id` replaces.
     before: LockId,
     id: LockId,
     /// The TTL that the client requested, from which it derives its keep-alive interval.
@@ -343,11 +345,10 @@ struct PendingLeaseMove {
 struct PendingRenewal {
     lease: LeaseNumber,
     asked: Option<(PendingRequest, RequestGuard)>,
-    /// The sequence number and receipt time of the last client message received before this renewal
-    /// was scheduled.
+    /// The client message from which the renewed lease's validity is measured.
     ///
-    /// The client measures the renewed lease's validity from the time at which it sent that
-    /// message.
+    /// This is the sequence number and receipt time of the last message received before the renewal
+    /// was scheduled. The client counts from the time at which it sent that message.
     ack_basis: (Seq, Instant),
     started: Instant,
     ttl: Ttl,
@@ -457,10 +458,10 @@ struct Session {
     release_on_end: bool,
     /// Leases of an ending session whose release has not started yet.
     pending_releases: LeaseMap,
-    /// The time until which lease renewal and expiry timers are paused after this process was
-    /// stalled.
+    /// The end of a short pause in lease processing after this process has stalled.
     ///
-    /// The pause lets the session first read the Redis replies that arrived during the stall.
+    /// Renewals and expiry checks wait until then, so that the session first reads the Redis
+    /// replies that arrived during the stall.
     stall_grace_until: Option<Instant>,
 }
 

@@ -1,5 +1,6 @@
-//! Renews a session's leases according to their [`RenewalSchedule`], and notifies the client of
-//! leases that are lost or at risk of expiring.
+//! Renews a session's leases according to their [`RenewalSchedule`].
+//!
+//! Also notifies the client of leases that are lost or at risk of expiring.
 
 use std::time::Duration;
 
@@ -22,8 +23,9 @@ use super::state::{PendingEvent, SessionLease};
 use super::{LeaseNumber, RequestError, Seq, Session, SessionPhase};
 
 impl Session {
-    /// Creates the renewal schedule of a new lease. `received` is when the request arrived, and
-    /// `started` is when the TTL began to run.
+    /// Creates the renewal schedule of a new lease.
+    ///
+    /// `received` is when the request arrived, and `started` is when the lease's TTL started.
     pub(super) fn schedule(
         &self,
         ttl: Ttl,
@@ -81,8 +83,9 @@ impl Session {
         }
     }
 
-    /// Processes every lease whose timer has elapsed: renews the lease, or notifies the client that
-    /// the lease is lost or at risk of expiring.
+    /// Processes every lease whose timer has elapsed.
+    ///
+    /// Each lease is renewed, or reported to the client as lost or at risk of expiring.
     ///
     /// If the timer fired late, the proxy was stalled, and Redis replies might still be unread.
     /// Processing is then deferred briefly, so that those replies are read first.
@@ -108,8 +111,10 @@ impl Session {
         }
     }
 
-    /// Starts renewals ahead of schedule for up to `MAX_BATCH` leases that are due within `window`.
-    /// They can then share Redis calls with the renewals that have just started.
+    /// Renews leases early if they are due within `window`.
+    ///
+    /// They can then share Redis calls with the renewals that have just started. At most
+    /// `MAX_BATCH` leases are renewed.
     fn renew_leases_due_within(&mut self, window: Duration, now: Instant) {
         let (since_epoch, heard) =
             (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));
@@ -293,10 +298,9 @@ impl Session {
         text
     }
 
-    /// Cancels all work whose result the client has not yet received.
+    /// Cancels pending acquires and discards the events that have not been sent to the client.
     ///
-    /// This cancels pending acquires, discards unsent events, and releases the locks whose grant
-    /// has not been sent to the client.
+    /// A lock whose grant has not been sent is released.
     pub(super) fn cancel_undelivered(&mut self) {
         self.acquires.clear();
         let unread = {

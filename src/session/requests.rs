@@ -1,5 +1,7 @@
-//! Executes the requests of a session's client. Each request runs as a future inside the session's
-//! task, and `operation_results` turns its result into a response.
+//! Executes the requests of a session's client.
+//!
+//! Each request runs as a future inside the session's task. The `operation_results` module turns
+//! its result into a response.
 
 use std::time::Duration;
 
@@ -279,10 +281,9 @@ impl Session {
         }
     }
 
-    /// Starts tracking a release or renewal request, bypassing the proxy's limit on concurrent
-    /// requests.
+    /// Counts a release or renewal as in flight, without applying the concurrent request limit.
     ///
-    /// Releases and renewals must work under overload.
+    /// Releases and renewals must work even when the proxy is overloaded.
     fn begin_without_permit(
         &mut self,
         rpc: Rpc,

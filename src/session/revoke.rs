@@ -1,5 +1,6 @@
-//! Revokes leases, either for an operator or for an acquire request that takes the lock from its
-//! holder (`take_over`).
+//! Revokes leases, which takes locks away from their holders.
+//!
+//! A revocation comes from an operator, or from an acquire request that sets `take_over`.
 //!
 //! If an audit log is configured, a revocation is written to it before it is executed. The holder's
 //! session is notified immediately if it is on this proxy.
@@ -29,8 +30,9 @@ const MAX_ATTEMPTS: usize = 3;
 pub(crate) enum RevokeError {
     Audit(AuditWriteError),
     NoQuorum(NoQuorum),
-    /// The revocation could also affect locks on child paths, for which the caller lacks the
-    /// `force` permission.
+    /// The caller lacks the `force` permission on the paths below this hierarchical lock.
+    ///
+    /// The revocation could also end locks on those paths.
     Denied(AccessDenied, HolderInfo),
 }
 
@@ -124,13 +126,11 @@ impl SessionManager {
         self.revoke_exclusive(revocation, by).await
     }
 
-    /// Revokes a hierarchical lock only if it is held exclusively, and denies the request if it is
-    /// shared.
+    /// Revokes a hierarchical lock for a caller that may not revoke the locks below its path.
     ///
-    /// This is for callers that lack permission to revoke all locks below the lock's path. Revoking
-    /// a shared holder could end one of those locks, because a subtree lease holds a shared lock on
-    /// each of its ancestor paths. The Redis nodes cannot distinguish such a lease from other
-    /// shared holders.
+    /// The request is denied if the lock is shared. Revoking a shared holder could end a lock below
+    /// the path, because a subtree lease holds a shared lock on each of its ancestor paths. The
+    /// Redis nodes cannot distinguish such a lease from other shared holders.
     async fn revoke_exclusive(
         &self,
         revocation: &Revocation,
@@ -168,8 +168,7 @@ impl SessionManager {
         self.take_over_with_options(spec, AcquireOptions::default(), by).await
     }
 
-    /// Acquires a lock like [`Self::take_over`], with additional options such as the time for which
-    /// to reserve the lock (`hold_for`).
+    /// Acquires a lock like [`Self::take_over`], with additional acquire options.
     pub(crate) async fn take_over_with_options(
         &self,
         spec: AcquireSpec,

@@ -125,16 +125,16 @@ pub(super) struct SessionLease {
     pub id: LockId,
     pub no_token: Option<Box<NodeErrorKind>>,
     pub schedule: RenewalSchedule,
-    /// The sequence number and receipt time of the last client message received before this lease's
-    /// latest successful grant or renewal began.
+    /// The client message from which the lease's validity is measured.
     ///
-    /// The client measures the lease's validity from that message. Using a later message could
-    /// overstate the validity, because the proxy's host might have been suspended in between.
+    /// This is the sequence number and receipt time of the last message received before the latest
+    /// successful grant or renewal began. Using a later message could overstate the validity,
+    /// because the proxy's host might have been suspended in between.
     pub ack_basis: (Seq, Instant),
-    /// The number of times that this host had been suspended (put to sleep) when the lease was last
-    /// granted or renewed.
+    /// The host's count of system suspends when the lease was last granted or renewed.
     ///
-    /// If the number has grown since, the lease's remaining validity is unknown.
+    /// If the count has grown since, the host has been asleep and the lease's remaining validity is
+    /// unknown.
     pub suspend_count: u32,
     /// The acquired lock, stored here until the client is notified of the grant.
     ///
@@ -414,8 +414,9 @@ impl SharedSessionState {
         SessionEvent::Opened { session_id, resumed, leases, more }
     }
 
-    /// Delivers a granted lease to the client, or drops it and reports a failure if too little
-    /// validity is left.
+    /// Builds the event that reports a granted lease to the client.
+    ///
+    /// If the lease is too close to expiry, this releases it and reports a failure instead.
     fn deliver(&self, lease: LeaseNumber, now: Instant) -> Option<((Seq, Instant), SessionEvent)> {
         let (view, grant, ack_basis, ttl) = {
             let state = &mut *self.state();
@@ -454,8 +455,7 @@ fn view(lease: LeaseNumber, entry: &SessionLease, validity: Option<Validity>) ->
     }
 }
 
-/// Returns the error for a newly granted lease that has too little validity left to be sent to the
-/// client.
+/// Returns the error for a new lease that is too close to expiry to be useful.
 ///
 /// Dropping the grant releases the lock.
 fn too_late(grant: Option<Box<Grant>>, ttl: Ttl, now: Instant) -> RequestError {

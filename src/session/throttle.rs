@@ -14,15 +14,16 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::validity::ceil_millis;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Maximum number of recently started lock releases that can be in flight for closing sessions.
+/// Maximum number of background releases in flight, not counting slow ones.
 ///
-/// The limit is low because these releases delay new acquires in each batch sent to a Redis node.
+/// A release is slow once it has run for `RELEASE_START_PERIOD`. The limit is low because the
+/// releases of closing sessions delay new acquires in each batch sent to a Redis node.
 const MAX_STARTING_RELEASES: usize = 8;
 
-/// Maximum time that one slow background lock release can delay the start of another.
+/// How long a background release counts towards `MAX_STARTING_RELEASES`.
 ///
-/// After this time, an unfinished release no longer counts against `MAX_STARTING_RELEASES`, because
-/// it is assumed to be waiting on the network and not on a busy Redis node.
+/// A release that takes longer is assumed to be waiting on the network and not on a busy Redis
+/// node, so it no longer delays other releases.
 const RELEASE_START_PERIOD: Duration = Duration::from_millis(2);
 
 /// Concurrency limits for background renewals and releases, shared by all sessions of a proxy.

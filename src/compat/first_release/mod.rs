@@ -1,5 +1,7 @@
-//! Backward compatibility for the public items of the first release (commit 362faa5) that were
-//! later moved, renamed or removed.
+//! Keeps code that was written for the first release compiling.
+//!
+//! It restores the public items of that release (commit 362faa5) that were later moved, renamed or
+//! removed.
 //!
 //! The modules in `compat::legacy_modules` re-export these. A module named `root` belongs to the
 //! top of its subject: `node::root::node_connection` is public as

@@ -1,5 +1,6 @@
-//! Re-exports that keep the old import paths of the server's top-level modules working, now that
-//! the code is in other crates or directories.
+//! Re-exports that keep the old import paths of the server's top-level modules working.
+//!
+//! Their code is now in other crates or directories.
 
 pub use crate::compat::first_release::check;
 pub use crate::proxy as run;

@@ -31,14 +31,16 @@ impl Layers {
         config(self, self.errors.clone())
     }
 
-    /// Returns the settings that are kept outside `Config`, in an [`ExtraConfig`]. Returns the
-    /// defaults if a value is invalid, which [`Self::resolve`] reports.
+    /// Returns the settings that belong to [`ExtraConfig`] rather than `Config`.
+    ///
+    /// If a value is invalid, this returns the defaults. [`Self::resolve`] reports the error.
     pub(crate) fn extra(&self) -> ExtraConfig {
         ConfigValidator { layers: self, errors: Vec::new() }.extra().unwrap_or_default()
     }
 
-    /// Returns a warning if `limits.max_hold` uses the unit `M`, which means months and not
-    /// minutes. Other keys need no such warning, because they reject durations of a month or more.
+    /// Returns a warning if `limits.max_hold` uses the unit `M`, which means months, not minutes.
+    ///
+    /// Other keys need no such warning, because they reject durations of a month or more.
     pub(crate) fn max_hold_warning(&self) -> Option<String> {
         let value = ConfigValidator { layers: self, errors: Vec::new() }.text("limits.max_hold");
         redlock_types::text::month_unit_warning(&value)

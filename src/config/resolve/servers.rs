@@ -93,7 +93,7 @@ impl ConfigValidator<'_> {
     fn apply_sentinel_login(&mut self, addresses: &mut [RedisAddress]) {
         let username = Some(self.text("nodes.sentinel_username")).filter(|name| !name.is_empty());
         if username.as_ref().is_some_and(|name| name.contains(char::is_control)) {
-            self.invalid::<()>("nodes.sentinel_username", "a user name has no control characters");
+            self.invalid::<()>("nodes.sentinel_username", "control characters are not allowed");
         }
         let file = self.path("nodes.sentinel_password_file");
         if let Some(Err(why)) = file.as_deref().map(|path| Password::File(path.into()).read()) {
@@ -104,8 +104,10 @@ impl ConfigValidator<'_> {
             .for_each(|node| node.set_sentinel_login(username.clone(), file.clone()));
     }
 
-    /// Checks that `nodes.failover_margin` is at least `MIN_SENTINEL_MARGIN` if any node uses
-    /// Sentinel, where the old primary stays writable for a while after a failover.
+    /// Checks that `nodes.failover_margin` is long enough if any node uses Sentinel.
+    ///
+    /// With Sentinel, the old primary stays writable for a while after a failover. The margin must
+    /// therefore be at least `MIN_SENTINEL_MARGIN`.
     pub(super) fn check_sentinel_margin<'a>(&mut self, groups: impl Iterator<Item = &'a Nodes>) {
         let mut topologies =
             groups.flat_map(|nodes| &nodes.addresses).filter_map(RedisAddress::topology);
@@ -126,7 +128,7 @@ impl ConfigValidator<'_> {
         self.choice("nodes.bootstrap", &[("wait", false), ("now", true)])
     }
 
-    /// Returns a warning if the setting `nodes.bootstrap = now` has to be ignored.
+    /// Returns a warning if `nodes.bootstrap = now` would be unsafe and is therefore ignored.
     ///
     /// With `fencing.counter = quorum`, the setting is accepted only as a command-line flag. In
     /// that mode, the proxy cannot distinguish a new cluster from one that lost all its data. A
@@ -157,7 +159,7 @@ impl ConfigValidator<'_> {
         if addresses.iter().any(is_slot_node) {
             return self.invalid(
                 "nodes.names",
-                "the nodes of a cluster URL are named after their slots; remove nodes.names",
+                "a redis+cluster:// URL names its nodes by hash slot; remove nodes.names",
             );
         }
         let different: std::collections::BTreeSet<&Arc<str>> = names.iter().collect();
@@ -238,8 +240,8 @@ impl ConfigValidator<'_> {
             return self.invalid(
                 "nodes.key_prefix",
                 &format!(
-                    "the key prefix must have at most 128 bytes and no control characters, and must neither \
-                     start with the reserved prefix `{ours}` nor be a prefix of it"
+                    "the key prefix must have at most 128 bytes and no control characters. It must not \
+                     start with the reserved prefix `{ours}` or match the start of that prefix"
                 ),
             );
         }
@@ -272,8 +274,7 @@ fn is_slot_node(address: &RedisAddress) -> bool {
     matches!(address.topology(), Some(Topology::Slot { .. }))
 }
 
-/// Checks that the Redis `nodes` parsed from one URL do not duplicate any in `earlier`, and returns
-/// `nodes`.
+/// Returns the `nodes` of one URL, or an error if they duplicate a node in `earlier`.
 ///
 /// Also fails if a Redis Cluster URL is combined with other URLs. `urls` is the total number of
 /// configured URLs.
@@ -290,7 +291,7 @@ fn check_new_nodes(
     match earlier.iter().find(|known| known.label() == nodes[0].label()) {
         None => Ok(nodes),
         Some(known) if known.topology().is_some() => Err(format!(
-            "this URL has the same service name as {known}; each node needs its own service name"
+            "this URL has the same service name as {known}; give each node its own Sentinel service"
         )),
         Some(known) => Err(format!(
             "this URL is the same server as {known}; list each server only once, or it would vote \

@@ -31,7 +31,7 @@ impl RedisCluster {
         })
     }
 
-    /// Kills the Redis server with the index `member` with `SIGKILL`.
+    /// Sends `SIGKILL` to the Redis server at index `member`.
     pub fn kill(&mut self, member: usize) {
         self.servers.nodes[member].child.terminate();
     }
@@ -44,7 +44,7 @@ impl RedisCluster {
         let server = &mut self.servers.nodes[member];
         let (home, address, options) =
             (server.home.clone(), server.address, server.options.clone());
-        *server = wait_for("a killed member's ports to be free", || {
+        *server = wait_for("the killed Redis server to restart", || {
             let mut server = spawn(&self.program, &home, address, options.clone()).ok()?;
             wait_until_ready(&mut server).ok()?.then_some(server)
         })?;
@@ -65,8 +65,9 @@ impl RedisCluster {
         Ok(source)
     }
 
-    /// Moves `keys` of a migrating hash slot from the Redis server with the index `source` to the
-    /// one with the index `target`.
+    /// Moves `keys` from one Redis server to another during a hash slot migration.
+    ///
+    /// `source` and `target` are the indexes of the two servers.
     pub fn migrate_keys(
         &self,
         source: usize,

@@ -36,8 +36,10 @@ const MEMBER_OPTIONS: [[&str; 2]; 9] = [
     ["--repl-ping-replica-period", "1"],
 ];
 
-/// A running Redis Cluster. Each of its servers (*members*) is identified by an index. The members
-/// with the lowest indexes start as primaries.
+/// A running local Redis Cluster.
+///
+/// Its servers are called *members* and are identified by index. The members with the lowest
+/// indexes start as primaries.
 #[derive(Debug)]
 pub struct RedisCluster {
     servers: Cluster,
@@ -120,7 +122,7 @@ impl RedisCluster {
         }
         for replica in shards..count {
             let primary = self.id(replica % shards)?;
-            wait_for("a replica to learn of its primary", || {
+            wait_for("a replica to discover its primary", || {
                 self.command(replica, &["CLUSTER", "REPLICATE", &primary]).ok()
             })?;
         }
@@ -139,7 +141,7 @@ impl RedisCluster {
         format!("redis+cluster://{}", seeds.join(","))
     }
 
-    /// Converts the cluster to a plain set of server processes, which run until it is dropped.
+    /// Returns ownership of the server processes. They keep running until the result is dropped.
     pub fn into_servers(self) -> Cluster {
         self.servers
     }
@@ -156,8 +158,7 @@ impl RedisCluster {
         Ok(self.command(member, &["CLUSTER", "MYID"])?.concat())
     }
 
-    /// Returns the index of each running Redis server, with the `myself` line of its
-    /// `CLUSTER NODES` output.
+    /// Returns each running server's index and its own entry in `CLUSTER NODES`.
     fn own_lines(&self) -> impl Iterator<Item = (usize, ClusterNodesLine)> {
         (0..self.members().len()).filter_map(|member| {
             let lines = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();

@@ -83,7 +83,7 @@ pub struct LimitedBody<B> {
     /// Size of the request headers in bytes.
     header_len: usize,
     received: usize,
-    /// The timeout timer and the memory reservation for a body that has not fully arrived yet.
+    /// The timeout and the reserved memory of a body that is still arriving.
     ///
     /// `None` until a read has to wait for data. Most bodies arrive together with their headers and
     /// need neither.

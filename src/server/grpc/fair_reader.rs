@@ -1,4 +1,4 @@
-//! Reads from a client connection, and delays connections that become active after an idle period.
+//! Protects active client connections from bursts of requests on previously idle ones.
 //!
 //! Thousands of idle connections can wake at once, for example when their host shuts down. Serving
 //! all of them immediately would stall the requests that are already in flight.
@@ -19,8 +19,9 @@ use tokio_util::io::poll_read_buf;
 /// disconnected.
 const MAX_READ_AHEAD: usize = 16 * 1_024;
 
-/// A client connection whose first read after an idle period is delayed, so that active connections
-/// are served first.
+/// A connection wrapper that gives active connections priority over previously idle ones.
+///
+/// It delays the first read after an idle period.
 pub struct FairReader<S> {
     stream: S,
     /// Bytes already read from the stream, which the next read returns first.
@@ -36,7 +37,7 @@ pub struct FairReader<S> {
     /// Time of the last completed read, used to detect idle connections. See
     /// [`ClientActivity::throttle_resume`].
     last_read: Instant,
-    /// A completed read whose delivery is being delayed because the connection was idle.
+    /// The first read after an idle period, while it is being delayed.
     ///
     /// Holds the task that ends the delay, and the result of the read. The data is in `buffered`.
     deferred_read: Option<(JoinHandle<()>, io::Result<()>)>,

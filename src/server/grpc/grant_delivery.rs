@@ -77,11 +77,10 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for GrantTrackingBody<B> {
         Poll::Ready(frame)
     }
 
-    /// Returns whether the body has ended. Always `false` while the response carries a lock that is
-    /// not yet marked as delivered.
+    /// Returns whether the body has ended and any lock that it carries has been delivered.
     ///
-    /// This makes hyper poll the body to its end. Otherwise hyper would drop the body, and the
-    /// grant, early. `size_hint` hides the length for the same reason.
+    /// Returning `false` until then makes hyper poll the body to its end. Otherwise hyper would
+    /// drop the body, and the grant, early. `size_hint` hides the length for the same reason.
     fn is_end_stream(&self) -> bool {
         self.body.is_end_stream() && self.grant.is_none()
     }

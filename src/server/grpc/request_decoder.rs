@@ -30,11 +30,13 @@ pub(super) struct DecodedBody<B> {
     body: B,
     encoding: MessageEncoding,
     input: FrameBuffer,
-    /// The number of bytes that the body may still yield, or `None` if the size limit applies to
-    /// each message separately.
+    /// The number of decoded bytes left before the body exceeds the size limit.
+    ///
+    /// `None` if the limit applies to each message separately.
     remaining: Option<usize>,
-    /// The peak size of the decoding buffers in bytes. The peak counts as the memory in use,
-    /// because tonic never shrinks its buffer.
+    /// The largest size that the decoding buffers have reached, in bytes.
+    ///
+    /// This much memory stays reserved, because tonic never shrinks its buffer.
     peak: usize,
     reservation: MemoryReservation,
 }
@@ -88,8 +90,10 @@ impl<B> DecodedBody<B> {
         Ok(Some(output))
     }
 
-    /// Grows this request's memory reservation to `bytes`. Fails if the connection's memory budget
-    /// is used up, unless `bytes` is at most `CALL_OVERHEAD`.
+    /// Grows this request's memory reservation to `bytes`.
+    ///
+    /// Fails if the connection's memory budget is used up. A reservation of up to `CALL_OVERHEAD`
+    /// bytes always succeeds.
     fn reserve(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes <= self.peak {
             return Ok(());

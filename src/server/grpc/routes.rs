@@ -96,8 +96,7 @@ impl GrpcRouter {
         }
     }
 
-    /// Wraps a client connection in a `FairReader`, which delays its first read after an idle
-    /// period.
+    /// Wraps a client connection in a `FairReader`, so that active connections are served first.
     pub fn fair_reader<S>(&self, stream: S) -> FairReader<S> {
         self.0.service.fair_reader(stream)
     }
@@ -152,7 +151,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 's
 {
 }
 
-/// Whether a request is rejected or passed on, and to which kind of gRPC service.
+/// The decision to reject a request or to pass it to a gRPC service.
 enum RequestAdmission {
     /// The request is rejected with this response.
     Refused(Response<ResponseBody>),

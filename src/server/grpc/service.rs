@@ -37,15 +37,15 @@ impl GrpcService {
         Self(self.0.for_peer(peer))
     }
 
-    /// Wraps a client connection in a `FairReader`, which delays its first read after an idle
-    /// period.
+    /// Wraps a client connection in a `FairReader`, so that active connections are served first.
     pub fn fair_reader<S>(&self, stream: S) -> FairReader<S> {
         let (client_id, activity) = self.0.client_activity();
         FairReader::new(stream, activity, client_id)
     }
 
-    /// Returns whether requests need credentials attached, because an access file or audit log is
-    /// configured.
+    /// Returns whether the client's credentials must be attached to each request.
+    ///
+    /// They are needed if an access file or audit log is configured.
     pub fn needs_credentials(&self) -> bool {
         self.0.needs_credentials()
     }

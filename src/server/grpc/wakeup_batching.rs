@@ -54,9 +54,9 @@ impl Wake for BatchingWaker {
     }
 }
 
-/// A batch of tasks on other threads, which are woken together when the batch is dropped.
+/// A batch of pending wakeups for tasks on other threads.
 ///
-/// The tasks are also woken if the runtime shuts down, because that drops the batch.
+/// Dropping the batch wakes all of the tasks. That also happens when the runtime shuts down.
 #[derive(Default)]
 struct WakeBatch(Mutex<Vec<Arc<BatchingWaker>>>);
 

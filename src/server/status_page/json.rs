@@ -1,5 +1,6 @@
-//! Converts protobuf messages to JSON in the style of the CLI's `-o json`: protobuf field names,
-//! durations in milliseconds, and enum values as lowercase names.
+//! Converts protobuf messages to the JSON format of the CLI's `-o json` option.
+//!
+//! That format has protobuf field names, durations in milliseconds and lowercase enum names.
 
 use prost::Message;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage, Value as Field};

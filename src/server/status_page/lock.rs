@@ -162,11 +162,11 @@ fn lease_details(
 /// Renders a paragraph that explains how a revocation affects the holder and the waiters.
 pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
     if holder.released {
-        return page.leaf("p", &[], "Lifting the hold frees the lock at once.");
+        return page.leaf("p", &[], "Ending the hold frees the lock immediately.");
     }
     if holder.hold_left.is_some() {
-        let text = "A revocation with --now ends this hold at once, even if its job still runs. \
-            Without --now, a running job stops first.";
+        let text = "Revoking with --now frees the lock at once, even if the holder is still working. \
+            Without --now, the lock is freed after the holder stops and releases it.";
         return page.leaf("p", &[], text);
     }
     page.tag("p", &[], |line| {
@@ -174,7 +174,7 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
         let left = format_proto_duration(holder.time_left);
         line.text(format!(
             " will be notified and may keep working for up to {left}. The revoked lease cannot be \
-             renewed, and the lock stays held until that lease ends, so there are never two \
+             renewed. The lock stays held until that lease ends, so there are never two \
              holders. "
         ));
         line.text(match lock.total_waiters {

@@ -60,7 +60,9 @@ use wait_queues::{SlowQueue, with_total_waiters};
 /// Timeout for each API call that a page makes, and for reading a form body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of slow wait queues for which the dashboard looks up the lock's holder.
+/// Maximum number of slow wait queues that the dashboard shows.
+///
+/// Each one needs a lookup of the lock's holder and history.
 const MAX_SLOW_QUEUES: usize = 10;
 
 /// Maximum number of history events fetched for a lock.
@@ -334,8 +336,7 @@ impl PageRequest {
         join_all(asked).await.into_iter().filter(SlowQueue::needs_attention).collect()
     }
 
-    /// Returns the client's identity name, or `None` if the client may not revoke the lock `name`
-    /// from the status page.
+    /// Returns the client's identity if the client may revoke the lock `name` from this page.
     ///
     /// Anonymous clients are never allowed to revoke, because their requests cannot be
     /// distinguished from cross-site request forgery.

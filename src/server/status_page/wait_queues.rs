@@ -60,8 +60,9 @@ pub(super) fn long(waits: &ListWaitsResponse) -> Vec<&WaitingLine> {
     long
 }
 
-/// Replaces the waiter counts in `overview`, which cover only this proxy, with the totals of all
-/// proxies from `waits`. This keeps the counts consistent with the page's wait queue tables.
+/// Replaces this proxy's waiter counts in `overview` with the cluster-wide totals in `waits`.
+///
+/// This keeps the counts consistent with the page's wait queue tables.
 pub(super) fn with_total_waiters(
     mut overview: OverviewResponse,
     waits: &ListWaitsResponse,

@@ -9,8 +9,9 @@ use super::AuditFields;
 /// Initial buffer size in bytes, enough for a lease entry with a typical lock name.
 const INITIAL_CAPACITY: usize = 256;
 
-/// Serialized JSON object members, each preceded by a comma. Field names are static and are not
-/// escaped.
+/// The fields of an audit entry, encoded as JSON in the form `,"name":value`.
+///
+/// Field names are static and are not escaped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JsonEncodedFields(Vec<u8>);
 

@@ -37,8 +37,9 @@ pub type AuditFields = Vec<(&'static str, Value)>;
 pub struct AuditEntry {
     event: &'static str,
     fields: JsonEncodedFields,
-    /// The key that identifies duplicates of this audit entry, which are counted instead of
-    /// written. `None` disables deduplication.
+    /// The key that identifies duplicates of this entry, or `None` to disable deduplication.
+    ///
+    /// Duplicates are counted instead of written.
     dedup_key: Option<String>,
     at: SystemTime,
 }

@@ -23,8 +23,7 @@ const DEDUP_WINDOW: Duration = Duration::from_secs(10);
 /// written without deduplication.
 const MAX_DEDUP_KEYS: usize = 1_024;
 
-/// Interval at which the idle writer thread wakes to log how many audit entries were repeated or
-/// dropped.
+/// How often the idle writer thread wakes to report repeated and dropped entries.
 const TICK: Duration = Duration::from_secs(1);
 
 /// How long the writer sleeps after emptying its queue, so that entries accumulate into a batch.
@@ -38,9 +37,10 @@ const FLUSH_THRESHOLD: usize = 64 * 1024;
 pub(super) struct AuditWriter {
     target: AuditOutput,
     proxy: Value,
-    /// The cached start of the last JSON line, and the timestamp in milliseconds that it contains.
+    /// The last entry's time in Unix milliseconds, and the JSON line prefix formatted for it.
     ///
-    /// Consecutive entries with the same timestamp reuse this text instead of formatting it again.
+    /// Consecutive entries with the same timestamp reuse this prefix instead of formatting it
+    /// again.
     cached_prefix: (Option<u128>, String),
     /// Recently written entries by deduplication key, with their repeat counts.
     repeats: HashMap<String, RepeatedAuditEntry>,

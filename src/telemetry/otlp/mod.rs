@@ -162,8 +162,9 @@ struct RequestSpanRecorder {
     parent: SpanContext,
     /// The enclosing streaming RPC, if this request is a session message.
     stream_rpc: Option<Rpc>,
-    /// The time at which the request arrived, on both the monotonic clock (for span durations) and
-    /// the wall clock (for span timestamps).
+    /// The request's arrival time on the monotonic clock and on the wall clock.
+    ///
+    /// Span durations use the former, and span timestamps use the latter.
     received: (Instant, SystemTime),
     votes: AtomicU32,
 }
@@ -187,8 +188,7 @@ impl RequestSpanRecorder {
         }
     }
 
-    /// Returns the ID of the span that covers one round of requests to the Redis nodes. `number`
-    /// identifies the round.
+    /// Returns the span ID for voting round `number`, in which the proxy queries the Redis nodes.
     ///
     /// The ID is computed rather than stored, because the span of a slow node's reply can end after
     /// this parent span.
