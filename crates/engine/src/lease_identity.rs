@@ -16,9 +16,9 @@ use sha1::{Digest as _, Sha1};
 
 use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
 
-/// The secret that identifies a lease. It consists of random bits in the lock value's nonce.
-/// These bits do not change when another session takes over (adopts) the lease, or when the lease
-/// is revoked or released.
+/// The secret that identifies a lease: random bits in the lock value's nonce.
+///
+/// It stays the same when the lease is adopted by another session, revoked or released.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseSecret(u128);
 
@@ -33,7 +33,7 @@ impl LeaseSecret {
         self.0 << 32 | u128::from(version)
     }
 
-    /// Returns the 24 hex digits with which the key is stored. Never log the result.
+    /// Returns the secret as it is stored: 24 hex digits. Never log the result.
     pub(crate) fn to_hex(self) -> String {
         format!("{:024x}", self.0)
     }
@@ -67,14 +67,14 @@ pub struct LeaseIdentity {
     /// Whether the lease is active, revoked or in its minimum hold.
     pub form: LeaseForm,
     pub(crate) version: u32,
-    /// The client's attempt number, which orders its retries of one request to adopt (take over)
-    /// the lease.
+    /// The client's attempt number, which orders the retries of a lease takeover.
     attempt: u64,
 }
 
 impl LeaseIdentity {
-    /// Parses a stored lock value. Returns `None` for a [guard](crate::resync_guard) and for the
-    /// values of other programs.
+    /// Parses a stored lock value, or returns `None` if it does not belong to a redlockd lease.
+    ///
+    /// That is the case for a [guard](crate::resync_guard) and for the values of other programs.
     pub fn of(stored: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(stored).ok()?;
         let secret = text.split_once(';').map_or(text, |(secret, _)| secret);
@@ -96,8 +96,9 @@ impl LeaseIdentity {
         })
     }
 
-    /// Returns whether this value has a higher version than `other`, or comes from a later attempt
-    /// to write the same version.
+    /// Returns whether this value is newer than `other`.
+    ///
+    /// Compares the versions first, and then the attempt numbers.
     pub fn is_later_than(&self, other: &Self) -> bool {
         is_later_version(self.version, other.version)
             || (self.version == other.version && self.attempt > other.attempt)
@@ -124,8 +125,10 @@ fn has_form(stored: &[u8], form: LeaseForm) -> bool {
     stored.get(16..).is_some_and(|rest| rest.starts_with(marker(form).as_bytes()))
 }
 
-/// Returns whether a stored value belongs to a lease that was released early, and blocks the lock
-/// until its minimum hold time has passed.
+/// Returns whether a stored value belongs to a lease that was released before its minimum hold
+/// time.
+///
+/// Such a value blocks the lock until that time has passed.
 pub fn is_minimum_hold(stored: &[u8]) -> bool {
     has_form(stored, LeaseForm::MinimumHold)
 }
@@ -142,7 +145,7 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
 }
 
 impl LockValue {
-    /// Returns the lease that this lock value belongs to, with the lease's state.
+    /// Returns the lease secret, state and version that this lock value encodes.
     pub fn identity(&self) -> LeaseIdentity {
         LeaseIdentity::of(self.as_str().as_bytes())
             .expect("a lock value is validated on construction")
@@ -165,7 +168,9 @@ impl LockValue {
         }
     }
 
-    /// Returns this value with its version, the last 32 bits of the nonce, incremented.
+    /// Returns a copy of this value with the next version number.
+    ///
+    /// The version is the last 32 bits of the nonce.
     pub(crate) fn next_version(&self) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();
         let nonce = format!("{:032x}", key.nonce(version.wrapping_add(1)));

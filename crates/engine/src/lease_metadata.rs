@@ -72,11 +72,10 @@ pub fn time_since_renewal(record_ttl: Duration, record_left: Duration, left: Dur
     if hides_renewals(left, ttl) { recorded } else { recorded.min(ttl.saturating_sub(left)) }
 }
 
-/// Returns whether the lock key's remaining time `left` is well above the lease's `ttl`, as it is
-/// for a [long hold](crate::long_hold).
+/// Returns whether the lock key expires so late that renewals do not change its expiry.
 ///
-/// Renewals do not change the expiry of such a key, so each renewal must be recorded in the
-/// metadata.
+/// That is the case if its remaining time `left` is well above the lease's `ttl`, as it is for a
+/// [long hold](crate::long_hold). Each renewal must then be recorded in the metadata.
 #[doc(hidden)]
 pub fn hides_renewals(left: Duration, ttl: Duration) -> bool {
     // The two times are read in different round trips, so `left` can slightly exceed the TTL.

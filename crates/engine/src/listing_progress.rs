@@ -1,4 +1,4 @@
-//! Tracks the position of an unordered lock listing.
+//! Tracks the scan position between the pages of an unsorted lock listing.
 //!
 //! An unordered listing scans one node after another, until a quorum of voting nodes has been
 //! scanned completely. Every held lock is on at least one of them. The client carries the position
@@ -22,13 +22,14 @@ struct NodeScan {
     process: u32,
     /// The `SCAN` cursor of the next step, or 0 if the scan is complete.
     cursor: u64,
-    /// The incarnation IDs in the node's latest reply, one per node.
+    /// The incarnation IDs of all nodes in this node's latest reply, used to detect data loss.
     incarnations: Vec<u32>,
 }
 
 impl NodeScan {
-    /// Returns the evidence that lets this scan count towards `quorum`, or `None` if the node has
-    /// been removed from the node list.
+    /// Returns the membership state with which this scan counts as a vote towards `quorum`.
+    ///
+    /// Returns `None` if the node has been removed from the node list.
     fn proof(&self, quorum: Quorum) -> Option<MembershipProof> {
         let names = KnownIncarnations::new(self.incarnations.iter().copied())
             .for_lists([Some(quorum), None]);
@@ -41,8 +42,9 @@ impl NodeScan {
 pub struct ListingProgress(Vec<NodeScan>);
 
 impl ListingProgress {
-    /// Discards the scans of servers that have restarted or left the node list. `processes` has the
-    /// hash of each node's current `run_id`, or `None` if it is unknown.
+    /// Discards the scans of servers that have restarted or left the node list.
+    ///
+    /// `processes` has the hash of each node's current `run_id`, or `None` if it is unknown.
     pub fn discard_stale(&mut self, processes: &[Option<u32>]) {
         self.0.retain(|scan| {
             scan.incarnations.len() == processes.len()
@@ -133,14 +135,17 @@ impl fmt::Display for ListingProgress {
     }
 }
 
-/// The position of an unordered listing among all groups of nodes. The default is the start.
+/// The page cursor of an unsorted lock listing, across all node groups.
+///
+/// The default value is the start of the listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ListingPosition {
     /// A hash of the routing table under which the listing started.
     pub routing_hash: u32,
-    /// The index of the node group that is being scanned. The groups that serve the listed prefix
-    /// are numbered in name order.
+    /// The index of the node group that is being scanned.
+    ///
+    /// The groups that serve the listed prefix are numbered in name order.
     pub group: usize,
     /// The progress within the current group.
     pub progress: ListingProgress,

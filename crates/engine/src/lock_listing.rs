@@ -61,8 +61,7 @@ impl NodeLockCopy {
     }
 }
 
-/// The locks that one node contributes to a page of a lock listing: its first matching locks in
-/// name order.
+/// One node's part of a listing page: its first matching locks in name order.
 #[derive(Clone, Debug)]
 pub struct NodeLockPage {
     after: Option<LockName>,
@@ -106,9 +105,10 @@ impl NodeLockPage {
         may_match && self.is_in_range(name) && LockName::new(name).is_ok()
     }
 
-    /// Returns whether the caller must read the remaining holders of a shared lock and pass them to
-    /// [`put`](Self::put). This is needed if the holder in `stored` does not match the page's
-    /// filter.
+    /// Returns whether the filter needs the other holders of a shared lock.
+    ///
+    /// That is the case if the holder in `stored` does not match. The caller must then read the
+    /// other holders and pass them to [`put`](Self::put).
     pub fn needs_all_holders(&self, name: &str, stored: &StoredLock) -> bool {
         stored.value.as_ref().is_some_and(|value| !self.accepts_holder(value))
             && self.is_candidate(name, stored)
@@ -118,8 +118,9 @@ impl NodeLockPage {
         self.owner.is_some() || self.host.is_some()
     }
 
-    /// Returns whether a lock value passes the owner and host filters. A
-    /// [guard](crate::resync_guard) always passes, because its holder is unknown.
+    /// Returns whether a lock value passes the owner and host filters.
+    ///
+    /// A [guard](crate::resync_guard) always passes, because its holder is unknown.
     fn accepts_holder(&self, value: &[u8]) -> bool {
         if !self.filters_holders() || is_guard(value) {
             return true;
@@ -237,10 +238,10 @@ fn in_order(
     })
 }
 
-/// Builds the listing entry for the lock `name` from the nodes' copies. Returns `None` if no quorum
-/// can hold the lock.
+/// Builds the listing entry for the lock `name` from the nodes' copies.
 ///
-/// If more than one lease might have a quorum, chooses the one that the most nodes store.
+/// Returns `None` if too few nodes can have the lock for it to be held. If more than one lease
+/// might have a quorum, chooses the one that the most nodes store.
 fn resolve_lock(
     name: &LockName,
     found: &[Option<&NodeLockCopy>],

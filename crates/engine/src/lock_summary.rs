@@ -13,7 +13,7 @@ use super::lock_listing::LockListingEntry;
 use super::permissions::{Permission, PermissionSet};
 use super::reply::StoredLock;
 
-/// The maximum number of locks that a summary lists in name order.
+/// The maximum length of a summary's list of locks sorted by name.
 pub const MAX_FIRST_LOCKS: usize = 100;
 
 /// The maximum number of longest-held locks that a summary lists.
@@ -85,7 +85,8 @@ impl LockSummary {
         &self.view
     }
 
-    /// Adds a scanned key to the summary, unless it is not a lock or does not match the filter.
+    /// Adds a scanned key to the summary if it is a lock that matches the filter.
+    ///
     /// `asked_ms` is when the key was read, in milliseconds after the scan began.
     pub fn put(&mut self, row: &ScannedLock, asked_ms: u64) {
         let ScannedLock { name, stored, since_ms } = row;

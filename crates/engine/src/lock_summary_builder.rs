@@ -21,7 +21,7 @@ const MAX_MERGED_LOCKS: usize = 10_000;
 pub struct LockSummaryBuilder {
     host: Option<String>,
     first_node: LockSummary,
-    /// The name last added to `first_node`, so that a lock with several holders is counted once.
+    /// The last lock name counted for the first node, to avoid counting a shared lock twice.
     last_name: Option<LockName>,
     /// The summary of all nodes' locks. It stops growing once it exceeds `MAX_MERGED_LOCKS`.
     merged: LockSummary,

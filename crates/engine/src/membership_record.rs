@@ -61,11 +61,11 @@ impl RecoveryReason {
     }
 }
 
-/// The ID of an incarnation of a node, which is a period in which the node lost no data. A node
-/// gets a new, greater ID whenever it might have lost data.
+/// An ID that increases whenever a node might have lost data.
 ///
-/// An ID consists of a timestamp in microseconds since the Unix epoch and a random number. The
-/// greater ID supersedes the lesser one.
+/// It identifies an incarnation: a period in which the node lost no data. An ID consists of a
+/// timestamp in microseconds since the Unix epoch and a random number. The greater ID supersedes
+/// the lesser one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IncarnationId {
     micros: u64,
@@ -154,9 +154,10 @@ pub struct RecordedRecovery {
     pub mark: Arc<str>,
     /// The reason for the recovery.
     pub because: RecoveryReason,
-    /// The start of the node's wait for its lost leases to expire, in Unix milliseconds on the
-    /// node's clock. The wait starts later than the recovery if an old primary might still be
-    /// running.
+    /// The time at which the node starts waiting for its lost leases to expire.
+    ///
+    /// It is in Unix milliseconds on the node's clock. The wait starts later than the recovery if
+    /// an old primary might still be running.
     pub since_ms: u64,
     /// The last heartbeat of the proxy that runs the recovery, in Unix milliseconds on the node's
     /// clock.
@@ -172,8 +173,10 @@ pub struct RecordedRecovery {
 /// `lua/eviction.lua`).
 pub const EVICTED: &str = "evicted";
 
-/// The marker that replaces `run_id` in the record of a configured node that is not in the node
-/// list. No server has this `run_id`, so the node must recover before it can vote.
+/// The marker that replaces `run_id` in the membership record of a spare node.
+///
+/// A spare node is configured but is not in the node list. No server has this `run_id`, so the node
+/// must recover before it can vote.
 pub(crate) const STANDBY: &str = "standby";
 
 const FORMAT_TAG: &str = "redlockd/1";

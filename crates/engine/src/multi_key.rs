@@ -70,8 +70,9 @@ pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
     })
 }
 
-/// Returns the index of the one hierarchical name in `names` that requires `key`. Returns `None` if
-/// several names require it, or if the name is not hierarchical.
+/// Returns the index of the only name in `names` that requires `key`.
+///
+/// Returns `None` if several names require it, or if that name is not hierarchical.
 ///
 /// A key that only one name requires is locked with the same lease secret as that name, so that
 /// revoking the name also finds the key. A key that protects another name too must survive that
@@ -82,8 +83,9 @@ pub fn sole_owner(key: &KeyToLock, names: &[&LockName]) -> Option<usize> {
     owners.next().filter(|index| is_path(names[*index]) && owners.next().is_none())
 }
 
-/// Returns the additional keys that a lease on the hierarchical name `name` might have locked: its
-/// ancestors and the subtree keys. Empty for any other name.
+/// Returns the ancestor and subtree keys that a lease on `name` might have locked too.
+///
+/// The result is empty if `name` is not hierarchical.
 pub fn implied_keys(name: &LockName) -> Vec<LockName> {
     if !is_path(name) || mutant!("revocation-leaves-the-tree") {
         return Vec::new();
@@ -95,8 +97,10 @@ pub fn implied_keys(name: &LockName) -> Vec<LockName> {
         .collect()
 }
 
-/// Returns whether the caller requested `key` by name, rather than it being an ancestor or subtree
-/// key of a requested name. `mode` is the key's mode and `lease_mode` the mode in the request.
+/// Returns whether the caller requested `key` by name.
+///
+/// The other keys of a lease are the ancestor and subtree keys of the requested names. `mode` is
+/// the key's mode, and `lease_mode` is the mode in the request.
 pub fn is_requested(key: &LockName, mode: HoldMode, lease_mode: HoldMode) -> bool {
     mode == lease_mode && key.subtree_root().is_none()
 }

@@ -8,17 +8,16 @@
 
 use super::quorum::{MAX_NODES, NodeIndex, Quorum};
 
-/// The incarnations of all nodes, as one node has recorded them. An incarnation is a period in
-/// which a node lost no data.
+/// One node's view of every node's incarnation, used to detect data loss.
 ///
-/// The view is taken at the time of that node's reply.
-///
-/// Each entry is a small number that this proxy assigns to an incarnation ID.
+/// An incarnation is a period in which a node lost no data. The view is taken at the time of the
+/// node's reply. Each entry is a small number that this proxy assigns to an incarnation ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownIncarnations {
     numbers: [u32; MAX_NODES],
-    /// The IDs of the node lists in which this node's vote counts. The two IDs differ only while a
-    /// node is being added or removed.
+    /// The IDs of the node lists in which this node's vote counts.
+    ///
+    /// The two IDs differ only while a node is being added or removed.
     lists: [u16; 2],
 }
 
@@ -41,13 +40,14 @@ impl KnownIncarnations {
         self.numbers[node]
     }
 
-    /// Sets the node lists for which this vote counts. The default is the configured list.
+    /// Sets the node lists in which the replying node's vote counts.
+    ///
+    /// The default is the configured list.
     pub(crate) fn for_lists(self, lists: [Option<Quorum>; 2]) -> Self {
         Self { lists: lists.map(|quorum| quorum.map_or(u16::MAX, Quorum::list_number)), ..self }
     }
 
-    /// Returns whether this vote counts towards `quorum`, which belongs to one particular node
-    /// list.
+    /// Returns whether the replying node's vote counts in the node list of `quorum`.
     #[inline]
     pub(crate) fn is_for(&self, quorum: Quorum) -> bool {
         self.lists[0] == quorum.list_number() || self.lists[1] == quorum.list_number()
@@ -84,7 +84,7 @@ impl NodeSet {
     }
 }
 
-/// Returns the largest set of voters whose votes can be counted together.
+/// Returns the largest set of voters that agree on each other's history of data loss.
 ///
 /// Any two nodes in the set have recorded the same incarnation IDs for each other, so the set never
 /// mixes votes from before and after a node lost its data.

@@ -1,5 +1,6 @@
-//! Pinned settings: values that an operator has set with `nodes set` or `limits set`, and that
-//! override the proxies' configuration (protocol section 6).
+//! Operator settings that override the proxies' configuration (protocol section 6).
+//!
+//! An operator sets them with `nodes set` or `limits set`. They are also called pinned settings.
 //!
 //! Each node stores them as extra fields of its membership record. Every setting has its own
 //! version, and the later version wins, so proxies can merge what they read in any order. Older
@@ -13,8 +14,10 @@ use crate::quorum::Quorum;
 /// The value that an operator has given one setting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VersionedSetting<T> {
-    /// The version that orders changes of this setting: the time of the command in Unix
-    /// milliseconds, but always greater than the previous version.
+    /// The version of this setting, which increases with every change.
+    ///
+    /// It is the time of the command in Unix milliseconds, but always greater than the previous
+    /// version.
     version: u64,
     pub value: T,
 }

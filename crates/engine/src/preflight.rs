@@ -50,14 +50,18 @@ pub struct ServerProperties {
 }
 
 impl ServerProperties {
-    /// Returns whether a proxy would use the server. A proxy never uses a replica or a Redis
-    /// Cluster member, even if `--allow-unsafe` names that finding.
+    /// Returns whether the server is a primary outside Redis Cluster.
+    ///
+    /// A proxy never uses a replica or a Redis Cluster member, even if `--allow-unsafe` names that
+    /// finding.
     fn is_standalone_primary(&self) -> bool {
         &*self.role == "master" && !self.cluster
     }
 
-    /// Returns whether the node is known to have no membership record. The record of a server that
-    /// is unusable or refuses commands may not have been read.
+    /// Returns whether the node is known to have no membership record.
+    ///
+    /// Returns `false` for a server that is unusable or refuses commands, because its record might
+    /// not have been read.
     fn lacks_record(&self) -> bool {
         self.marker == MembershipStatus::None
             && self.is_standalone_primary()
@@ -201,8 +205,10 @@ pub fn has_no_records(servers: &[ServerProbe]) -> bool {
         .all(|facts| facts.server.as_ref().is_ok_and(ServerProperties::lacks_record))
 }
 
-/// Returns whether a group could grant locks without the servers that a proxy never uses: replicas,
-/// Redis Cluster members and duplicates. An unreachable server might still become usable.
+/// Returns whether a group has enough usable servers to grant locks.
+///
+/// A proxy never uses replicas, Redis Cluster members or duplicates. An unreachable server counts,
+/// because it might still become usable.
 pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
     let is_usable = |index: &usize| {
         servers[*index].server.as_ref().ok().is_none_or(ServerProperties::is_standalone_primary)
@@ -215,11 +221,10 @@ pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
         && counters.iter().all(is_usable)
 }
 
-/// Describes the consequence of ignoring the finding `name` with `--allow-unsafe`. Returns `None`
-/// if the proxy could then not be relied on to grant locks.
+/// Describes the consequence of ignoring the finding `name` with `--allow-unsafe`.
 ///
-/// `has_spare_servers` is whether locks can be granted without the unusable servers, such as
-/// replicas and duplicates.
+/// Returns `None` if the proxy might then be unable to grant locks. `has_spare_servers` is whether
+/// locks can be granted without the unusable servers, such as replicas and duplicates.
 pub fn override_effect(name: &str, has_spare_servers: bool) -> Option<&'static str> {
     match name {
         "eviction" => Some("a lock that Redis evicts can be granted to a second client"),
@@ -243,8 +248,8 @@ pub fn tolerate_managed_eviction(servers: &[ServerProbe], findings: &mut [Prefli
         if servers.iter().any(|facts| facts.address == finding.node && refuses_config(facts)) {
             finding.severity = FindingSeverity::Warning;
             finding.advice =
-                "Set maxmemory-policy to noeviction: the node loses its vote whenever the server evicts a key, and CONFIG \
-                 RESETSTAT can hide an eviction"
+                "Set maxmemory-policy to noeviction: after each eviction, the node cannot vote until it has recovered. CONFIG \
+                 RESETSTAT can hide an eviction from the proxy"
                     .to_owned();
         }
     }
@@ -291,10 +296,10 @@ pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<Prefl
         severity: FindingSeverity::Warning,
         node: node.clone(),
         value: format!(
-            "repl-backlog-ttl is {}, so a failover that no proxy observes within that many seconds looks like a restart",
+            "repl-backlog-ttl is {} s; a failover that no proxy detects within that time is mistaken for a restart",
             backlog_ttl.as_secs()
         ),
-        advice: "Set repl-backlog-ttl to 3600 (the default): the proxy must wait for the old primary after a failover"
+        advice: "Set repl-backlog-ttl to 3600 (the default): a proxy that misses a failover does not wait for the old primary"
             .to_owned(),
     })
 }
@@ -519,7 +524,7 @@ fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
             "no-marker",
             value,
             "These nodes lost their data or are new. They can vote once a proxy has copied the locks to them \
-             from a quorum of the other nodes, or otherwise after limits.max_ttl",
+             from a quorum of the other nodes. If that is not possible, they can vote after limits.max_ttl",
         );
     }
     found

@@ -14,8 +14,9 @@ pub const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 /// [`CONFIRMATION_VALIDITY`].
 pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 
-/// Chooses which hash slot votes when one Redis Cluster primary owns several configured slots. A
-/// server may vote only once.
+/// Chooses the one hash slot that votes for a Redis Cluster primary.
+///
+/// A primary can own several configured slots, but may vote only once.
 ///
 /// Each entry of `owned` is a slot number and a flag that is `true` if the slot's membership record
 /// has this server's `run_id`. A flagged slot needs no recovery, so it is preferred.

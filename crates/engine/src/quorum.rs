@@ -28,8 +28,10 @@ impl Quorum {
         Self::over(0, nodes, std::iter::repeat_n(true, nodes.min(MAX_NODES)))
     }
 
-    /// Creates the quorum for a stored node list that has the ID `list` and `listed` nodes.
-    /// `is_member` yields, for each configured node, whether it is in that list.
+    /// Creates the quorum for a stored node list.
+    ///
+    /// `list` is the list's ID, and `listed` is its length. `is_member` yields, for each configured
+    /// node, whether it is in that list.
     pub(crate) fn over(
         list: usize,
         listed: usize,
@@ -116,10 +118,10 @@ impl Quorum {
         against > self.listed() - self.size()
     }
 
-    /// Returns the highest value that a quorum has reached, given one value per node. For 5, 7 and
-    /// 9 on three nodes, this is 7.
+    /// Returns the highest value that a quorum of `values` equals or exceeds.
     ///
-    /// Returns `None` if there are fewer values than a quorum.
+    /// `values` has one entry per node. For 5, 7 and 9 on three nodes, the result is 7. Returns
+    /// `None` if there are fewer values than a quorum.
     pub fn reached_by_quorum(self, mut values: Vec<u64>) -> Option<u64> {
         values.sort_unstable_by(|a, b| b.cmp(a));
         values.get(self.size() - 1).copied()

@@ -14,8 +14,9 @@ use super::quorum::{MAX_NODES, Quorum};
 pub enum NodeListMatch {
     /// Both lists contain the same nodes.
     Same,
-    /// This proxy still has the cluster's previous node list. That list stays valid for one
-    /// `max_ttl` after a change.
+    /// This proxy still uses the cluster's previous node list.
+    ///
+    /// That list stays valid for one `max_ttl` after a change.
     Before,
     /// This proxy's node list may replace the stored one. The two lists differ by one node, and
     /// enough time has passed since the previous change.
@@ -64,7 +65,7 @@ pub fn match_node_list(
         [_] if !was_ours && age_ms >= min_interval_ms => NodeListMatch::Follows,
         [one] => NodeListMatch::Not(format!(
             "unfit: the node's stored node list changed {} s ago and differs in {one} from the \
-             list that this proxy uses; two changes must be {seconds} s apart",
+             list that this proxy uses; node list changes must be at least {seconds} s apart",
             age_ms / 1_000
         )),
         _ => NodeListMatch::Not(format!(

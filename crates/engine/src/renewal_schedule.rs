@@ -12,24 +12,20 @@ use super::validity::{DriftFactor, ceil_millis};
 /// A lease is renewed every `ttl / RENEWAL_DIVISOR`.
 const RENEWAL_DIVISOR: u32 = 3;
 
-/// A lease is renewed up to `ttl / SHARED_TICK_DIVISOR` early, to share the Redis calls of another
-/// renewal.
+/// A renewal may run up to `ttl / SHARED_TICK_DIVISOR` early, to be batched with another one.
 const SHARED_TICK_DIVISOR: u32 = 12;
 
 /// A failed renewal is retried after `ttl / RETRY_DIVISOR`.
 const RETRY_DIVISOR: u32 = 12;
 
-/// The divisor of the TTL that gives the delay before an early first renewal.
+/// After a long wait for the lock, the first renewal is due after `ttl / EARLY_RENEWAL_DIVISOR`.
 ///
-/// The first renewal comes early if the client waited for the lock for longer than the TTL.
-///
-/// The drift for such a wait can use up much of the validity, so the client might otherwise have to
-/// give up the lease before its first renewal. The short delay lets the grant reach the client
-/// first.
+/// A wait is long if it exceeds the TTL. The drift for such a wait can use up much of the validity,
+/// so the client might otherwise have to give up the lease before its first renewal. The short
+/// delay lets the grant reach the client first.
 const EARLY_RENEWAL_DIVISOR: u32 = 50;
 
-/// A lease that cannot be renewed is reported as lost shortly before it expires. The margin is its
-/// validity divided by this number.
+/// An unrenewed lease is reported as lost `validity / LOSS_MARGIN_DIVISOR` before it expires.
 ///
 /// The margin lets the report reach the client in time.
 const LOSS_MARGIN_DIVISOR: u32 = 8;
@@ -172,8 +168,10 @@ impl RenewalSchedule {
         self.current_ttl
     }
 
-    /// Returns the next action that is due at `now`. Call this repeatedly until it returns `None`
-    /// or the lease is lost. `last_message` is the time of the client's last message.
+    /// Returns the next action that is due at `now`.
+    ///
+    /// Call this repeatedly until it returns `None` or the lease is lost. `last_message` is the
+    /// time of the client's last message.
     pub fn due(&mut self, now: Duration, last_message: Duration) -> Option<RenewalAction> {
         if now >= self.loss_time() {
             return Some(RenewalAction::Lost(self.blocker));
@@ -231,8 +229,9 @@ impl RenewalSchedule {
         ttl.as_duration() / SHARED_TICK_DIVISOR
     }
 
-    /// Brings this lease's next renewal forward to `now` if it is due soon, so that it shares the
-    /// Redis calls of another lease's renewal. Returns whether it did. Retries are not moved.
+    /// Moves the next renewal forward to `now` if it is due soon. Returns whether it did.
+    ///
+    /// The renewal then shares the Redis calls of another lease's renewal. Retries are not moved.
     pub fn join_tick(&mut self, now: Duration, last_message: Duration) -> bool {
         let joins = !self.is_being_renewed
             && self.next_try == self.regular_renewal()
@@ -263,8 +262,10 @@ impl RenewalSchedule {
         (self.is_being_renewed, self.next_try) = (false, CompactInstant::at(now));
     }
 
-    /// Starts a renewal that the client requested, and makes `ttl` the new TTL if it is given.
-    /// Returns the TTL to renew with, or the reason why no renewal is allowed.
+    /// Starts a renewal that the client requested.
+    ///
+    /// If `ttl` is given, it becomes the lease's new TTL. Returns the TTL to renew with, or the
+    /// reason why no renewal is allowed.
     pub fn request_renewal(
         &mut self,
         ttl: Option<Ttl>,

@@ -29,13 +29,12 @@ pub enum Reply {
     Tokens {
         /// The highest token in the range.
         last: u64,
-        /// The end of the counter server's token block: the highest token that it may issue before
-        /// a new block must be reserved.
+        /// The highest token that the counter server may issue before a new block must be reserved.
         block_end: u64,
         /// The counter server's Redis `run_id`.
         run_id: Arc<str>,
     },
-    /// The node granted the lock and incremented its own fencing token counter for that lock.
+    /// The node granted the lock and incremented the lock's fencing token counter.
     Counted {
         /// The new value of the node's fencing token counter for the lock.
         number: u64,
@@ -55,15 +54,14 @@ pub enum Reply {
         /// The new value of the node's fencing token counter for the lock. `None` if the lock nodes
         /// do not issue the fencing tokens.
         number: Option<u64>,
-        /// The reason why this reply does not count as a vote for the lock's next holder, or `None`
-        /// if it counts.
+        /// The reason why the node did not vote for the next holder, or `None` if it did.
         ///
         /// Either storing the next holder's value failed, or the node cannot vote.
         no_vote: Option<NodeErrorKind>,
     },
     /// One page of a scan of the node's fencing token counters.
     Counters {
-        /// The value from which the node's unused fencing token counters start.
+        /// The initial value of each of the node's fencing token counters.
         base: u64,
         /// The cursor for the next page. `0` after the last page.
         next: Arc<str>,
@@ -95,7 +93,7 @@ pub enum Reply {
     Notes(Vec<(Arc<str>, u64)>),
     /// The node's replication state, from `INFO`.
     Replication(ReplicationInfo),
-    /// The counter server has too few fencing tokens left in its reserved block, or has no block.
+    /// The counter server needs a new block of fencing tokens: it has too few left, or no block.
     NoBlock {
         /// The counter server's Redis `run_id`.
         run_id: Arc<str>,
@@ -120,8 +118,9 @@ pub struct StoredLock {
 }
 
 impl StoredLock {
-    /// Returns whether the value is a guard: a value that a node's recovery wrote to block the key,
-    /// and that does not show who holds the lock.
+    /// Returns whether the value is a guard, a placeholder for an unknown holder.
+    ///
+    /// A node's recovery writes it to keep the key blocked.
     pub(crate) fn is_guard(&self) -> bool {
         self.value.as_deref().is_some_and(is_guard) && !mutant!("guards-deny")
     }

@@ -57,7 +57,7 @@ pub struct NodeResponse {
     pub node: NodeIndex,
     /// The reply, or the reason why there is none.
     pub reply: Reply,
-    /// The evidence that the node was allowed to vote when it replied, or `None` if it was not.
+    /// The node's membership state at the reply, or `None` if it was not allowed to vote.
     pub proof: Option<MembershipProof>,
     /// The node's clock at the reply in Unix microseconds, or `None` if the request failed.
     pub node_us: Option<u64>,
@@ -70,19 +70,22 @@ pub struct KeyStateMachine {
     entry: LeasedKey,
     /// The step whose replies are awaited, or `None` once the verdict is final.
     step: Option<LeaseOperationStep>,
-    /// The replies to the operation itself and to its retry ([`LeaseOperationStep::Primary`],
-    /// [`LeaseOperationStep::Fallback`]).
+    /// The replies to the operation's first request and to its fallback request.
+    ///
+    /// The steps are [`LeaseOperationStep::Primary`] and [`LeaseOperationStep::Fallback`].
     votes: LeaseVotes,
-    /// The replies to the latest follow-up request, which either records that the lease has ended
-    /// ([`LeaseOperationStep::Tombstone`]) or goes to a migration's destination group
-    /// ([`LeaseOperationStep::Destination`]).
+    /// The replies to the latest follow-up request.
+    ///
+    /// That request either records that the lease has ended ([`LeaseOperationStep::Tombstone`]) or
+    /// goes to a migration's destination group ([`LeaseOperationStep::Destination`]).
     later_votes: Option<Box<LeaseVotes>>,
     verdict: Verdict,
     /// Whether a quorum of the group that serves the key has applied the operation.
     is_applied: bool,
     used_fallback: bool,
-    /// The nodes that were found to lack the lease during a renewal, and on which it has yet to be
-    /// restored. Each is paired with its clock reading in Unix microseconds.
+    /// The nodes on which the lease must still be restored, because a renewal found it missing.
+    ///
+    /// Each is paired with its clock reading in Unix microseconds.
     missing: Vec<(NodeIndex, u64)>,
     /// Whether the caller has stopped waiting for slow nodes, by calling [`Self::skip_slow_nodes`].
     is_overdue: bool,
@@ -122,8 +125,9 @@ impl KeyStateMachine {
         self.operation.primary_request(self.entry.mode)
     }
 
-    /// Starts an operation that only has to be repeated in a migration's destination group. Call
-    /// this instead of [`Self::start`] if the source group has already applied the operation.
+    /// Starts the operation directly in a migration's destination group.
+    ///
+    /// Call this instead of [`Self::start`] if the source group has already applied the operation.
     ///
     /// This copies a new lease to the destination group. It also completes a release or revocation
     /// whose replies revealed that a migration has begun.
@@ -132,25 +136,29 @@ impl KeyStateMachine {
         self.start_destination_step(actions);
     }
 
-    /// Stops waiting for slow nodes to confirm a release. A tombstone records the release instead.
+    /// Stops waiting for slow nodes to confirm a release.
     ///
-    /// Without this call, a release waits until every node has replied or timed out.
+    /// A tombstone records the release instead. Without this call, a release waits until every node
+    /// has replied or timed out.
     #[doc(hidden)]
     pub fn skip_slow_nodes(&mut self, actions: &mut Vec<DriverAction>) {
         self.is_overdue = true;
         self.make_final(actions);
     }
 
-    /// Returns the operation's result, or `None` until it is final. Keep recording later replies,
-    /// because they can reveal nodes on which the lease must be restored.
+    /// Returns the operation's result, or `None` until it is final.
+    ///
+    /// Keep recording later replies, because they can reveal nodes on which the lease must be
+    /// restored.
     pub fn verdict(&self) -> Option<Verdict> {
         let is_early = self.step == Some(LeaseOperationStep::Tombstone)
             && mutant!("response-precedes-tombstone");
         (self.step.is_none() || is_early).then_some(self.verdict)
     }
 
-    /// Returns whether a quorum of the group that serves the key has applied the operation, even if
-    /// it then failed in a migration's destination group.
+    /// Returns whether a quorum of the group that serves the key has applied the operation.
+    ///
+    /// This stays `true` if the operation then fails in a migration's destination group.
     pub fn is_applied(&self) -> bool {
         self.is_applied
     }
@@ -311,7 +319,7 @@ impl KeyStateMachine {
             .filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"))
     }
 
-    /// Ensures that no node can restore a lease that has ended.
+    /// Records the end of the lease if necessary, so that no node can restore it.
     ///
     /// Sends a tombstone if a node might still store the lease. Skips the tombstone if every node
     /// has confirmed the end and no migration or revocation requires one.
@@ -393,8 +401,8 @@ impl KeyStateMachine {
         self.start_later_step(LeaseOperationStep::Destination, quorum, request, actions);
     }
 
-    /// Returns whether this operation is a release by the holder, and the source group of a
-    /// migration no longer stores the lease.
+    /// Returns whether the holder is releasing a lease that the migration's source group no longer
+    /// has.
     ///
     /// An earlier release might have reached the source group but not the destination group.
     fn is_gone_from_source(&self) -> bool {
@@ -467,8 +475,10 @@ impl KeyStateMachine {
         }
     }
 
-    /// Returns the lock value that this operation writes, for example the value that marks the
-    /// lease as revoked. Returns the current value if the operation does not replace it.
+    /// Returns the lock value that the lease has after this operation.
+    ///
+    /// For example, a revocation marks the value as revoked. An operation that does not replace the
+    /// value returns the current one.
     pub fn new_value(&self) -> LockValue {
         match self.operation {
             LeaseOperation::Revoke | LeaseOperation::Delete => {

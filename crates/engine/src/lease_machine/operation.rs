@@ -29,24 +29,29 @@ pub enum LeaseOperation {
     Release(ReleasedBy),
 }
 
-/// The party that releases a lease. This determines whether a revoked lease is deleted too, and
-/// whether a tombstone is needed.
+/// The party that releases a lease.
+///
+/// This determines whether a revoked lease is deleted too, and whether the release needs a
+/// tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReleasedBy {
     /// The holder requested the release, so it also ends a revoked lease.
     Holder,
-    /// The holder's session ended. A revoked lease is not deleted, because the client might have
-    /// moved to another session and still be using the lock.
+    /// The proxy releases the lease because the holder's session has ended.
+    ///
+    /// A revoked lease is not deleted, because the client might have moved to another session and
+    /// still be using the lock.
     Session,
-    /// The proxy is undoing a grant that no client has received, so no tombstone is needed.
+    /// The proxy is undoing a grant that no client has received.
+    ///
+    /// Such a release needs no tombstone.
     Proxy,
 }
 
 /// A request to a node about the lease on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeRequest {
-    /// Returns the value that the node stores for the lease, even if the lease has been adopted,
-    /// revoked or downgraded.
+    /// Reads the lease's stored value, even if the lease has been adopted, revoked or downgraded.
     Check,
     /// Extends the lease in the mode in which the node stores it.
     Renew(Ttl),
@@ -87,8 +92,9 @@ pub enum GroupRole {
 pub enum LeaseOperationStep {
     /// The operation itself, sent to the group that serves the key.
     Primary,
-    /// A second request, sent if the first one failed. Unlike the first, it also matches a lease
-    /// that was revoked, adopted or downgraded.
+    /// A second request, sent if the first one did not find the lease.
+    ///
+    /// Unlike the first, it also matches a lease that was revoked, adopted or downgraded.
     Fallback,
     /// The write that records the end of the lease, so that no recovery restores it.
     Tombstone,
@@ -138,7 +144,7 @@ impl LeaseOperation {
         matches!(self, Self::Revoke | Self::Delete | Self::MinimumHold(_) | Self::Release(_))
     }
 
-    /// Returns the value that an active lease has after the operation.
+    /// Returns the new lock value for an adoption, and `value` for any other operation.
     pub fn new_value<'a>(&'a self, value: &'a LockValue) -> &'a LockValue {
         if let Self::Adopt(_, new) = self { new } else { value }
     }

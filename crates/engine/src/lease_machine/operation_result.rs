@@ -14,10 +14,10 @@ pub enum Loss {
     Revoked,
 }
 
-/// Whether an operation found the lease.
+/// The outcome of an operation on a lease: held, not held or undecided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A quorum stored the lease and applied the operation.
+    /// A quorum had the lease and applied the operation.
     Held,
     /// A quorum reports that the caller no longer holds the lease.
     NotHeld(Loss),
@@ -51,14 +51,16 @@ impl Verdict {
         if self.is_shared { HoldMode::Shared } else { HoldMode::Exclusive }
     }
 
-    /// Returns whether the lease expires sooner in a migration's destination group than in the
-    /// source group. The caller must then apply [`Self::with_commit_in`].
+    /// Returns whether the lease's remaining time depends on when a running migration commits.
+    ///
+    /// That is the case if the lease expires sooner in the destination group than in the source
+    /// group. The caller must then apply [`Self::with_commit_in`].
     pub fn depends_on_commit(&self) -> bool {
         self.destination_ms.is_some_and(|destination_ms| Some(destination_ms) < self.left_ms)
     }
 
-    /// Limits the lease's remaining time to what is guaranteed during a migration between node
-    /// groups. `commit_ms` is the minimum time until the migration commits.
+    /// Shortens the lease's remaining time to allow for a migration that commits in `commit_ms` or
+    /// later.
     ///
     /// Until the commit, the source group protects the lease. Afterwards, only the destination
     /// group does.
@@ -69,8 +71,9 @@ impl Verdict {
         Self { left_ms, ..self }
     }
 
-    /// Combines the results for two keys of one lease. The lease is held only if both keys are
-    /// held, and only until the first of them expires.
+    /// Combines the results for two keys of one lease.
+    ///
+    /// The lease is held only if both keys are held, and only until the first of them expires.
     ///
     /// If either key is lost, so is the lease. The exception is an operation that ends the lease:
     /// it stays undecided while either key is undecided, so that the caller repeats it.

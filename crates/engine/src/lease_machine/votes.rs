@@ -21,15 +21,15 @@ pub(super) enum GroupDecision {
 pub(super) struct LeaseVotes {
     round: LeaseRound,
     ends_lease: bool,
-    /// The number of replies so far, if all are valid votes that confirm the lease. `None` after
-    /// any other reply.
+    /// The number of votes that confirm the lease, or `None` once any other reply has arrived.
     ///
     /// This saves recounting the votes after every reply in the usual case.
     confirmations: Option<usize>,
 }
 
-/// Parses the lock value in `reply` if it is a changed value of the same lease as `value`, for
-/// example after an adoption. Returns `None` for any other reply.
+/// Parses the lock value in `reply` if it is another version of the lease `value`.
+///
+/// An adoption, for example, creates such a version. Returns `None` for any other reply.
 fn other_copy(reply: &Reply, value: &LockValue) -> Option<LeaseIdentity> {
     let Reply::Other(stored) = reply else { return None };
     LeaseIdentity::of(stored.value.as_deref()?).filter(|copy| copy.key == value.identity().key)
@@ -40,8 +40,9 @@ fn is_adopted(reply: &Reply, value: &LockValue) -> bool {
         .is_some_and(|copy| copy.form == LeaseForm::Active && copy.is_later_than(&value.identity()))
 }
 
-/// Returns the milliseconds for which the replying node still stores the lease, even as an adopted,
-/// revoked or released value.
+/// Returns the lease's remaining time on the replying node, in milliseconds.
+///
+/// An adopted, revoked or released value of the lease counts too.
 fn copy_ms(reply: &Reply, value: &LockValue) -> Option<u64> {
     match reply {
         Reply::Held { left_ms } => Some(*left_ms),
@@ -94,8 +95,9 @@ impl LeaseVotes {
         }
     }
 
-    /// Clears the replies before a second request is sent. A release keeps the replies of nodes
-    /// that have deleted the lease or might have done so.
+    /// Clears the replies before a second request is sent.
+    ///
+    /// A release keeps the replies of nodes that have deleted the lease or might have done so.
     pub(super) fn reopen(&mut self) {
         self.confirmations = None;
         for node in 0..self.tally().quorum().nodes() {
@@ -153,8 +155,10 @@ impl LeaseVotes {
         (!quorum.reached(reached + self.pending())).then_some(GroupDecision::Unknown)
     }
 
-    /// Returns the result of [`Self::blocked_ms`], or zero if the replies rule out that a quorum
-    /// stores the lease. Returns `None` while more replies are needed.
+    /// Decides how many more milliseconds the lease blocks the lock, as [`Self::blocked_ms`] does.
+    ///
+    /// Returns zero if the replies rule out that a quorum stores the lease, and `None` while more
+    /// replies are needed.
     pub(super) fn decide_blocked_ms(&self, value: &LockValue) -> Option<u64> {
         let possible = self.count(|reply| copy_ms(reply, value).is_some()) + self.pending();
         self.blocked_ms(value).or((!self.tally().quorum().reached(possible)).then_some(0))
@@ -165,8 +169,9 @@ impl LeaseVotes {
         self.round.left_ms(at_least_ms)
     }
 
-    /// Returns the milliseconds for which the lease still blocks the lock on a quorum, even if it
-    /// has been adopted, revoked or released.
+    /// Returns how many more milliseconds the lease blocks the lock on a quorum.
+    ///
+    /// An adopted, revoked or released value of the lease counts too.
     pub(super) fn blocked_ms(&self, value: &LockValue) -> Option<u64> {
         self.tally().quorum_value(|reply| copy_ms(reply.as_ref()?, value))
     }
@@ -182,7 +187,7 @@ impl LeaseVotes {
         self.replies().any(|reply| !holds(reply) && !matches!(reply, Reply::Unknown(_)))
     }
 
-    /// Returns whether the outstanding replies can still make [`Self::is_unanimous`] true.
+    /// Returns whether it is still possible that every node confirms the operation.
     #[inline]
     pub(super) fn may_be_unanimous(&self) -> bool {
         self.held() + self.pending() >= self.tally().quorum().listed()
@@ -194,8 +199,9 @@ impl LeaseVotes {
         self.held() >= self.tally().quorum().listed()
     }
 
-    /// Returns whether `proof`, taken from a later reply, shows that none of the nodes that
-    /// confirmed the operation has lost data since.
+    /// Returns whether all nodes that confirmed the operation have kept their data since.
+    ///
+    /// `proof` comes from a later reply, and has the incarnation IDs to compare with.
     pub(super) fn confirmers_kept_data(&self, proof: &MembershipProof) -> bool {
         let confirmers = self.tally().voters(|reply| reply.as_ref().is_some_and(holds));
         confirmers.iter().all(|node| self.tally().is_same_incarnation(node, proof))

@@ -1,5 +1,6 @@
-//! Compares the nodes' copies of a [long hold](super), to find the authoritative one and to detect
-//! holds that have ended.
+//! Compares the nodes' copies of a [long hold](super), a lock that outlasts its lease.
+//!
+//! The comparison finds the authoritative copy, and detects holds that have ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ impl<'a> LockValuesByNode<'a> {
         Self { key, index, nodes: VoteTally::new(quorum, None) }
     }
 
-    /// Records what a node stores. `vote` is the node's proof of membership, if it can vote.
+    /// Records what a node stores. `vote` is `None` if the node cannot vote.
     pub fn record(
         &mut self,
         node: NodeIndex,
@@ -68,16 +69,16 @@ impl<'a> LockValuesByNode<'a> {
         self.nodes.has_quorum(|read| read.as_ref().is_some_and(|content| matches(content.as_ref())))
     }
 
-    /// Returns whether a quorum has been read, and every reply counts as a vote.
+    /// Returns whether a quorum has replied, and every node that replied is allowed to vote.
     pub fn is_from_voters(&self) -> bool {
         self.has_voting_quorum(|_| true)
             && self.nodes.voters(Option::is_some).count() == self.contents().count()
     }
 
-    /// Returns whether a node's `content` proves that it does not store the lease with this hash.
+    /// Returns whether a node's `content` proves that the node lacks a particular lease.
     ///
-    /// A [guard](crate::resync_guard) or a shared lock proves nothing, because either can hide the
-    /// lease.
+    /// `hash` identifies the lease. A [guard](crate::resync_guard) or a shared lock proves nothing,
+    /// because either can hide the lease.
     fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
         let is_it = |lease: LeaseIdentity| lease_hash(self.key, lease.key) == hash;
         content.is_none_or(|stored| {
@@ -95,8 +96,9 @@ impl<'a> LockValuesByNode<'a> {
         self.has_voting_quorum(|content| content.is_some_and(|stored| is_copy_of(stored, lease)))
     }
 
-    /// Returns whether the long hold of the lease `copy` has ended: a tombstone records its end, or
-    /// a quorum does not store the lease.
+    /// Returns whether the long hold of the lease `copy` has ended.
+    ///
+    /// It has ended if a tombstone records its end, or if a quorum does not store the lease.
     ///
     /// A hold is indexed only after a quorum has granted its lease. If a quorum lacks the lease
     /// afterwards, the cause cannot be an acquire that is still in progress.
@@ -106,7 +108,8 @@ impl<'a> LockValuesByNode<'a> {
             || self.has_voting_quorum(|content| self.lacks(content, hash))
     }
 
-    /// Returns whether the guard on `node` can be deleted, because the key is missing on a quorum.
+    /// Returns whether the placeholder value on `node` can be deleted, because a quorum lacks the
+    /// key.
     ///
     /// A [guard](crate::resync_guard) is a placeholder that a node's recovery writes to block a key
     /// whose holder is unknown. It stands for a lease granted before the node rejoined. The quorum
@@ -121,16 +124,17 @@ impl<'a> LockValuesByNode<'a> {
                 .reached(voters.iter().filter(|node| self.nodes[*node] == Some(None)).count())
     }
 
-    /// Returns the exclusive leases that are indexed as long holds, each with a node that stores
-    /// it.
+    /// Returns every stored copy of an exclusive lease that is in the hold index, with its node.
     fn indexed(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock, LeaseIdentity)> + Clone {
         let leases =
             self.stored().filter_map(|(node, stored)| Some((node, stored, lease_of(stored)?)));
         leases.filter(|(_, stored, lease)| stored.sharers == 0 && self.is_indexed(lease))
     }
 
-    /// Merges the nodes' copies of `lease` into one hold. Its remaining time is the longest that at
-    /// least `copies` nodes report, or the longest of all if fewer nodes report one.
+    /// Merges the nodes' copies of `lease` into one hold.
+    ///
+    /// Its remaining time is the longest that at least `copies` nodes report. If fewer nodes report
+    /// a time, it is the longest of all.
     fn merge(&self, lease: &LeaseIdentity, copies: usize) -> Option<Hold> {
         // A downgraded lease has no hold.
         if self.stored().any(|(_, stored)| stored.sharers > 0 && is_copy_of(stored, lease)) {
@@ -181,8 +185,9 @@ impl<'a> LockValuesByNode<'a> {
             .into_values()
     }
 
-    /// Returns the authoritative copy of the long hold on this key, or `None` if there is none. Of
-    /// several holds, returns the longest. A quorum of nodes must have been read.
+    /// Returns the authoritative copy of the long hold on this key, or `None` if there is none.
+    ///
+    /// A quorum of nodes must have been read. If there are several holds, returns the longest.
     ///
     /// A hold's remaining time must be confirmed by enough nodes, so a single node whose clock has
     /// jumped back cannot lengthen the hold.
@@ -214,8 +219,10 @@ impl<'a> LockValuesByNode<'a> {
         Some(Hold { evidence: HoldEvidence::Surviving, ..hold })
     }
 
-    /// Returns the writes that update every node's hold index after holds have ended. Each is a
-    /// sorted set member and its TTL in milliseconds, where zero removes the member.
+    /// Returns the writes that bring every node's hold index up to date after holds have ended.
+    ///
+    /// Each write is a sorted set member and its TTL in milliseconds. A TTL of zero removes the
+    /// member.
     ///
     /// A hold is removed from the index once all nodes can vote and none stores the hold. Until
     /// then, the hold's end is recorded in a tombstone, because a later quorum may consist of nodes

@@ -24,7 +24,7 @@ pub(super) struct HoldIndexMember {
 pub struct HoldIndex {
     /// The listed holds, by Redis key and then by lease hash.
     entries: BTreeMap<Arc<str>, BTreeMap<u128, HoldIndexMember>>,
-    /// The tombstones (records of ended leases), by lease hash and then by member text.
+    /// The records of ended leases, keyed by lease hash and then by sorted set member.
     endings: BTreeMap<u128, BTreeMap<Arc<str>, HoldIndexMember>>,
     pub(super) tombstones: Tombstones,
 }

@@ -1,4 +1,4 @@
-//! Keeps long holds replicated on the nodes (protocol section 7).
+//! Replicates long holds, which are locks that outlast their lease (protocol section 7).
 //!
 //! A *long hold*, or *hold*, keeps a lock locked for a requested time, possibly days, even after
 //! its lease has been released or has expired. Nothing renews it. Node recovery, node list changes
@@ -29,14 +29,15 @@ pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);
 /// The upper limit for `limits.max_hold`.
 pub const MAX_HOLD_LIMIT: Duration = Duration::from_secs(400 * 86_400);
 
-/// The TTL of a long hold's metadata until the lease is released. Proxies extend it periodically.
+/// The TTL of a long hold's metadata while its lease is active.
 ///
-/// The TTL is much shorter than a hold, because a release that cancels the hold leaves the metadata
-/// behind.
+/// Proxies extend it periodically. It is much shorter than a hold, because a release that cancels
+/// the hold leaves the metadata behind.
 pub const ACTIVE_METADATA_TTL: Duration = Duration::from_secs(1_800);
 
-/// The largest difference between two nodes' remaining times that counts as equal, because the
-/// nodes are not read at the same instant.
+/// The tolerance when comparing a key's remaining time on two nodes, in milliseconds.
+///
+/// It is needed because the nodes are not read at the same instant.
 const READ_SKEW_MS: u64 = 1_000;
 
 /// The strength of the evidence that a long hold is still in force.
@@ -45,16 +46,20 @@ enum HoldEvidence {
     /// It is unknown whether the hold is in force: too few nodes store it to confirm it, and too
     /// few lack it to rule it out.
     Possible,
-    /// A quorum stores the hold. A copy of it is therefore allowed to overwrite a
-    /// [guard](crate::resync_guard), the placeholder for an unknown holder.
+    /// A quorum stores the hold.
+    ///
+    /// A copy of it may therefore overwrite a [guard](crate::resync_guard), the placeholder for an
+    /// unknown holder.
     Confirmed,
-    /// Too few nodes can vote, but at least one node still stores the hold. On a node that lost
-    /// data, the hold overwrites any other redlockd value.
+    /// At least one node still stores the hold, but too few nodes can vote to confirm it.
+    ///
+    /// On a node that lost data, the hold overwrites any other redlockd value.
     Surviving,
 }
 
-/// A long hold: a lock that stays locked for a requested time, even after its lease has ended. This
-/// is the authoritative copy, merged from the nodes' copies.
+/// A lock that stays locked for a requested time, even after its lease has ended.
+///
+/// This is the authoritative copy of a long hold, merged from the nodes' copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     /// The newest lock value of the lease that created the hold.
@@ -77,8 +82,9 @@ impl Hold {
         Self { value: self.value.in_form(LeaseForm::MinimumHold), ..self }
     }
 
-    /// Returns a replacement for this hold that expires in `left_ms` milliseconds. Returns `None`
-    /// unless the lease was released and a quorum stores the hold.
+    /// Returns a new version of this hold that expires in `left_ms` milliseconds.
+    ///
+    /// Returns `None` unless the lease was released and a quorum stores the hold.
     pub fn with_time(&self, left_ms: u64) -> Option<Self> {
         (self.is_released() && self.evidence == HoldEvidence::Confirmed).then(|| Self {
             value: self.value.next_version(),
@@ -87,8 +93,9 @@ impl Hold {
         })
     }
 
-    /// Returns the TTL to set on this hold's metadata key, in milliseconds. Returns `None` if the
-    /// key's remaining TTL, `stored_ms`, is still long enough.
+    /// Returns the new TTL for this hold's metadata key in milliseconds, if the key needs renewing.
+    ///
+    /// `stored_ms` is the key's remaining TTL.
     pub fn metadata_renewal(&self, stored_ms: u64) -> Option<u64> {
         let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
         let (due_ms, ttl_ms) =

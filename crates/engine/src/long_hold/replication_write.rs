@@ -13,8 +13,9 @@ use crate::reply::StoredLock;
 pub struct DesiredHoldState<'a> {
     /// The hold to store, which may come from another group of nodes. `None` if there is none.
     pub hold: Option<Hold>,
-    /// The node replies from which to decide whether a stored hold has ended. `None` if no node
-    /// group can decide that now, in which case nothing is deleted.
+    /// The replies that show whether a stored hold has ended and can be deleted.
+    ///
+    /// `None` if no node group can decide that now. Nothing is deleted in that case.
     pub witness: Option<&'a LockValuesByNode<'a>>,
     /// The longest validity of any lease, in milliseconds. No key's TTL is reduced below this.
     pub longest_lease_ms: u64,
@@ -32,13 +33,13 @@ pub struct HoldWrite {
     /// The upper limit for the key's TTL after the write, in milliseconds. With `None`, the TTL is
     /// never reduced.
     pub max_ms: Option<u64>,
-    /// Whether a release might have deleted the key on this node. The node then refuses the write
-    /// if the hold is in its index but the key is missing.
+    /// Whether a missing key might mean that the lock was released.
+    ///
+    /// If set, the node refuses the write when the hold is in its index but the key is missing.
     pub may_be_released: bool,
 }
 
-/// The write that brings one node's copy of a [long hold](super) into the desired state, which is
-/// given as a [`DesiredHoldState`].
+/// The write that makes one node's copy of a [long hold](super) match a [`DesiredHoldState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeHoldUpdate {
     /// The node needs no write.
@@ -123,8 +124,9 @@ fn lasts(stored: &StoredLock, hold: &Hold) -> bool {
 }
 
 impl DesiredHoldState<'_> {
-    /// Returns the upper limit for the TTL of a node's copy of `hold`, in milliseconds. Returns
-    /// `None` (no limit) until the lease has been released.
+    /// Returns the maximum TTL for a node's copy of `hold`, in milliseconds.
+    ///
+    /// Returns `None` until the lease has been released, because there is no limit before that.
     fn max_ms(&self, hold: &Hold) -> Option<u64> {
         hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))
     }

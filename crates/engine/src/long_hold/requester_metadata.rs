@@ -17,8 +17,9 @@ pub struct HoldRequestMetadata {
 }
 
 impl HoldRequestMetadata {
-    /// Returns the client address `peer` followed by the hold's duration and requester, for storage
-    /// in the lease's metadata.
+    /// Appends the hold's duration and requester to the client address `peer`.
+    ///
+    /// The result is stored in the lease's metadata.
     pub fn append_to(&self, peer: &str) -> String {
         let by = if self.identity.is_empty() { "" } else { " by " };
         format!(

@@ -17,8 +17,9 @@ const DAY_SECONDS: u64 = 86_400;
 /// The interval at which a proxy refreshes the last-use time of its key prefix, in seconds.
 const RENEWAL_AGE: u64 = DAY_SECONDS;
 
-/// The maximum age, in seconds, of a key prefix's last recorded use. Beyond this age, a node no
-/// longer votes on locks with that prefix.
+/// The time after a key prefix's last recorded use at which a node stops voting on its locks.
+///
+/// The value is in seconds.
 const MAX_VOTING_AGE: u64 = 2 * DAY_SECONDS;
 
 /// The time after which an unused key prefix is removed from the membership records, in seconds.
@@ -113,14 +114,17 @@ impl MembershipView {
         prefixes
     }
 
-    /// Returns whether every prefix in use distinguishes locks from the keys of other programs, so
-    /// that a recovery may copy or extend them.
+    /// Returns whether a recovery may find locks by scanning for their key prefixes.
+    ///
+    /// Copying locks must be enabled, and no prefix in use may be empty. With an empty prefix, a
+    /// recovery could copy or extend the keys of other programs.
     pub(super) fn can_scan_locks(&self) -> bool {
         self.cluster.teaches && !self.prefixes.0.contains_key("")
     }
 
-    /// Returns this proxy's key prefix. Returns `None` if the prefix is empty although copying
-    /// locks to recovering nodes is enabled.
+    /// Returns this proxy's key prefix, for listing in the membership records.
+    ///
+    /// Returns `None` if the prefix is empty although copying locks to recovering nodes is enabled.
     fn own_prefix(&self) -> Option<&Arc<str>> {
         Some(&self.cluster.group.key_prefix)
             .filter(|prefix| !prefix.is_empty() || !self.cluster.teaches)
@@ -143,6 +147,7 @@ impl MembershipView {
     }
 
     /// Returns whether the node's membership record lists this proxy's key prefix as recently used.
+    ///
     /// Also returns `true` if the record lists no prefixes, because older proxies drop the field
     /// when they write.
     pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {

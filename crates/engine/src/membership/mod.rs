@@ -65,7 +65,7 @@ pub use vote_status::VoteStatus;
 pub use crate::membership_record::{FencingCounterKind, RecoveryReason};
 pub use crate::vote_tally::MembershipProof;
 
-/// The initial and maximum delay before a replaced Redis server may rejoin the cluster.
+/// The initial and maximum delay before a Redis server may rejoin after another took its place.
 ///
 /// The server rejoins only if the node's hostname still resolves to that server.
 const SUPERSEDED_REJOIN_DELAY: (Duration, Duration) =
@@ -101,8 +101,9 @@ pub struct MembershipRecordChange {
     pub expected: Arc<str>,
     /// The new membership record to store on the node.
     pub new: Arc<str>,
-    /// The highest reserved fencing token, to be written to the node before its membership record
-    /// changes. `None` if the node already has it.
+    /// The highest reserved fencing token, or `None` if the node already stores it.
+    ///
+    /// It must be written to the node before the membership record changes.
     pub lift: Option<Arc<str>>,
 }
 
@@ -113,10 +114,10 @@ pub struct RecoveringNode {
     pub node: NodeIndex,
     /// The unique ID of this recovery, as stored in the node's membership record.
     pub mark: Arc<str>,
-    /// A number that identifies the node's incarnation: the period since it last lost data.
+    /// A number that changes whenever the node might have lost data.
     ///
-    /// Locks are copied only from nodes that have recorded this incarnation. The number is local to
-    /// this proxy.
+    /// It identifies the node's incarnation, and is local to this proxy. Locks are copied only from
+    /// nodes that have recorded this incarnation.
     pub number: u32,
     /// The action that the recovery needs now.
     pub care: RecoveryAction,
@@ -165,8 +166,9 @@ struct NodeMembership {
     /// The time at which the current connection was established.
     connected: Duration,
     replication: ReplicationHistory,
-    /// The longest gap between two probes of this server that cannot hide a failover. After a
-    /// longer gap, the server might have been demoted and promoted again unnoticed.
+    /// The longest time between two probes that still guarantees that a failover is detected.
+    ///
+    /// After a longer gap, the server might have been demoted and promoted again unnoticed.
     max_probe_gap: Duration,
     /// Whether the node's address is discovered through Redis Cluster or Sentinel, so that its
     /// server can change at any time.
@@ -178,41 +180,45 @@ struct NodeMembership {
     pins: OperatorOverrides,
     /// The key prefixes in the node's record.
     prefixes: KeyPrefixes,
-    /// Whether the node's membership record has `uncommitted=1`. That field means that the record
-    /// was written during a node list change, before enough nodes had stored the new list.
+    /// Whether the node's membership record was written during an unfinished node list change.
+    ///
+    /// Such a record has the field `uncommitted=1`, because too few nodes had stored the new list.
     is_uncommitted: bool,
     /// The node's clock in its last reply, in Unix milliseconds.
     node_ms: u64,
     last_reply_at: Duration,
-    /// The incarnation IDs that this node has stored for all nodes. A node's ID changes whenever it
-    /// might have lost data.
+    /// This node's copy of every node's incarnation ID, used to detect data loss.
     ///
     /// Each ID is paired with the time at which the proxy first saw it on this node.
     recorded_ids: Vec<(IncarnationId, Duration)>,
-    /// The incarnation IDs of all nodes, as this node has recorded them. `None` if this node's
-    /// membership record does not let it vote.
+    /// The incarnation IDs that accompany this node's votes, or `None` if it may not vote.
     ///
-    /// Two votes count together only if the voters agree on each other's IDs. Even if this is set,
-    /// the node cannot vote while its clock might have jumped.
+    /// They come from the node's membership record, one for each node. Two votes count together
+    /// only if the voters agree on each other's IDs. Even if this is set, the node cannot vote
+    /// while its clock might have jumped.
     incarnations: Option<KnownIncarnations>,
     /// Set if the node can vote and its membership record needs no update.
     settled: bool,
-    /// The last membership record that this proxy wrote to the node in order to start, take over or
-    /// continue its recovery.
+    /// The last membership record that this proxy wrote for the node's recovery.
+    ///
+    /// Such a write starts, takes over or continues the recovery.
     last_written: Option<Arc<str>>,
     /// The ID of the node's current recovery, if this proxy runs that recovery.
     ///
     /// Set once the proxy has read its own membership record update back from the node.
     owned_recovery: Option<Arc<str>>,
-    /// The ID of the recovery for which an operator has confirmed that the old server is stopped.
+    /// The ID of the recovery during which an operator ran `nodes confirm-stopped`.
+    ///
+    /// That command confirms that the node's old server is stopped.
     confirmed_recovery: Option<Arc<str>>,
     /// The number of locks read so far from healthy nodes for this node's recovery.
     progress: u64,
     /// The time at which this Redis server was found to have been replaced by a newer one at the
     /// same address.
     superseded_since: Option<Duration>,
-    /// The number of times that this server has rejoined the cluster after another one replaced it.
-    /// Each rejoin doubles the delay before the next rejoin.
+    /// The number of times that this server has rejoined the cluster after being replaced.
+    ///
+    /// Each rejoin doubles the delay before the next one.
     rejoin_count: u32,
     /// Set once the node has been seen to store the node list that this proxy now uses.
     had_our_list: bool,
@@ -252,7 +258,7 @@ pub struct MembershipView {
     prefixes: KeyPrefixes,
     /// The time for which an old primary may stay writable after its replica was promoted.
     failover_margin: Duration,
-    /// The settings whose value on the nodes differs from the configuration of every running proxy.
+    /// The stored settings whose value no running proxy is configured with.
     unused: SettingFlags,
     nodes: Vec<NodeMembership>,
     clocks: ClusterClocks,
@@ -264,12 +270,13 @@ pub struct MembershipView {
     ///
     /// An ID's index is the number that represents it in an `KnownIncarnations`.
     numbers: Vec<Vec<IncarnationId>>,
-    /// The largest `max_ttl` that any node stores, or might have stored before it lost data, in
-    /// milliseconds.
+    /// The largest `max_ttl` of any node, in milliseconds.
+    ///
+    /// This includes a value that a node might have stored before it lost data.
     largest_ms: u64,
-    /// Whether a quorum has kept its data, so that `largest_ms` covers every valid lease.
+    /// Whether a quorum has kept its data. If so, no valid lease is longer than `largest_ms`.
     has_intact_quorum: bool,
-    /// The time at which all nodes were first seen to store the `max_ttl` set with `limits set`.
+    /// The time since which all nodes are known to store the operator's `max_ttl` (`limits set`).
     limit_stored_since: Option<Duration>,
     /// The latest known routing table.
     routes: Arc<RoutingTable>,
@@ -290,10 +297,9 @@ pub struct MembershipView {
     ///
     /// Such a copy precedes a change of the node list.
     handed_off: Option<Duration>,
-    /// The highest reserved fencing token that any node has reported, as a number and as the text
-    /// that nodes store.
+    /// The highest reserved fencing token that any node has reported.
     ///
-    /// It is kept even if that node has since lost it.
+    /// The pair is the number and its stored text. It is kept even if that node has since lost it.
     latest_block: (u64, Arc<str>),
     /// A random seed that staggers this proxy's recovery delays against those of other proxies.
     jitter_seed: u64,
@@ -443,8 +449,7 @@ impl MembershipView {
         self.vote(node)
     }
 
-    /// Returns the evidence that is needed to count the node's replies as votes, or `None` if the
-    /// node cannot vote now.
+    /// Returns the membership state to attach to the node's votes, or `None` if it cannot vote now.
     pub fn vote(&self, node: NodeIndex) -> Option<MembershipProof> {
         let known = &self.nodes[node];
         let names = if mutant!("quarantine-ignored") {
@@ -484,8 +489,7 @@ impl MembershipView {
         self.verify_bootstrap();
     }
 
-    /// Chooses the node lists to use, then updates this proxy's view of the cluster from the
-    /// membership record of `node`.
+    /// Chooses the node lists to use, then processes the membership record of `node`.
     ///
     /// If the list has changed, processes all cached records again, because some might have become
     /// compatible.
@@ -612,8 +616,8 @@ impl MembershipView {
         std::mem::take(&mut self.needs_broadcast)
     }
 
-    /// Returns the incarnation IDs of all nodes as `node` has recorded them, or `None` if it has no
-    /// membership record.
+    /// Returns the incarnation IDs in the membership record of `node`, or `None` if it has no
+    /// record.
     fn recorded_view(&mut self, node: NodeIndex) -> Option<KnownIncarnations> {
         let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
             return None;
@@ -664,10 +668,10 @@ impl MembershipView {
             || !(known.replication.includes(&record.replid) || mutant!("replicas-are-trusted"))
     }
 
-    /// Returns how long a node that lost data must not vote if its locks cannot be restored from
-    /// other nodes: the largest `max_ttl` plus clock drift.
+    /// Returns how long a node that lost data must wait to vote if its locks cannot be restored.
     ///
-    /// After that time, no holder relies on any lease that the node lost.
+    /// This is the largest `max_ttl` plus clock drift. After that time, no holder relies on any
+    /// lease that the node lost.
     pub fn quarantine(&self) -> Duration {
         let ms = self.stored_max_ttl_ms() / if mutant!("quarantine-ends-early") { 4 } else { 1 };
         Duration::from_millis(ms.saturating_add(self.cluster.drift.drift_ms(ms)))
@@ -700,7 +704,7 @@ impl MembershipView {
         self.clocks.needs_samples()
     }
 
-    /// Returns the step detector of a node's clock, for status output and metrics.
+    /// Returns the detector of jumps in a node's clock, for status output and metrics.
     pub fn clock(&self, node: NodeIndex) -> &ClockStepDetector {
         self.clocks.detector(node)
     }

@@ -24,13 +24,15 @@ pub(super) enum ListChangeBlocker {
     Interval(Duration),
     /// The node list cannot change until the named node is reachable and up to date.
     Node(Arc<str>),
-    /// Too few nodes could vote or serve as resync sources during the change.
+    /// During the change, too few nodes could vote or supply locks to a recovering node.
     TooFewVoters,
 }
 
 impl MembershipView {
     /// Returns whether this proxy intends to replace the node list `stored` with its configured
-    /// list. The replacement waits until no other proxy uses `stored`.
+    /// one.
+    ///
+    /// The replacement waits until no other proxy uses `stored`.
     pub(super) fn wants_configured_list(&self, stored: &[Arc<str>]) -> bool {
         self.pins.nodes.is_none()
             && reconfiguration::difference(&self.cluster.nodes, stored).len() == 1

@@ -1,5 +1,4 @@
-//! Tracks the group of Redis nodes that each node belongs to, and the routing table that assigns
-//! lock names to groups (protocol section 12).
+//! Tracks node groups and the routing table that assigns lock names to them (protocol section 12).
 //!
 //! Each node records its group and a routing table. Its vote for a lock counts only if that table
 //! assigns the lock to its group.
@@ -112,23 +111,28 @@ impl MembershipView {
         self.others_have_no_table = have_no_table;
     }
 
-    /// Returns whether this is the default group of a cluster that has lost every routing table.
-    /// The first node to rejoin then stores the configured table.
+    /// Returns whether the routing table must be restored from the configuration.
+    ///
+    /// That applies to the default group of a cluster that has lost every routing table. The first
+    /// node to rejoin then stores the configured table.
     pub(super) fn must_restore_table(&self) -> bool {
         self.others_have_no_table
             && self.has_lost_everything()
             && !mutant!("lost-table-is-not-restored")
     }
 
-    /// Returns whether every lease in this group has expired, because a quorum has been recovering
-    /// for longer than any lease lasts. Only then may the group's names be routed to other groups.
+    /// Returns whether every lease in this group is known to have expired.
+    ///
+    /// That is the case once a quorum has been recovering for longer than any lease lasts. Only
+    /// then may the group's names be routed to other groups.
     pub(super) fn has_no_leases(&self) -> bool {
         self.list_quorum()
             .reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())
     }
 
-    /// Returns whether a reachable node has been recovering for so long that every lease that it
-    /// might have lost has expired.
+    /// Returns whether a reachable node has been recovering for longer than any lease lasts.
+    ///
+    /// Every lease that it might have lost has then expired.
     pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
         let has_lost_data_again =
             self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));

@@ -1,5 +1,6 @@
-//! Keeps fencing tokens increasing when nodes are added or removed, and preserves the minimum
-//! interval between such changes (protocol section 6).
+//! Keeps fencing tokens increasing when nodes are added or removed (protocol section 6).
+//!
+//! This module also preserves the minimum interval between such changes.
 //!
 //! A token issued under the previous list is on at least half of the present one. Half of an
 //! even-sized list is not a quorum, so a quorum of the *next* list could miss that token. Before a
@@ -15,11 +16,10 @@ use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch};
 use crate::vote_tally::{MembershipProof, VoteTally};
 
-/// The margin in the time for which a copy of the fencing counters to a quorum stays valid. A node
-/// list change that starts later needs a new copy.
+/// The extra time allowed between copying the fencing counters and changing the node list.
 ///
-/// The copy stays valid for this margin plus the minimum interval between two list changes, which
-/// is twice the longest lease.
+/// The copy stays valid for this time plus the minimum interval between two list changes, which is
+/// twice the longest lease. A change that starts later needs a new copy.
 const HANDOFF_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A running operation that copies the highest fencing counters to a quorum. It keeps tokens
@@ -149,8 +149,9 @@ impl MembershipView {
         })
     }
 
-    /// Records that the fencing counters have been copied to a quorum, so that the node list may
-    /// change. Has no effect if a participating node has lost its data meanwhile.
+    /// Records that the fencing counters have been copied to a quorum, so the node list may change.
+    ///
+    /// Has no effect if a participating node has lost its data meanwhile.
     pub fn complete_handoff(&mut self, handoff: &FencingCounterHandoff) {
         let Some(now) = self.begin_handoff() else { return };
         let is_unchanged = |node: NodeIndex| {

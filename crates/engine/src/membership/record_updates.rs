@@ -17,8 +17,9 @@ use crate::node_incarnation::NodeSet;
 use crate::quorum::NodeIndex;
 use crate::reconfiguration::{self, NodeListMatch};
 
-/// The interval, in milliseconds, at which the proxy that runs a node's recovery writes a heartbeat
-/// to the node's membership record.
+/// The interval between a proxy's heartbeats while it runs a node's recovery, in milliseconds.
+///
+/// The proxy writes them to the node's membership record.
 const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
 
 /// The minimum time between two recoveries of a node that keeps evicting keys, in milliseconds.
@@ -67,15 +68,14 @@ impl MembershipView {
         let stored = &self.lists.current.names;
         format!(
             "unfit: the cluster's stored node list is {}, and this proxy's configured list differs \
-             in {}. The proxy needs the addresses of a majority of the stored list; correct \
+             in {}. The proxy needs addresses for a majority of the stored nodes; correct \
              nodes.urls or nodes.names",
             stored.join(", "),
             reconfiguration::difference(&self.cluster.nodes, stored).join(", "),
         )
     }
 
-    /// Returns the node's vote status for the node list `list`, assuming that the change to that
-    /// list has taken effect.
+    /// Returns the vote status that the node would have if `list` were the node list in effect.
     pub(super) fn status_in(&self, list: &NodeList, node: NodeIndex) -> VoteStatus {
         if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
             return VoteStatus::Foreign(

@@ -18,8 +18,9 @@ use crate::quorum::{NodeIndex, Quorum};
 pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 
 impl MembershipView {
-    /// Returns the recovery of `node` if this proxy runs it and can write to the node. The returned
-    /// `bool` is `true` if the node belongs to a new cluster.
+    /// Returns the recovery of `node` if this proxy runs it and can write to the node.
+    ///
+    /// The returned `bool` is `true` if the node belongs to a new cluster.
     fn owned_recovery(&self, node: NodeIndex) -> Option<(&RecordedRecovery, bool)> {
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
@@ -135,16 +136,18 @@ impl MembershipView {
             || (self.list_quorum().listed() == 2 && sources.iter().any(was_only_node))
     }
 
-    /// Returns the quorum of the current node list if the nodes in `sources` are still enough to
-    /// restore a recovering node's locks. Returns `None` otherwise, as after a change of the list.
+    /// Returns the current quorum if `sources` are still enough to restore a node's locks.
+    ///
+    /// Returns `None` otherwise, for example after a change of the node list.
     pub fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
         Some(self.list_quorum()).filter(|quorum| {
             sources.iter().all(|node| quorum.includes(node)) && self.are_enough_sources(sources)
         })
     }
 
-    /// Returns whether a recovering node might have lost leases that are still valid. Returns
-    /// `false` once the recovery `recovery_id` has ended or been replaced.
+    /// Returns whether a recovering node might have lost leases that are still valid.
+    ///
+    /// Returns `false` once the recovery `recovery_id` has ended or been replaced.
     pub fn may_lack_leases(&self, node: NodeIndex, recovery_id: &str, now: Duration) -> bool {
         let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
             return true;
@@ -217,8 +220,7 @@ impl MembershipView {
         known.connected < since || now.saturating_sub(known.connected) >= SUPERSEDED_REJOIN_DELAY.0
     }
 
-    /// Records whether the fencing token counter has never been used, which is one of the checks
-    /// that a cluster is really new.
+    /// Records whether the fencing token counter is unused, to help verify that the cluster is new.
     pub fn on_counter(&mut self, is_unused: bool) {
         self.counter_is_unused = Some(is_unused);
         self.verify_bootstrap();
@@ -230,8 +232,8 @@ impl MembershipView {
         self.bootstrap == BootstrapState::Requested
     }
 
-    /// Returns whether the node's missing membership record might be explained by a new cluster,
-    /// rather than by data loss.
+    /// Returns whether the node might be empty because the cluster is new, not because it lost
+    /// data.
     pub(super) fn seems_new(&self, node: NodeIndex) -> bool {
         match (&self.bootstrap, &self.nodes[node].record_state) {
             (BootstrapState::Requested, _) => true,
@@ -243,8 +245,8 @@ impl MembershipView {
         }
     }
 
-    /// Records whether a node has no fencing counters from earlier use, which is one of the checks
-    /// that a cluster is really new.
+    /// Records whether a node's fencing counters are unused, to help verify that the cluster is
+    /// new.
     pub fn on_node_counters(&mut self, node: NodeIndex, is_unused: bool) {
         self.nodes[node].has_no_counters = Some(is_unused);
         self.verify_bootstrap();

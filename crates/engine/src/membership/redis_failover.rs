@@ -11,10 +11,10 @@ use std::time::Duration;
 use super::MembershipView;
 use crate::quorum::NodeIndex;
 
-/// The longest gap between two probes of a node that cannot hide a failover. After a longer gap,
-/// any change of the replication ID is treated as a failover.
+/// The longest time between two probes that still guarantees that a failover is detected.
 ///
-/// A shorter `repl-backlog-ttl` lowers this limit.
+/// After a longer gap, any change of the replication ID is treated as a failover. A shorter
+/// `repl-backlog-ttl` lowers this limit.
 pub(super) const MAX_PROBE_GAP: Duration = Duration::from_secs(30);
 
 /// The `repl-backlog-ttl` that is assumed for a server that does not report it.
@@ -38,8 +38,9 @@ pub(super) struct ReplicationHistory {
     /// The server's previous replication ID, if the server kept its data when the ID changed.
     continues: Option<Arc<str>>,
     probed: Option<Duration>,
-    /// Set if another proxy has recorded an unknown replication ID for this node. The next probe
-    /// shows whether the node has failed over.
+    /// Whether the node must be probed to find out if it has failed over.
+    ///
+    /// Set if another proxy has recorded an unknown replication ID for this node.
     pub awaits_probe: bool,
 }
 
@@ -71,8 +72,10 @@ impl ReplicationHistory {
 }
 
 impl MembershipView {
-    /// Records the `repl-backlog-ttl` of a server, before [`Self::on_connected`]. Zero means that
-    /// the backlog is never freed, and `None` that the server does not report the setting.
+    /// Records a server's `repl-backlog-ttl`. Call this before [`Self::on_connected`].
+    ///
+    /// Zero means that the backlog is never freed. `None` means that the server does not report the
+    /// setting.
     #[doc(hidden)]
     pub fn on_backlog_ttl(&mut self, node: NodeIndex, backlog_ttl: Option<Duration>) {
         let ttl = backlog_ttl.unwrap_or(ASSUMED_BACKLOG_TTL);

@@ -17,13 +17,16 @@ use crate::validity::ceil_millis;
 #[doc(hidden)]
 pub const DEFAULT_FAILOVER_MARGIN: Duration = Duration::from_secs(30);
 
-/// The placeholder start time of a quarantine (a node's wait before it votes again) that has not
-/// started yet. As Unix milliseconds, it is in the year 5138.
+/// The sentinel start time for a quarantine that has not started yet.
+///
+/// A quarantine is a node's wait before it votes again. As Unix milliseconds, this value is in the
+/// year 5138.
 const NOT_STARTED_MS: u64 = 100_000_000_000_000;
 
 impl RecordedRecovery {
-    /// Returns whether the node's quarantine cannot start yet, because the server that it replaced
-    /// might still vote.
+    /// Returns whether the recovery is on hold because the node's old server might still vote.
+    ///
+    /// The node's quarantine cannot start until that is ruled out.
     pub(super) fn awaits_old_server(&self) -> bool {
         self.since_ms >= NOT_STARTED_MS
     }
@@ -47,9 +50,10 @@ impl MembershipView {
         self.nodes[node].is_discovered = true;
     }
 
-    /// Records an operator's statement that the node's old server is stopped, so that the node's
-    /// quarantine starts with the next update of its membership record. The statement applies only
-    /// to the current recovery.
+    /// Records an operator's confirmation that the node's old server is stopped.
+    ///
+    /// The node's quarantine then starts with the next update of its membership record. The
+    /// confirmation applies only to the current recovery.
     #[doc(hidden)]
     pub fn confirm_old_server_stopped(&mut self, node: NodeIndex) {
         self.nodes[node].confirmed_recovery =
@@ -57,7 +61,7 @@ impl MembershipView {
         self.needs_broadcast = true;
     }
 
-    /// Returns whether the node is recovering and its quarantine has yet to start.
+    /// Returns whether a recovering node has yet to start waiting for its lost leases to expire.
     #[doc(hidden)]
     pub fn is_quarantine_delayed(&self, node: NodeIndex) -> bool {
         self.recovery_of(node).is_some_and(|joining| joining.since_ms > self.nodes[node].node_ms)
@@ -67,10 +71,10 @@ impl MembershipView {
         self.record(node)?.joining.as_ref()
     }
 
-    /// Returns the time at which the quarantine of a new recovery starts, in Unix milliseconds on
-    /// the node's clock. `id` is the node's new incarnation ID.
+    /// Returns when a node that begins to recover starts waiting for its lost leases to expire.
     ///
-    /// If the node's previous recovery is unfinished, its delay carries over to the new one.
+    /// The result is in Unix milliseconds on the node's clock. `id` is the node's new incarnation
+    /// ID. If the node's previous recovery is unfinished, its delay carries over to the new one.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
         if self.nodes[node].is_discovered {
             return self.latest_start_ms(node);
@@ -86,8 +90,10 @@ impl MembershipView {
             .clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
     }
 
-    /// Returns the time at which the node's quarantine should start according to current knowledge,
-    /// in Unix milliseconds on the node's clock. `joining` is the node's running recovery.
+    /// Recomputes when a recovering node starts waiting for its lost leases to expire.
+    ///
+    /// The result is in Unix milliseconds on the node's clock. `joining` is the node's running
+    /// recovery.
     pub(super) fn due_quarantine_start_ms(
         &self,
         node: NodeIndex,
@@ -104,8 +110,9 @@ impl MembershipView {
         }
     }
 
-    /// Returns the latest time at which a quarantine may be scheduled to start: the node's current
-    /// time plus `nodes.failover_margin`, in Unix milliseconds.
+    /// Returns the node's current time plus `nodes.failover_margin`, in Unix milliseconds.
+    ///
+    /// This is the latest time at which a quarantine may be scheduled to start.
     pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
         let margin_ms =
             if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
@@ -135,8 +142,9 @@ impl MembershipView {
         was_promoted || may_have_failed_back || known.superseded_since.is_some()
     }
 
-    /// Returns whether the old server of `node` can no longer be part of a quorum of `list`,
-    /// because enough other nodes store the node's new incarnation ID `id`.
+    /// Returns whether the old server of `node` is shut out of every quorum of `list`.
+    ///
+    /// That is the case once enough other nodes store the node's new incarnation ID `id`.
     ///
     /// A node that has failed over too does not count, because its own old server lacks `id`. If
     /// such nodes are a quorum, as in a single-node list, only the failover margin protects the

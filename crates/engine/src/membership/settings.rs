@@ -31,7 +31,9 @@ pub struct StoredSettings {
     pub pinned_nodes: Option<Vec<Arc<str>>>,
     /// The node list in this proxy's configuration.
     pub configured_nodes: Vec<Arc<str>>,
-    /// The stored `max_ttl`. A node that lost data and cannot be resynced waits this long to vote.
+    /// The `max_ttl` that the nodes store.
+    ///
+    /// A node that lost data and cannot be resynced waits this long to vote.
     pub max_ttl: Duration,
     /// The longest TTL that the nodes accept now.
     pub grant_limit: Duration,
@@ -138,15 +140,17 @@ impl fmt::Display for SettingsError {
 impl std::error::Error for SettingsError {}
 
 impl MembershipView {
-    /// Returns the settings whose value on the nodes this proxy intends to replace with its
-    /// configured value. The replacement waits until no other proxy uses the stored value.
+    /// Returns the stored settings that this proxy intends to overwrite with its configured values.
+    ///
+    /// Each change waits until no other proxy uses the stored value.
     pub fn wanted_changes(&self) -> SettingFlags {
         let nodes = self.stored_list().is_some_and(|stored| self.wants_configured_list(stored));
         SettingFlags { nodes, max_ttl: self.wants_configured_max_ttl() }
     }
 
-    /// Returns the stored settings that this proxy relies on. The proxy announces these settings,
-    /// so that proxies with a different configuration do not change them.
+    /// Returns the stored settings that this proxy relies on.
+    ///
+    /// The proxy announces them, so that proxies with a different configuration do not change them.
     pub fn settings_in_use(&self) -> SettingFlags {
         let (is_known, wanted) = (self.stored_list().is_some(), self.wanted_changes());
         SettingFlags {
@@ -228,8 +232,9 @@ impl MembershipView {
         self.members().map(|node| self.nodes[node].node_ms).max().unwrap_or_default()
     }
 
-    /// Returns whether a quorum stores the results of [`Self::pin_nodes`] and
-    /// [`Self::pin_max_ttl`], so that they outlive this proxy.
+    /// Returns whether a quorum stores the operator's overrides, so that they outlive this proxy.
+    ///
+    /// [`Self::pin_nodes`] and [`Self::pin_max_ttl`] set the overrides.
     pub fn are_pins_stored(&self) -> bool {
         let quorum = self.quorum();
         quorum.reached(
@@ -303,8 +308,9 @@ impl StoredSettings {
         !is_same(self.target_nodes(), &self.configured_nodes)
     }
 
-    /// Returns whether this proxy's configured `max_ttl` differs from the cluster's value. That
-    /// value is the one that an operator has set, if any, and otherwise the one that the nodes
+    /// Returns whether this proxy's configured `max_ttl` differs from the cluster's.
+    ///
+    /// The cluster's value is the one that an operator has set, or else the one that the nodes
     /// store.
     pub fn max_ttl_differs(&self) -> bool {
         self.pinned_max_ttl.unwrap_or(self.max_ttl) != self.configured_max_ttl

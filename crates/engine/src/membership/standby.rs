@@ -21,8 +21,10 @@ impl MembershipView {
             && self.is_unclaimed(node, &self.lists.current.names)
     }
 
-    /// Returns whether no other cluster uses the node: it is empty, is on standby, or has a
-    /// membership record of this cluster, whose node list is `list`.
+    /// Returns whether no other cluster uses the node.
+    ///
+    /// That is the case if it is empty, is on standby, or has a membership record of this cluster.
+    /// `list` is this cluster's node list.
     pub(super) fn is_unclaimed(&self, node: NodeIndex, list: &[Arc<str>]) -> bool {
         match &self.nodes[node].record_state {
             MembershipRecordState::Absent => true,
@@ -49,7 +51,8 @@ impl MembershipView {
             && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
     }
 
-    /// Returns whether a node in the node list must join as a new member, despite having a record.
+    /// Returns whether a listed node must join as a new member, although it has a membership
+    /// record.
     ///
     /// That applies if the node was on standby, was removed earlier, has missed more than one
     /// change of the list, or is recovering under another list.

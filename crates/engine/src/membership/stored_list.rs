@@ -16,8 +16,9 @@ use crate::membership_record::{MembershipRecord, STANDBY};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch, is_same};
 
-/// The field that marks a membership record as written during a node list change, before enough
-/// nodes had stored the new list.
+/// The field that marks a membership record as written during an unfinished node list change.
+///
+/// A change is unfinished until enough nodes have stored the new list.
 const UNCOMMITTED_FIELD: &str = " uncommitted=1";
 
 /// Returns whether the text of a membership record has [`UNCOMMITTED_FIELD`].
@@ -25,8 +26,9 @@ pub(super) fn is_marked_uncommitted(record: &str) -> bool {
     record.split_once(" nodes=").is_some_and(|(fields, _)| fields.contains(UNCOMMITTED_FIELD))
 }
 
-/// Returns whether the record was written for a recovery from data loss. The node's earlier record,
-/// and the node list in it, are then unknown.
+/// Returns whether the record was written for a recovery from data loss.
+///
+/// The node's earlier record, and the node list in it, are then unknown.
 fn is_recovering(record: &MembershipRecord) -> bool {
     record.joining.is_some() && record.before.is_empty()
 }
@@ -47,7 +49,9 @@ pub(super) struct NodeLists {
     pub previous: Option<NodeList>,
     /// Whether `current` is only this proxy's proposal, which no node stores yet.
     pub is_proposal: bool,
-    /// Whether enough nodes of the previous list have stored `current` for it to grant locks.
+    /// Whether the change to `current` has taken effect, so that locks may be granted with it.
+    ///
+    /// That requires enough nodes of the previous list to have stored it.
     pub is_committed: bool,
     /// Every node list seen so far, starting with the configured one. A list's index here
     /// identifies it in a `Quorum`.
@@ -155,8 +159,10 @@ impl MembershipView {
         self.nodes.iter().map(|known| known.last_reply_at).max().unwrap_or_default()
     }
 
-    /// Returns the milliseconds since the list in the node's record was stored. The result is
-    /// negative during the first second, and is `i128::MAX` if the list has never changed.
+    /// Returns the milliseconds since the node list in `record` was stored.
+    ///
+    /// The result is negative during the first second. It is `i128::MAX` if the list has never
+    /// changed.
     pub(super) fn list_age_ms(&self, node: NodeIndex, record: &MembershipRecord) -> i128 {
         match record.listed_ms {
             0 => i128::MAX,
@@ -171,8 +177,9 @@ impl MembershipView {
         same.map(|(node, record)| self.list_age_ms(node, record)).min().unwrap_or(i128::MAX)
     }
 
-    /// Returns whether a quorum of the nodes in `names` store that list, are reachable and are not
-    /// recovering.
+    /// Returns whether the node list `names` is stored on a quorum of its own nodes.
+    ///
+    /// Only nodes that are reachable and not recovering count.
     pub(super) fn is_stored_on_quorum(&self, names: &[Arc<str>]) -> bool {
         let has_joined = |(node, record): &(NodeIndex, &MembershipRecord)| {
             self.nodes[*node].reachable
@@ -314,9 +321,10 @@ impl MembershipView {
         )
     }
 
-    /// Returns whether a membership record proves that the change to the node list `names` has
-    /// taken effect. Any record that an older proxy wrote counts as proof, because such proxies
-    /// never write `uncommitted=1`.
+    /// Returns whether any membership record proves that the node list `names` has taken effect.
+    ///
+    /// Any record that an older proxy wrote counts as proof, because such proxies never write
+    /// `uncommitted=1`.
     fn shows_commit(&self, names: &[Arc<str>]) -> bool {
         self.records().any(|(node, record)| {
             is_same(names, &record.nodes)
@@ -325,8 +333,8 @@ impl MembershipView {
         })
     }
 
-    /// Returns whether `new`, the membership record about to be written to `node`, needs the field
-    /// `uncommitted=1`.
+    /// Returns whether the record `new` must be marked `uncommitted=1` when it is written to
+    /// `node`.
     ///
     /// The field shows that a change from an even-sized node list has not taken effect yet. The
     /// other half of that list might store a competing change.

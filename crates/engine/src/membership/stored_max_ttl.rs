@@ -13,8 +13,10 @@ use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::NodeListMatch;
 
 impl MembershipView {
-    /// Returns the longest TTL that may be granted, in milliseconds. This is the smallest `max_ttl`
-    /// or grant limit that any node is known to store.
+    /// Returns the longest TTL that may be granted, in milliseconds.
+    ///
+    /// This is the smallest `max_ttl` that any node is known to store, or the operator's limit if
+    /// that is lower.
     pub fn longest_lease_ms(&self) -> u64 {
         self.recorded_ms
     }
@@ -24,14 +26,17 @@ impl MembershipView {
         self.pins.ttl_limit_ms()
     }
 
-    /// Returns whether this proxy intends to replace the stored `max_ttl` with its configured
-    /// value. The replacement waits until no other proxy uses the stored value.
+    /// Returns whether this proxy intends to raise the stored `max_ttl` to its configured value.
+    ///
+    /// The change waits until no other proxy uses the stored value.
     pub(super) fn wants_configured_max_ttl(&self) -> bool {
         self.pins.max_ttl_ms.is_none()
             && self.cluster.max_ttl.as_millis() > self.stored_max_ttl_ms()
     }
 
-    /// Returns the records of the nodes that can vote for the current or the previous list.
+    /// Returns the membership records of the nodes in the current or the previous node list.
+    ///
+    /// Omits a node that is only in the current list if its record has an incompatible list.
     fn listed_records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> {
         self.records().filter(|(node, record)| {
             self.previous_quorum().is_some_and(|previous| previous.includes(*node))
@@ -53,8 +58,9 @@ impl MembershipView {
         }
     }
 
-    /// Recomputes the stored `max_ttl` and the longest TTL that may be granted, and notes when all
-    /// nodes have stored the operator's limit.
+    /// Recomputes the stored `max_ttl` and the longest TTL that may be granted.
+    ///
+    /// Also notes when all nodes have stored the limit that an operator has set.
     pub(super) fn review_max_ttl(&mut self) {
         let intact = |quorum: Quorum| quorum.members().filter(|node| self.is_intact(*node)).count();
         let (list, previous) = (self.list_quorum(), self.previous_quorum());

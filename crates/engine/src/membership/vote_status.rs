@@ -8,8 +8,9 @@ use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::RecoveryReason;
 use crate::quorum::NodeIndex;
 
-/// The value reported as the time until a node can vote, if that wait cannot start because the
-/// node's old primary might still vote.
+/// The remaining wait that is reported while a node's old primary might still vote.
+///
+/// The node's quarantine cannot start until that is ruled out.
 const INDEFINITE: Duration = Duration::MAX;
 
 /// A node's current ability to vote, with the reason and remaining time if it cannot.
@@ -31,13 +32,16 @@ pub enum VoteStatus {
         /// The longest remaining time until the node can vote, or `None` if it is not known yet.
         left: Option<Duration>,
     },
-    /// The node might have lost leases or expired them early, and cannot vote until all those
-    /// leases have ended.
+    /// The node cannot vote until all leases that it might have lost have ended.
+    ///
+    /// This includes leases that it expired early.
     Quarantined {
         /// The reason why the node might have lost leases.
         because: RecoveryReason,
-        /// The time until the node can vote again. `None` if the waiting period has not started.
-        /// `Duration::MAX` if it cannot start because the node's old server might still be running.
+        /// The time until the node can vote again, or `None` if the wait has not started.
+        ///
+        /// It is `Duration::MAX` if the wait cannot start, because the node's old server might
+        /// still be running.
         left: Option<Duration>,
     },
     /// The connected Redis server has been replaced: the other nodes have recorded a newer server
@@ -48,8 +52,7 @@ pub enum VoteStatus {
     Suspect,
     /// The requested TTL needs a higher `max_ttl`, which not all nodes have stored yet.
     Raising,
-    /// A node is being added or removed: the node list stored on the nodes is being changed, and
-    /// too few nodes store the new one yet.
+    /// A node is being added or removed, and too few nodes store the new node list yet.
     Listing,
     /// The lock name belongs to another group of nodes, or is migrating to one.
     Elsewhere,
@@ -70,8 +73,9 @@ impl VoteStatus {
         }
     }
 
-    /// Returns whether the node's quarantine cannot start, because the server that it replaced
-    /// might still vote.
+    /// Returns whether the node's recovery is on hold because its old server might still vote.
+    ///
+    /// The node's quarantine cannot start until that is ruled out.
     #[doc(hidden)]
     pub fn awaits_old_server(&self) -> bool {
         matches!(self, Self::Quarantined { left: Some(INDEFINITE), .. })
@@ -122,13 +126,13 @@ impl fmt::Display for VoteStatus {
             Self::Quarantined { because, left: None } => {
                 write!(
                     f,
-                    "quarantined from now on, so the node cannot vote until its earlier leases \
+                    "quarantined, so the node cannot vote until any leases that it lost \
                      have expired: {because}"
                 )
             }
             Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(
                 "quarantined until a majority of the other nodes is reachable: this server has \
-                 taken over from another one, which may still grant locks. If the old server is \
+                 replaced an old server that may still grant locks. If the old server is \
                  stopped, run `redlockd nodes confirm-stopped NODE`",
             ),
             Self::Quarantined { because, left: Some(left) } => {
@@ -140,8 +144,8 @@ impl fmt::Display for VoteStatus {
                  same server on all proxies",
             ),
             Self::Suspect => f.write_str(
-                "the node's clock appears to have stepped forward; the proxy is comparing with the \
-                 other nodes to check whether its own host was suspended instead",
+                "the node's clock appears to have stepped forward; the proxy is reading the other \
+                 nodes' clocks to rule out a suspend of the proxy's host",
             ),
             Self::Raising => f.write_str(
                 "the requested TTL exceeds the max_ttl recorded on the nodes; raising it requires \

@@ -1,5 +1,6 @@
-//! The ballot: a pair of counters with which proxies agree on whether a migration commits or
-//! aborts.
+//! Lets the proxies agree on whether a migration commits or aborts, using a pair of counters.
+//!
+//! The pair is called the *ballot*.
 //!
 //! Each node of the source group stores two counters, called rounds: one for commit and one for
 //! abort. They only increase. Proxies increment the leading one, and an outcome wins with a lead of
@@ -38,14 +39,15 @@ impl CommitVoteCounters {
         Some((number, ballot, Duration::from_millis(*age_ms)))
     }
 
-    /// Merges two ballots by taking the maximum of each counter.
+    /// Merges two pairs of counters by taking the maximum of each counter.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self { commit: self.commit.max(other.commit), abort: self.abort.max(other.abort) }
     }
 
-    /// Returns commit or abort if that outcome's counter leads by at least two, and `None`
-    /// otherwise. The result is final only if a quorum has replied with exactly these counters.
+    /// Returns the outcome whose counter leads by at least two, or `None` if neither does.
+    ///
+    /// The result is final only if a quorum has replied with exactly these counters.
     ///
     /// The losing counter cannot catch up. It would first have to be stored on a quorum at one less
     /// than the winning counter, and one node of that quorum would report the winner's lead.
@@ -58,7 +60,7 @@ impl CommitVoteCounters {
         (self.commit.abs_diff(self.abort) >= 2).then_some(leader)
     }
 
-    /// Returns the ballot with its leading counter incremented. A tie increments `abort`.
+    /// Returns these counters with the leading one incremented. A tie increments `abort`.
     pub(super) fn next_round(self) -> Self {
         match self.commit > self.abort {
             true => Self { commit: self.commit.saturating_add(1), ..self },
@@ -67,8 +69,7 @@ impl CommitVoteCounters {
     }
 }
 
-/// The result of reading the two counters that decide whether a migration commits or aborts (a
-/// [`CommitVoteCounters`]) from the source group's nodes.
+/// The result of reading a migration's [`CommitVoteCounters`] from the source group's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitVoteReading {
     /// A quorum of voting nodes stores the migration's commit and abort counters.
@@ -82,8 +83,9 @@ pub enum CommitVoteReading {
         /// The longest time for which any of these nodes has stored that table.
         longest_age: Duration,
     },
-    /// A quorum can vote, but too few nodes store the migration's commit and abort counters. A node
-    /// lacks them if it lost its data and could not be restored from the other nodes.
+    /// A quorum can vote, but too few nodes store the migration's commit and abort counters.
+    ///
+    /// A node lacks them if it lost its data and could not be restored from the other nodes.
     Lost,
     /// Too few nodes can vote.
     Unavailable,
@@ -96,8 +98,7 @@ enum NodeCommitVote {
     Stored(CommitVoteCounters, Duration),
 }
 
-/// A collector for the source group's replies to one request that updates a migration's commit and
-/// abort counters (a [`CommitVoteCounters`]).
+/// A collector for the source group's replies to one update of the [`CommitVoteCounters`].
 pub struct CommitVoteTally {
     number: u64,
     written: CommitVoteCounters,

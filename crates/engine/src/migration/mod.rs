@@ -26,16 +26,17 @@ pub struct MigrationState {
     /// Whether a quorum of the destination group stores the current table and can vote, and the
     /// group's fencing counter is usable.
     pub destination_is_ready: bool,
-    /// The time since this proxy first saw the current routing table stored in all groups that take
-    /// part in this phase.
+    /// The time since this phase took effect, as seen by this proxy.
+    ///
+    /// A phase takes effect once all groups that take part in it store the current routing table.
     pub phase_age: Duration,
     /// The longest time for which a lease can be valid.
     pub longest_lease: Duration,
     /// Whether an operator has requested an abort, or [`ABORT_TIMEOUT`] has passed.
     pub wants_abort: bool,
-    /// The counters that decide whether the migration commits or aborts, as the latest
-    /// [`MigrationStep::Exchange`] read them. `None` if that step has not run since the fields
-    /// above were read.
+    /// The commit and abort counters from the latest [`MigrationStep::Exchange`].
+    ///
+    /// `None` if that step has not run since the fields above were read.
     pub ballot: Option<CommitVoteReading>,
     /// Whether [`MigrationStep::RaiseCounter`] has succeeded since the fields above were read.
     pub counter_is_raised: bool,
@@ -46,9 +47,9 @@ pub struct MigrationState {
 pub enum MigrationStep {
     /// Do nothing until the next poll.
     Wait,
-    /// Send these [`CommitVoteCounters`], which decide whether the migration commits or aborts,
-    /// to the source group's nodes. Each node keeps the maximum of each counter and returns the
-    /// result.
+    /// Send these commit and abort counters to the source group's nodes.
+    ///
+    /// Each node keeps the maximum of each of the [`CommitVoteCounters`] and returns the result.
     Exchange(CommitVoteCounters),
     /// Raise the destination group's fencing counter above every token of the source group.
     RaiseCounter,

@@ -23,13 +23,13 @@ pub const ALL: &[(&str, &str)] = &[
     ("no-standby-records",
      "a spare node gets no membership record, so it looks like a node that lost its data"),
     ("half-of-two-is-enough",
-     "after a cluster shrinks from three nodes to two, one node is trusted to have all locks"),
+     "after a cluster shrinks from three nodes to two, recovery copies locks from only one node"),
     ("max-ttl-is-lowered-at-once",
      "the stored max_ttl is lowered while leases with a longer TTL are still valid"),
     ("later-block-fails-the-grant",
      "an acquire fails needlessly when a node reports a newer range of reserved fencing tokens"),
     ("release-spares-the-next-version",
-     "node recovery can restore a released lease from the value that a failed takeover left"),
+     "node recovery restores a released lease because a failed takeover left a copy of it"),
     ("first-quorum-denies",
      "Check reports a valid lease as lost because it is about to expire on one of the nodes"),
     ("commit-without-a-counter",
@@ -47,7 +47,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("moving-lease-stays-behind",
      "during a migration, a renewal fails to copy the lease to the destination group"),
     ("checked-lease-stays-behind",
-     "during a migration, Check reports a validity that only the source group guarantees"),
+     "during a migration, Check reports a validity that the new node group cannot guarantee"),
     ("repeated-release-denies",
      "a release that is retried after a routing change reports the lease it deleted as lost"),
     ("recovering-node-denies",
@@ -66,7 +66,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("batches-overlap-on-one-key",
      "operations on one key can be reordered, because a batch is sent before an earlier one ends"),
     ("token-retries-overlap",
-     "overlapping fencing token requests are resent without reserving a new range of tokens"),
+     "fencing token requests are retried without first reserving a new range of tokens"),
     ("release-overtakes-its-set",
      "a release is sent ahead of the SET that it should undo in the same batch"),
     ("release-is-not-sent-again", "a release is not resent after its connection breaks"),
@@ -81,7 +81,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("run-id-of-the-counter-ignored",
      "a fencing counter restored from an old snapshot issues the same tokens again"),
     ("blocks-overlap",
-     "reserved ranges of fencing tokens can overlap, because they are not aligned to millions"),
+     "reserved ranges of fencing tokens can overlap, because their boundaries are not aligned"),
     ("a-block-needs-no-quorum",
      "a range of fencing tokens is reserved on a single node instead of a quorum"),
     ("a-block-is-given-again",
@@ -95,7 +95,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("missing-raise",
      "a fencing token is issued before a quorum of the nodes' counters has been raised to it"),
     ("native-count-ignores-the-base",
-     "a fencing counter incremented in a transaction can stay below the node's minimum value"),
+     "a transaction issues a fencing token that is not above the counter's starting value"),
     ("counters-are-not-brought-up",
      "a node that lost its fencing counters rejoins without copying them from the other nodes"),
     ("quarantine-ignored",
@@ -183,17 +183,17 @@ pub const ALL: &[(&str, &str)] = &[
     ("retry-replaces-higher-attempt",
      "a delayed SET from an earlier acquire attempt overwrites the lock value of a later attempt"),
     ("raise-ignores-incarnation",
-     "a quorum for raising the fencing counters includes a node that has since lost its data"),
+     "a node that raised its fencing counter still counts towards the quorum after losing data"),
     ("block-ack-ignores-incarnation",
-     "a quorum for storing a range of fencing tokens includes a node that has since lost its \
+     "a node that stored a range of fencing tokens still counts towards the quorum after losing \
       data"),
     ("non-voters-confirm",
      "a node that is not allowed to vote counts towards the quorum that confirms a lease"),
     ("list-counts-non-voters",
      "the List call trusts the replies of nodes that are not allowed to vote"),
     ("guards-deny",
-     "the placeholder that node recovery writes for a lease counts as proof that the lease is \
-      lost"),
+     "a lease is reported as lost because node recovery wrote a placeholder instead of its \
+      value"),
     ("resync-ignores-mixed-values",
      "node recovery drops a valid lease if the healthy nodes store different values for it"),
     ("resync-ignores-previous-list",
@@ -218,7 +218,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("closed-lease-is-dropped",
      "node recovery drops a revoked lease on which its holder might still rely"),
     ("tombstone-overflow-ignored",
-     "node recovery restores a lease although the record of its end might have been discarded"),
+     "node recovery restores an ended lease because the list of ended leases has overflowed"),
     ("revocation-leaves-the-tree",
      "revoking a hierarchical lock leaves its subtree and ancestor keys locked"),
     ("destination-gets-no-tombstone",
@@ -231,7 +231,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("outdated-verdict-is-final",
      "an operation is not repeated after its replies reveal a newer routing table"),
     ("grant-ignores-the-freeze",
-     "a lock is granted with a token that the source group issued after a migration paused \
+     "a lock is granted with a fencing token that was issued while a migration had paused \
       grants"),
     ("abort-without-ballot",
      "a proxy aborts a migration on its own, although another proxy might have committed it"),
@@ -247,19 +247,19 @@ pub const ALL: &[(&str, &str)] = &[
      "a shared holder that acquires the lock again deadlocks with a waiting writer"),
     ("lost-table-is-not-restored", "configured prefixes stay unavailable after a total data loss"),
     ("either-half-commits",
-     "two competing node removals both take effect, each on half of an even-sized node list"),
+     "two conflicting node removals both take effect, because half of the nodes accept each"),
     ("recovering-node-commits",
-     "a node that lost its record of one node removal helps a competing removal to take effect"),
+     "a node accepts one node removal, loses its data, and then accepts a conflicting removal"),
     ("commit-awaits-recovery",
      "a node list change and the recovery of one of its nodes wait for each other forever"),
     ("old-primary-is-not-excluded",
      "a promoted replica votes although the old primary can still be in a quorum"),
     ("no-failover-margin",
-     "a promoted replica starts waiting for old leases to expire while the old primary renews \
-      them"),
+     "a promoted replica votes too early, because the old primary kept renewing leases after the \
+      failover"),
     ("record-is-read-only-afterwards",
-     "a reply sent before a node's recovery counts as a vote, because eligibility is checked \
-      later"),
+     "a reply from a recovering node counts as a vote, because the node's status is read only \
+      afterwards"),
     ("recovery-covers-one-prefix",
      "node recovery ignores the locks of proxies that use another key prefix"),
     ("response-precedes-tombstone",
@@ -267,14 +267,14 @@ pub const ALL: &[(&str, &str)] = &[
     ("split-vote-is-contended",
      "a non-waiting acquire reports the lock as held when competing callers only split the votes"),
     ("rival-counts-as-holder",
-     "while a node is down, a competing attempt on a single node is mistaken for the lock's \
+     "while a node is down, a caller that has locked only one node is mistaken for the lock's \
       holder"),
     ("split-keys-are-contended",
      "competing multi-key acquires that each got some of the keys all fail instead of retrying"),
     ("hold-without-drift",
      "a lock kept beyond its lease (a long hold) expires early on nodes with fast clocks"),
     ("hold-is-reported-as-validity",
-     "Check reports a validity above max_ttl, which is not guaranteed if a node loses its data"),
+     "Check reports a validity above max_ttl, although data loss can end the lease sooner"),
     ("hold-tombstone-expires",
      "the record that a long-held lock was cancelled expires early, so node recovery restores \
       the lock"),
@@ -289,7 +289,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("stale-copies-stay",
      "a node's outdated value of a long-held lock is never replaced with the current one"),
     ("ended-hold-gets-no-tombstone",
-     "a long-held lock that has expired on a quorum is restored from a node that missed its \
+     "a long-held lock that has ended is restored from a node that missed its \
       release"),
     ("quarantine-copies-holds-late",
      "long-held locks are copied to a restarted node too late, so a fast rolling restart loses \
@@ -316,14 +316,14 @@ pub const ON_REAL_SERVERS: &[(&str, &str)] = &[
      "a script runs on a hash slot that Redis Cluster is migrating, and sees only some of its \
       keys"),
     ("migration-is-not-data-loss",
-     "a hash slot still votes after an abandoned Redis Cluster migration has moved a lock out of \
-      it"),
+     "a Redis Cluster node still votes after losing a lock in an abandoned hash slot \
+      migration"),
     ("redirects-are-ignored",
      "a proxy ignores Redis Cluster redirects and keeps using a server that no longer owns the \
       slot"),
     ("each-slot-votes", "a Redis Cluster primary that owns two configured hash slots votes twice"),
     ("lowest-slot-always-votes",
-     "of a server's hash slots, a proxy uses the lowest even if only another can vote at once"),
+     "a proxy picks a server's lowest hash slot although another slot needs no recovery"),
     ("slot-events-are-broadcast",
      "in Redis Cluster, an event published by one node is received as an event from every node"),
     ("subscription-outlives-connection",
