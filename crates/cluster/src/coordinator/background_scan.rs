@@ -23,14 +23,15 @@ use crate::node::Key;
 /// This limits the scan to 5% of a node's time.
 const IDLE_FACTOR: u32 = 19;
 
-/// The maximum number of batches that one scan reads from a node without pausing, while a caller
-/// waits for the result.
+/// The maximum number of batches that an urgent scan reads from a node without pausing.
 ///
-/// These batches take at most a second of the node's time, and cover up to a million other keys.
+/// A scan is urgent while a caller waits for its result. These batches take at most a second of the
+/// node's time, and cover up to a million other keys.
 const MAX_URGENT_STEPS: usize = 1_000;
 
-/// The receiver of a background scan's results. It also supplies the scan's options, which the scan
-/// reads again before each batch.
+/// The receiver of the locks that a background scan finds.
+///
+/// It also supplies the scan's options. The scan rereads them before each batch.
 pub trait ScanConsumer {
     /// Receives locks from one node. `asked_ms` is when they were requested, in milliseconds after
     /// the scan began.
@@ -43,7 +44,7 @@ pub trait ScanConsumer {
     /// consecutive.
     fn needs_all_holders(&self) -> bool;
 
-    /// Returns whether a caller is waiting for a first result.
+    /// Returns whether the scan should skip its pauses because a caller has no result yet.
     fn is_urgent(&self) -> bool;
 }
 
@@ -83,8 +84,10 @@ impl Coordinator {
         Ok(tally.has_quorum(|()| true))
     }
 
-    /// Scans one node until the scan ends or `consumer` no longer needs that node. Returns proof
-    /// that the node was allowed to vote throughout the scan, or `None` if it was not.
+    /// Scans one node until the scan ends or `consumer` no longer needs that node.
+    ///
+    /// Returns the node's membership proof, or `None` if it could not vote at some point during the
+    /// scan.
     async fn scan_node_slowly(
         &self,
         node: NodeIndex,

@@ -9,8 +9,10 @@ pub struct CallerInfo {
     pub peer: String,
     /// The caller's free-text reason for acquiring the lock.
     pub reason: String,
-    /// The leases that the caller claims to hold while it waits. If they include a shared lease on
-    /// the requested lock, the request skips ahead of waiting writers.
+    /// The leases that the caller claims to hold while it waits.
+    ///
+    /// If they include a shared lease on the requested lock, the request skips ahead of waiting
+    /// writers.
     pub holds: Vec<HeldLease>,
     /// Whether the caller allows its request to be aborted to break a deadlock.
     pub refuses: bool,

@@ -16,12 +16,12 @@ use crate::node::time_and_random::Env;
 /// How long a client counts as active after its last message.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// The number of idle client connections that can resume before the proxy yields to the async
-/// runtime.
+/// The maximum number of idle connections that become active before other tasks get to run.
 const MAX_RESUMES_PER_YIELD: usize = 16;
 
-/// The maximum delay that one client connection adds for the connections queued behind it, when
-/// many idle connections become active at once.
+/// The delay that a newly active connection gets for each one already queued ahead of it.
+///
+/// This is an upper bound. It matters when many idle connections become active at once.
 const RESUME_DELAY_PER_CONNECTION: Duration = Duration::from_micros(200);
 
 /// The maximum time for which an idle connection that becomes active again is throttled.
@@ -41,7 +41,7 @@ pub struct ClientActivity {
     ///
     /// Zero means at most one client.
     multiple_until_ms: AtomicU64,
-    /// Permits that limit how many idle connections resume at once.
+    /// Permits that limit how many idle connections become active again at once.
     resume_permits: Semaphore,
     resuming: AtomicU32,
 }

@@ -116,8 +116,10 @@ impl HistoryShard {
         }
     }
 
-    /// Sets the detail text of a lease's latest event, and moves the lock's events to the cache for
-    /// notable events, where routine locks cannot evict them.
+    /// Sets the detail text of a lease's latest event.
+    ///
+    /// Also moves the lock's events to the `notable` cache, where the events of routine locks
+    /// cannot evict them.
     fn describe_last(&mut self, name: &LockName, lease: &LockValue, detail: Arc<str>) {
         let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else {
             return;
@@ -177,10 +179,10 @@ pub struct HistoryEntry {
     pub lease: Option<LeaseId>,
     /// The lease's fencing token, if known.
     pub token: Option<Token>,
-    /// A duration whose meaning depends on the type of event.
+    /// The wait time, hold time or remaining validity, depending on the type of event.
     ///
-    /// It is the wait time of a grant or refusal, the remaining validity of a revoked lease, or
-    /// otherwise the time for which the lease had been held.
+    /// It is the wait time for a grant or refusal, and the remaining validity for a revocation. For
+    /// other events, it is how long the lease had been held.
     pub lasted: Duration,
     /// The reason for the event. If the lease was moved to a new ID, this is the previous lease ID
     /// instead.
@@ -194,7 +196,7 @@ pub struct HistoryEntry {
 pub struct HistoryQueryResult {
     /// The most recent matching events, oldest first.
     pub events: Vec<HistoryEntry>,
-    /// The length of the period, ending now, for which no matching event is missing.
+    /// How far back from now the history has every matching event.
     pub reaches_back: Duration,
 }
 
@@ -244,8 +246,10 @@ impl Coordinator {
         self.history.shard(name).describe_last(name, lease, detail.into());
     }
 
-    /// Records in the history that a long hold (a lock key that outlives its lease) was changed.
-    /// The entry is a `Granted` event with the text `detail`.
+    /// Records a change to a long hold in the lock's history.
+    ///
+    /// A long hold is a lock key that outlives its lease. The entry is a `Granted` event with the
+    /// text `detail`.
     pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
         let (at, who) =
             (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
@@ -404,7 +408,7 @@ fn history_entry(
     HistoryEntry { kind, name, ago: ago(at), owner, lease, token, lasted, detail, count }
 }
 
-/// Returns the public lease ID of the lock `name`, derived from the secret lock ID `id`.
+/// Returns the public lease ID that the lock `name` had under its previous lock ID, `id`.
 fn previous_lease_id(id: &LockId, name: &LockName) -> Option<Arc<str>> {
     let (_, value) = id.requested_keys().find(|(known, _)| *known == name)?;
     Some(lease_id(value.as_str().as_bytes()).to_string().into())

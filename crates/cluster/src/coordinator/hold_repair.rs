@@ -1,4 +1,4 @@
-//! Copies long holds to the nodes that lack them or store an outdated copy.
+//! Repairs missing and outdated copies of long holds, which keep a lock taken after its lease ends.
 //!
 //! A long hold is a lock key that outlives its lease. Each node lists its long holds in a sorted
 //! set, the hold index.
@@ -31,7 +31,7 @@ use crate::node::{Key, Op};
 /// than 1 ms.
 pub(crate) const HOLD_BATCH_SIZE: usize = 50;
 
-/// One page of a node's index of long holds: each entry with its remaining time in milliseconds.
+/// One page of a node's list of long holds, with each entry's remaining milliseconds.
 pub(crate) type HoldIndexPage = Vec<(Arc<str>, u64)>;
 
 /// Splits the reply to [`Op::read_hold_index`] into the index entries and the next cursor, which is
@@ -63,17 +63,18 @@ pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
     matches!(error, NodeErrorKind::ServerError(text) if is_acl_error(text))
 }
 
-/// The role of a group of nodes for one lock name, which determines how its long holds are
-/// repaired.
+/// Whether a node group serves a lock name, for the purpose of repairing its long holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupRoleInRepair {
     /// Only this group serves the lock name, so its nodes determine which long holds have ended.
     Serves,
-    /// Another group might also serve the lock name. Long holds are copied, but this group's nodes
-    /// do not determine which have ended.
+    /// Another group might also serve the lock name.
+    ///
+    /// A repair copies long holds, but does not use this group's nodes to decide which have ended.
     Undecided,
-    /// The lock name might be migrating to this group. A repair then writes nothing, because it
-    /// could restore an ended long hold that the migration has just deleted.
+    /// The lock name might be migrating to this group, so a repair writes nothing.
+    ///
+    /// A write could restore an ended long hold that the migration has just deleted.
     Receives,
     /// The name belongs to another group, so its long holds are deleted here. The field is the
     /// routing table version.
@@ -97,8 +98,9 @@ pub(crate) struct HoldReplicationTotals {
     pub(crate) failures: usize,
 }
 
-/// A reader and writer of the long holds on some nodes of one group. It caches the merged index of
-/// the long holds that those nodes list.
+/// Read and write access to the long holds on some nodes of one group.
+///
+/// It caches the nodes' hold indexes, merged into one.
 pub(crate) struct HoldStore<'a> {
     links: &'a [Arc<NodeLink>],
     env: &'a dyn Env,
@@ -197,8 +199,9 @@ impl<'a> HoldStore<'a> {
         Ok(readings)
     }
 
-    /// Builds the target state for copying one lock's long hold to the nodes. See
-    /// [`DesiredHoldState`] for the meaning of `hold` and `witness`.
+    /// Builds the state that a repair should leave on the nodes for one lock's long hold.
+    ///
+    /// See [`DesiredHoldState`] for the meaning of `hold` and `witness`.
     pub(crate) fn goal<'r>(
         &self,
         hold: Option<Hold>,
@@ -313,8 +316,10 @@ impl<'a> HoldStore<'a> {
         }
     }
 
-    /// Brings each lock's long hold on the `targets` nodes to the state given in `goals`. Also
-    /// copies the long holds' metadata from `source`.
+    /// Writes the long holds of `keys` to the `targets` nodes.
+    ///
+    /// `goals` has the desired state of each key. Also copies the long holds' metadata from
+    /// `source`.
     pub(crate) async fn copy(
         &self,
         source: &HoldStore<'_>,

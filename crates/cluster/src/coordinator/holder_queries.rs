@@ -66,8 +66,9 @@ pub enum NodeLockState {
 }
 
 impl LockStatus {
-    /// Returns whether the holder has released its lease, but the lock stays unavailable for a
-    /// requested time (`keep_for`).
+    /// Returns whether the lock was released but is still being kept unavailable.
+    ///
+    /// A holder requests this with the `keep_for` option of a release.
     #[doc(hidden)]
     pub fn is_released(&self) -> bool {
         self.votes.iter().any(
@@ -110,8 +111,10 @@ impl Coordinator {
         Ok(self.all_holders(name).await?.0)
     }
 
-    /// Returns every lease on `name`, the nodes' replies to the initial query, and the nodes that
-    /// store the lock.
+    /// Reads every lease on `name`.
+    ///
+    /// Also returns the nodes' replies to the first round of reads, and the nodes that store the
+    /// lock.
     async fn all_holders(
         &self,
         name: &LockName,
@@ -159,8 +162,9 @@ impl Coordinator {
         }
     }
 
-    /// Returns the leases that might hold a shared lock, latest expiry first. Also returns whether
-    /// a quorum stores at least one of them.
+    /// Returns the possible holders of a shared lock, latest expiry first.
+    ///
+    /// The flag is `true` if a quorum stores at least one of their leases.
     async fn shared_holders(&self, name: &LockName) -> Result<(Vec<StoredLease>, bool), NoQuorum> {
         let (started, fan_out) =
             (self.env.now(), Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum()))));

@@ -25,8 +25,9 @@ use super::lock_id::LockId;
 /// A small cache is enough, because handover counts and cached refusals need only recent leases.
 const MAX_ENTRIES: NonZeroUsize = NonZeroUsize::new(4_096).expect("the capacity is non-zero");
 
-/// How long the proxy can refuse acquires from this cache, without contacting the nodes, after they
-/// last confirmed that the lock is held.
+/// How long a cached lease is trusted to refuse acquires without contacting the nodes.
+///
+/// The time counts from when the nodes last confirmed that the lock is held.
 const HINT_MAX_AGE: Duration = Duration::from_millis(20);
 
 /// The age at which a lease's metadata is written to the nodes. Most locks are released sooner.
@@ -47,8 +48,7 @@ struct CachedLease {
     ends: Instant,
     /// The last time the nodes were known to hold the lease.
     seen: Instant,
-    /// The number of times in a row that the lock was passed directly from a holder to a waiter, up
-    /// to this lease.
+    /// The number of consecutive holder-to-waiter handovers that led to this lease.
     handovers: u32,
     granted_at: SystemTime,
     /// Caller details that have not been written to the nodes yet. Set only for leases that this
@@ -153,8 +153,7 @@ impl LeaseCache {
         old.filter_map(take_pending).collect()
     }
 
-    /// Returns how many times in a row the lock was passed directly from a holder to a waiter, up
-    /// to the lease `id`.
+    /// Returns the number of consecutive holder-to-waiter handovers that led to the lease `id`.
     ///
     /// Returns `None` if the lease is not cached.
     pub(super) fn handovers(&self, id: &LockId) -> Option<u32> {

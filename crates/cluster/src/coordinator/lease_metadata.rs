@@ -114,8 +114,9 @@ impl Coordinator {
         }
     }
 
-    /// Queues a write of a lease's metadata on the nodes. `before` is the lock value before a
-    /// renewal, or `None` for a grant.
+    /// Queues a write of a lease's metadata on the nodes.
+    ///
+    /// For a renewal, `before` is the lease's previous lock value. For a grant, it is `None`.
     pub(super) fn write_metadata(
         &self,
         id: &LockId,

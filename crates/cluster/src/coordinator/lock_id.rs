@@ -103,7 +103,9 @@ impl LockId {
         id
     }
 
-    /// Returns a copy of this ID whose keys come from `parts`, which has one single-key ID per key.
+    /// Returns a copy of this ID with its keys replaced by `parts`.
+    ///
+    /// `parts` has one single-key ID per key.
     pub fn with_parts(&self, parts: Vec<Self>) -> Self {
         let main = parts.iter().find(|part| part.name == self.name);
         let (mode, value) =
@@ -172,7 +174,7 @@ impl LockId {
             .any(|key| key.name.subtree_root().is_some() && key.mode == HoldMode::Exclusive)
     }
 
-    /// Returns whether every key in this ID belongs to a lock name that the holder requested.
+    /// Returns whether the requested lock names account for every key in this ID.
     ///
     /// Permissions are checked only for [`Self::names`], so an edited ID must not carry any other
     /// key.

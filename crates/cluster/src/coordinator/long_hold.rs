@@ -1,8 +1,7 @@
-//! Turns a granted lease into a long hold (protocol section 7), and detects acquires that were
-//! refused because of one.
+//! Creates long holds, which keep a lock taken after its lease ends (protocol section 7).
 //!
 //! A long hold is a lock key that outlives its lease: the lock stays taken for a requested time
-//! without renewals.
+//! without renewals. This module also detects acquires that were refused because of one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -30,8 +29,7 @@ use super::{Coordinator, NoQuorum};
 use crate::node::Op;
 use crate::node::operation_queue::DiscardReplyHandler;
 
-/// A newly granted lease that the client has not received yet, and whose key will outlive the lease
-/// (a long hold).
+/// A newly granted lease with a long hold, which the client has not received yet.
 struct UndeliveredLongHold {
     lease: Grant,
     /// The node groups that store the lock: the one that serves it, then the destination group if
@@ -43,9 +41,10 @@ struct UndeliveredLongHold {
 }
 
 impl Drop for UndeliveredLongHold {
-    /// Stores a tombstone (a record that the lease has ended) if the client never received the
-    /// lease. Without it, a node that misses the release would keep the key until the long hold
-    /// expires. Nothing waits for the replies, because no client relies on the lease.
+    /// Records on the nodes that the lease has ended, if the client never received it.
+    ///
+    /// Without this tombstone, a node that misses the release would keep the key until the long
+    /// hold expires. Nothing waits for the replies, because no client relies on the lease.
     fn drop(&mut self) {
         let LockId { name, value, .. } = self.lease.lock_id();
         for group in self.groups.iter().filter(|_| !self.is_delivered.load(Ordering::Relaxed)) {
@@ -126,8 +125,9 @@ pub(crate) async fn extend(
     }
 }
 
-/// A lossy cache of the locks that were recently seen to stay taken after their lease ended. That
-/// happens with a long hold, or after a release with `keep_for`.
+/// An approximate set of the locks recently seen to stay taken after their lease ended.
+///
+/// A lock stays taken because of a long hold, or after a release with `keep_for`.
 ///
 /// A node's refusal contains only the holder's label. Reading the holder's reason costs two more
 /// round trips, so the proxy does that only if such a hold is likely. Names can collide in the
@@ -177,8 +177,9 @@ impl Coordinator {
         humantime::format_rfc3339_seconds(self.env.wall_clock() + hold_for + margin).to_string()
     }
 
-    /// Formats a long hold's expiry time, requester and reason for the lock history. `peer` is the
-    /// stored client address, which includes the [`HoldRequestMetadata`].
+    /// Formats a long hold's expiry time, requester and reason for the lock history.
+    ///
+    /// The requester comes from the [`HoldRequestMetadata`] in `peer`, the stored client address.
     pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
         let identity =
             HoldRequestMetadata::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
@@ -189,15 +190,17 @@ impl Coordinator {
         format!("hold until {}{by}{identity}{colon}{reason}", self.hold_end(hold_for))
     }
 
-    /// Returns whether this group can store long holds. That requires a key prefix, because without
-    /// one the locks are not copied back to a node that loses its data.
+    /// Returns whether this group can store long holds, which requires a key prefix.
+    ///
+    /// Without a key prefix, locks are not copied back to a node that loses its data.
     pub(crate) fn supports_holds(&self) -> bool {
         !self.settings.key_prefix.is_empty()
     }
 
-    /// Returns whether a refused acquire of `name` might have been blocked by a lock key that
-    /// outlives its lease (a long hold, or a release with `keep_for`). `retry_after` comes from the
-    /// refusal.
+    /// Returns whether a long hold might be why an acquire of `name` was refused.
+    ///
+    /// A release with `keep_for` counts too, because its key also outlives the lease. `retry_after`
+    /// comes from the refusal.
     pub(crate) fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
         self.hold_hints.contains(name) || retry_after > self.longest_lease()
     }
@@ -214,8 +217,10 @@ impl Coordinator {
         let _ = slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Deletes the placeholder values (guards) that node recovery wrote for the lock `name`, if
-    /// they block it for longer than any lease can last. Returns whether any node had one.
+    /// Deletes the placeholders that block the lock `name` for longer than any lease can last.
+    ///
+    /// Node recovery writes these placeholder values, called guards. Returns whether any node had
+    /// one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let op = Op::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
         join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env)))
@@ -224,8 +229,10 @@ impl Coordinator {
             .any(|(reply, _)| *reply == Reply::Yes)
     }
 
-    /// Cleans up after an operator has deleted a long hold. Deletes its metadata, and triggers a
-    /// background repair, which removes the hold from each node's index of long holds.
+    /// Cleans up after an operator has deleted a long hold.
+    ///
+    /// Deletes the hold's metadata and triggers a background repair. The repair removes the hold
+    /// from each node's index of long holds.
     pub(crate) fn on_hold_deleted(&self, lease: LeaseId) {
         self.delete_metadata(lease);
         self.hold_changes.fetch_add(1, Ordering::Relaxed);

@@ -1,5 +1,6 @@
-//! Reads and updates a migration's ballot: the record on the source group's nodes that decides
-//! whether the migration commits or aborts (protocol section 12).
+//! Reads and updates the vote on whether a migration commits or aborts (protocol section 12).
+//!
+//! The source group's nodes store the vote in a record called the ballot.
 //!
 //! `redlockd_engine::migration` interprets the replies.
 
@@ -18,17 +19,16 @@ pub(crate) enum CommitVoteAction<'a> {
     Read,
     Create,
     Merge,
-    /// Replaces the ballot (the record of whether a migration commits or aborts) on a recovering
-    /// node. The field is the ID of that node's recovery.
+    /// Replaces the ballot on a recovering node. The field is the ID of that node's recovery.
     Resync(&'a str),
-    /// Stops the migration's timer on a node whose clock has jumped. The field is the ID of that
-    /// node's recovery.
+    /// Stops the ballot's timer on a node whose clock has jumped.
+    ///
+    /// The field is the ID of that node's recovery.
     ClockStep(&'a str),
 }
 
 impl CommitVoteAction<'_> {
-    /// Builds the Redis operation that applies this action to the commit-or-abort record (ballot)
-    /// of the migration identified by `number`.
+    /// Builds the Redis operation that applies this action to the ballot of migration `number`.
     pub(super) fn to_op(
         self,
         number: u64,
@@ -46,8 +46,9 @@ impl CommitVoteAction<'_> {
 }
 
 impl Coordinator {
-    /// Reads or updates a migration's commit-or-abort record (ballot) on every node. A read returns
-    /// as soon as a quorum has replied, because a client is waiting for the result.
+    /// Reads or updates a migration's commit-or-abort ballot on every node.
+    ///
+    /// A read returns as soon as a quorum has replied, because a client is waiting for the result.
     pub(crate) async fn exchange_ballot(
         &self,
         action: CommitVoteAction<'_>,

@@ -71,8 +71,9 @@ use watch::WatchRegistry;
 /// Configuration of a [`Coordinator`].
 #[derive(Clone, Debug)]
 pub struct CoordinatorSettings {
-    /// The number of configured nodes, and the quorum size to use until the node list has been read
-    /// from the nodes.
+    /// The initial quorum, based on the number of configured nodes.
+    ///
+    /// It applies until the stored node list has been read from the nodes.
     pub quorum: Quorum,
     /// The prefix that is prepended to a lock name to form its Redis key.
     pub key_prefix: String,
@@ -152,8 +153,10 @@ pub struct NoQuorum {
 }
 
 impl NoQuorum {
-    /// The prefix of each node's message in a `NoQuorum` error that was caused by a split vote. A
-    /// flag would be simpler, but adding a field to the struct would break the public API.
+    /// The message prefix that marks a `NoQuorum` error as a split vote.
+    ///
+    /// Each node's message starts with it. A flag would be simpler, but adding a field to the
+    /// struct would break the public API.
     const SPLIT_VOTE: &str = "split vote: ";
 
     fn into_split_vote(mut self) -> Self {
@@ -341,8 +344,9 @@ impl Coordinator {
         self.links[0].quorum().unwrap_or(self.settings.quorum)
     }
 
-    /// Returns the quorum of the previous node list, after a node was added or removed. Returns
-    /// `None` once that list can no longer form a quorum.
+    /// Returns the quorum that applied before a node was last added or removed.
+    ///
+    /// Returns `None` once the previous node list can no longer form a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.links[0].previous_quorum()
     }

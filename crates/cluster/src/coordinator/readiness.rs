@@ -24,8 +24,7 @@ impl TokenReceiver for ProbeTokenReceiver {
     }
 }
 
-/// Configures each server's periodic test write to check the access that an acquire needs on that
-/// server.
+/// Makes each server's periodic test write need the same Redis permissions as an acquire.
 pub(super) fn configure_write_probes(
     links: &[Arc<NodeLink>],
     counter: &FencingCounter,

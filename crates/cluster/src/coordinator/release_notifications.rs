@@ -26,8 +26,7 @@ const IDLE_SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pub/sub channels that this proxy subscribes to, and the proxy's ID in published messages.
 pub(super) struct PubSubSubscriptions {
     interests: Mutex<BTreeMap<PubSubChannel, PubSubChannelSubscribers>>,
-    /// The semaphores that have waiters. The value is the number of the semaphore's slots whose
-    /// releases this proxy subscribes to.
+    /// The number of slots that this proxy watches for releases, for each semaphore with waiters.
     semaphores: Mutex<BTreeMap<LockName, u32>>,
     /// A random ID of this process.
     proxy_id: Arc<str>,
@@ -219,8 +218,10 @@ impl Coordinator {
         quorum.listed() - quorum.size() + 1
     }
 
-    /// Returns the node at which waiters for the lock `name` compete first, to avoid splitting the
-    /// votes. Proxies that see the same voting nodes choose the same node.
+    /// Returns the node whose vote all waiters for the lock `name` request first.
+    ///
+    /// Starting at the same node avoids a split vote. Proxies that see the same voting nodes choose
+    /// the same node.
     pub(super) fn first_node(&self, name: &LockName) -> NodeIndex {
         let nodes = self.links.len();
         let start = crc32fast::hash(name.as_str().as_bytes()) as usize % nodes;

@@ -1,4 +1,4 @@
-//! Revokes a lease without shortening it.
+//! Revokes a lease, so that its holder can no longer renew it.
 //!
 //! Revocation replaces the stored value and keeps its TTL, so renewals fail but no second holder is
 //! admitted. The lock becomes free when the holder releases it or the lease expires. Only

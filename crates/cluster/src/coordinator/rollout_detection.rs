@@ -1,5 +1,6 @@
-//! Detects the end of a rollout that changes a setting stored on the nodes: the node list or
-//! `max_ttl` (protocol section 6).
+//! Detects when no running proxy is configured with the stored node list or `max_ttl`.
+//!
+//! That marks the end of a rollout that changes the setting (protocol section 6).
 //!
 //! Each proxy that is configured with the stored value announces this in an expiring Redis key.
 //! Another proxy replaces the stored value with its own only after those announcements have
@@ -23,8 +24,10 @@ use crate::node::time_and_random::Env;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls one group of nodes to detect when no running proxy uses the stored node list or `max_ttl`
-/// any more. Reports this to `membership`, which can then replace the setting. Never returns.
+/// Polls one group of nodes for stored settings that no running proxy uses. Never returns.
+///
+/// The settings are the node list and `max_ttl`. An unused one is reported to `membership`, which
+/// can then replace it.
 pub(super) async fn run(
     membership: &SharedMembershipState,
     links: &[Arc<NodeLink>],

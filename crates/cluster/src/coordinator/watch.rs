@@ -42,8 +42,9 @@ const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of expiry checks started per maintenance run.
 const MAX_EXPIRY_CHECKS: usize = 64;
 
-/// The tolerance for reporting a lease as expired when another lease replaces it. If the old lease
-/// had more time left than this, it is reported as released.
+/// The most time that a replaced lease can have left and still be reported as expired.
+///
+/// A lease that had more time left when another replaced it is reported as released.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The page size and the maximum page count of the scan for existing leases when a watch starts.
@@ -100,7 +101,7 @@ struct Watcher {
     scope: LockSelector,
     events: mpsc::Sender<WatchEvent>,
     since: Instant,
-    /// Whether the last marker sent to the watcher stated that no events are being lost.
+    /// Whether the watcher was last notified that it is receiving every event.
     ///
     /// `true` after a `Complete` marker, `false` after a `Gap` marker, and `None` until either is
     /// sent.
@@ -169,11 +170,10 @@ impl WatchState {
         }
     }
 
-    /// Reports that a lock's earlier leases have ended, because the lock was granted in the other
-    /// mode (exclusive or shared).
+    /// Reports that the tracked leases of `mode` on the lock `name` have ended.
     ///
-    /// `mode` is the mode of the tracked leases to end. Reports each as expired if it was due to
-    /// expire, and as released otherwise.
+    /// Called when the lock is granted in the other mode, exclusive or shared. Reports each lease
+    /// as expired if it was due to expire, and as released otherwise.
     fn end_leases(&mut self, name: &LockName, mode: HoldMode, now: Instant) {
         let of_name = (name.clone(), None)..;
         let places = self

@@ -119,8 +119,8 @@ pub(super) async fn acquire(
 /// No other client can hold the lock there, so the conflicting value is left over from a failed
 /// attempt.
 fn map_destination_failure(failure: AcquireFailure) -> AcquireFailure {
-    let message = "the lock is migrating to another group, in which a failed acquire attempt still \
-        occupies its key";
+    let message = "the lock is migrating to another group, where a key left by a failed acquire \
+        attempt still blocks it";
     match failure {
         AcquireFailure::Contended { .. } => {
             AcquireFailure::NoQuorum(super::routing_error(message.to_owned()))

@@ -1,7 +1,6 @@
-//! Changes when a long hold expires, without freeing its lock.
+//! Changes how long a lock stays unavailable after its lease has ended, without freeing it.
 //!
-//! A long hold keeps a lock unavailable after its lease has ended, for example to run a job at most
-//! once a day.
+//! Such a lock has a long hold, for example to run a job at most once a day.
 
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use crate::node::lua_scripts::HoldCopyCondition;
 pub enum HoldChange {
     /// A quorum stores the new expiry time. The field is the value in the lock's key.
     Changed(LockValue),
-    /// The lock is free, or is held by an ordinary lease that the key does not outlive.
+    /// The lock has no long hold: it is free, or has only an ordinary lease.
     NoHold,
     /// The lease that created the long hold has not been released, so its holder might still be
     /// working.

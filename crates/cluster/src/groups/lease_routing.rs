@@ -21,12 +21,14 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
 use crate::coordinator::{Coordinator, NoQuorum};
 
-/// The maximum number of times that a lease check is repeated because the lease was about to expire
-/// on one of the nodes that replied.
+/// The maximum number of times that an inconclusive lease check is repeated.
+///
+/// A check is repeated if the lease was about to expire on one of the nodes that replied.
 const MAX_CHECK_REPEATS: u32 = 4;
 
-/// The maximum pause before a lease check is repeated. If the lease was about to expire on a node,
-/// the pause lets it do so.
+/// The maximum pause before a lease check is repeated.
+///
+/// The pause lets a nearly expired copy of the lease expire, so that the other nodes decide.
 const MAX_CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 impl NodeGroupRouter {
@@ -124,10 +126,10 @@ impl NodeGroupRouter {
         Ok(outcome)
     }
 
-    /// Runs a lease check or renewal on the current nodes. If the result is undecided and the node
-    /// list has recently changed, repeats it on the previous list.
+    /// Runs a lease check or renewal, and falls back to the previous node list if necessary.
     ///
-    /// A lease from before the change might have a quorum only in the previous list. Renewing it
+    /// The fallback applies if the result is undecided and the node list has recently changed. A
+    /// lease from before the change might have a quorum only in the previous list. Renewing it
     /// there also copies it to the nodes that lack it, which gives it a quorum in the current list.
     async fn run_in_either_list(
         &self,
@@ -244,8 +246,10 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Returns the node groups that store `key`, one of the lease's lock names. `ended_in` is the
-    /// group, if any, in which an earlier run of `request` has already ended the lease.
+    /// Returns the node groups that store `key`, one of the lease's lock names.
+    ///
+    /// If an earlier run of `request` has already ended the lease in some group, `ended_in` is that
+    /// group.
     fn groups_of(
         &self,
         id: &LockId,
@@ -269,8 +273,9 @@ impl NodeGroupRouter {
         Ok(groups)
     }
 
-    /// Returns whether `key` might have just migrated: its prefix is in the routing table, and some
-    /// node of its group does not store the current table yet.
+    /// Returns whether the group that serves `key` has nodes without the current routing table.
+    ///
+    /// If so, `key` might have just migrated. Always `false` if the table does not list its prefix.
     fn has_lagging_nodes(&self, key: &LockName) -> bool {
         let routes = self.routing.current();
         routes.entry(key.as_str()).is_some()

@@ -58,8 +58,10 @@ impl LockLocation<'_> {
 }
 
 impl NodeGroupRouter {
-    /// Returns the node groups that serve the lock `key`. In each group, `name` selects the worker
-    /// thread, so that all keys of a multi-key lease use the same connections.
+    /// Returns the node groups that serve the lock `key`.
+    ///
+    /// `name` is the lease's first lock name. It selects the worker thread in each group, so that
+    /// all keys of a multi-key lease use the same connections.
     pub(super) fn locate(
         &self,
         key: &LockName,
@@ -108,8 +110,9 @@ impl NodeGroupRouter {
         self.acquire_with_options(spec, AcquireOptions::default()).await
     }
 
-    /// Acquires a lock like [`Self::acquire`], and can keep it unavailable beyond the end of its
-    /// lease (a long hold).
+    /// Acquires a lock like [`Self::acquire`], with additional options.
+    ///
+    /// The options can request a long hold, which keeps the lock unavailable after its lease ends.
     pub async fn acquire_with_options(
         &self,
         spec: AcquireSpec,
@@ -136,8 +139,9 @@ impl NodeGroupRouter {
         self.acquire_and_send(spec, AcquireOptions::default(), answer).await;
     }
 
-    /// Acquires a lock like [`Self::acquire_with_reply`], and can keep it unavailable beyond the
-    /// end of its lease (a long hold).
+    /// Acquires a lock like [`Self::acquire_with_reply`], with additional options.
+    ///
+    /// The options can request a long hold, which keeps the lock unavailable after its lease ends.
     pub async fn acquire_and_send(
         &self,
         spec: AcquireSpec,
@@ -161,9 +165,10 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Acquires a lock in the groups that the routing table assigns it to, and retries if the table
-    /// changes meanwhile. `hold_for` is how long the lock must stay unavailable, even after its
-    /// lease has ended.
+    /// Acquires a lock in the groups that the routing table assigns it to.
+    ///
+    /// Retries if the table changes meanwhile. `hold_for` is how long the lock must stay
+    /// unavailable, even after its lease has ended.
     async fn acquire_routed(
         &self,
         spec: KeyRequest,
@@ -249,8 +254,10 @@ impl NodeGroupRouter {
         self.routing.current().place(name.as_str()).cloned()
     }
 
-    /// Runs a read in the group that serves `name`. Repeats it if the replies carry a routing table
-    /// that assigns the name to another group, because the previous group keeps stale keys.
+    /// Runs a read in the group that serves `name`.
+    ///
+    /// The replies can carry a newer routing table that assigns the name to another group. The read
+    /// is then repeated there, because the previous group keeps stale keys.
     pub(super) async fn read<'a, T, F: Future<Output = Result<T, NoQuorum>>>(
         &'a self,
         name: &LockName,

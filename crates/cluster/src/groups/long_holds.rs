@@ -1,8 +1,8 @@
-//! Copies long holds to the nodes that lack them, and to the destination group of a migration.
+//! Repairs and migrates long holds, which keep a lock unavailable after its lease ends.
 //!
-//! A long hold ("hold" below) is a lock key that outlives its lease, and so keeps the lock
-//! unavailable without a holder. Nothing renews it, so a repair must copy it to any node that has
-//! missed or lost it.
+//! A long hold ("hold" below) is a lock key that outlives its lease, and so has no holder. Nothing
+//! renews it, so a repair must copy it to any node that has missed or lost it. A migration must
+//! copy it to the destination group.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,15 +32,16 @@ use crate::node::lua_scripts::HoldCopyCondition;
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long to wait before repairing long holds after the set of voting nodes has changed, in
-/// health check intervals.
+/// The number of health check intervals between a change of voting nodes and a repair of long
+/// holds.
 ///
 /// The delay keeps the repair from adding load just after a failure. It applies only if this proxy
 /// knows of no long hold.
 const SETTLE_PROBES: u32 = 5;
 
-/// The minimum delay before a repair of long holds is repeated because it failed or wrote to a
-/// node.
+/// The minimum delay before a repair of long holds is repeated.
+///
+/// A repair is repeated if it failed or had to write to a node.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The interval between repairs of long holds while every node votes and no call fails.
@@ -212,8 +213,10 @@ impl NodeGroupRouter {
         self.coordinator_for(name).is_ok_and(|coordinator| coordinator.supports_holds())
     }
 
-    /// Returns how long a lock stays unavailable after its lease, because of a long hold or a
-    /// release with `keep_for`. Returns `None` if the lock is free or has only an ordinary lease.
+    /// Returns the remaining time of a lock that stays unavailable after its lease.
+    ///
+    /// The cause is a long hold or a release with `keep_for`. Returns `None` if the lock is free or
+    /// has only an ordinary lease.
     pub fn hold_left(&self, name: &LockName, status: &LockStatus) -> Option<Duration> {
         let (left, longest_lease) =
             (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
@@ -227,8 +230,9 @@ impl NodeGroupRouter {
         self.lease_time_within(name, left) < left
     }
 
-    /// Adds the clock drift margin to `left`, the time for which a lock is guaranteed to stay held.
-    /// The result is the time until its keys expire on the nodes.
+    /// Converts a lock's guaranteed remaining time to the time until its keys expire on the nodes.
+    ///
+    /// The difference is the clock drift margin.
     #[doc(hidden)]
     pub fn expiry_of(&self, left: Duration) -> Duration {
         let margin = |time| Duration::from_millis(self.drift().drift_ms(ceil_millis(time)));
@@ -275,13 +279,15 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Caps `left`, the remaining TTL of the lock `name`, at the longest possible lease duration.
-    /// Any time beyond that belongs to a long hold.
+    /// Returns `left`, capped at the longest time that a lease on the lock `name` can last.
+    ///
+    /// `left` is the lock's remaining TTL. Any time beyond the cap belongs to a long hold.
     pub fn lease_time_within(&self, name: &LockName, left: Duration) -> Duration {
         self.coordinator_for(name).map_or(left, |coordinator| left.min(coordinator.longest_lease()))
     }
 
-    /// Returns whether a refused acquire of `name` might have been blocked by a long hold.
+    /// Returns whether a long hold might be why an acquire of `name` was refused.
+    ///
     /// `retry_after` comes from the refusal. Unlike [`Self::blocking_hold`], this does not contact
     /// the nodes.
     pub fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
@@ -300,8 +306,10 @@ impl NodeGroupRouter {
         Some((status.held?.lease, left))
     }
 
-    /// Deletes the placeholder values (guards) that block the lock `name` on recovered nodes
-    /// because it might have a long hold. Returns whether any node had one.
+    /// Deletes the placeholders that block the lock `name` on recovered nodes.
+    ///
+    /// Recovery writes these placeholder values, called guards, when a lock might have a long hold.
+    /// Returns whether any node had one.
     pub async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let Ok(coordinator) = self.coordinator_for(name) else { return false };
         coordinator.delete_hold_guards(name).await

@@ -30,21 +30,23 @@ const PAUSED_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The timers for the current phase of a migration. They restart when the routing table changes.
 struct PhaseTimers {
     table: Arc<RoutingTable>,
-    /// The time at which this proxy first saw the routing table `table` stored in every node group
-    /// that the current phase needs.
-    ready_since: Option<Instant>,
-    /// How long the migration has been stalled although the source group was ready. At
-    /// `ABORT_TIMEOUT`, the proxy votes to abort.
+    /// When this proxy first saw that the node groups were ready for the current phase.
     ///
-    /// It is a sum of poll intervals, not elapsed time, so that a pause of this process does not
-    /// abort a migration.
+    /// They are ready once every group that the phase needs stores the routing table `table`.
+    ready_since: Option<Instant>,
+    /// How long the migration has been stalled.
+    ///
+    /// Only time during which the source group was ready counts. At `ABORT_TIMEOUT`, the proxy
+    /// votes to abort. The value is a sum of poll intervals, not elapsed time, so that a pause of
+    /// this process does not abort a migration.
     blocked_for: Duration,
 }
 
 impl NodeGroupRouter {
-    /// Runs two background loops: one advances prefix migrations through their phases, and one
-    /// copies long holds (lock keys that outlive their lease) to nodes that lack them. Never
-    /// returns.
+    /// Advances prefix migrations and repairs long holds in the background. Never returns.
+    ///
+    /// A long hold is a lock key that outlives its lease. The repair copies it to the nodes that
+    /// lack it.
     pub async fn run_migrations(self: Arc<Self>) {
         join(self.drive_migrations(), self.run_hold_repairs()).await;
     }
@@ -103,8 +105,10 @@ impl NodeGroupRouter {
         interval
     }
 
-    /// Returns the migrating prefix in `routes`, its source and destination groups, and the
-    /// migration's state as this proxy sees it. Returns `None` if no migration is running.
+    /// Returns the running migration in `routes`, or `None` if there is none.
+    ///
+    /// The result has the prefix, its source and destination groups, and the migration's state as
+    /// this proxy sees it.
     fn observe_migration<'a>(
         &self,
         routes: &'a RoutingTable,

@@ -53,8 +53,7 @@ pub struct NodeGroupRouter {
     routing: Arc<SharedRoutingTable>,
     /// The prefix routes from this proxy's configuration file.
     configured: RoutingTable,
-    /// The number of routing table changes that this proxy last observed, and the time at which it
-    /// first saw that number.
+    /// The routing table's last observed change count, and when this proxy first saw it.
     ///
     /// Used to estimate the table's age.
     table_observed: Mutex<(u64, Instant)>,
@@ -282,8 +281,10 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Waits until the routing table's change count differs from `changes`, for at most 100 ms and
-    /// no later than `until`.
+    /// Waits briefly for the routing table to change.
+    ///
+    /// `changes` is the table's last known change count. The wait ends after 100 ms or at `until`,
+    /// whichever comes first.
     async fn wait_for_routing_change(&self, changes: u64, until: Instant) {
         let env = self.env();
         tokio::select! {

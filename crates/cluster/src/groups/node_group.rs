@@ -27,8 +27,9 @@ pub struct NodeGroup {
 pub struct WorkerConnections {
     /// The coordinator that runs the locking protocol over this worker thread's connections.
     pub coordinator: Arc<Coordinator>,
-    /// The tracker of the group's node membership. The tracker also stores the routing table on the
-    /// nodes, so a router with `None` cannot migrate prefixes.
+    /// The state of the group's node membership.
+    ///
+    /// It also stores the routing table on the nodes, so prefixes cannot migrate if this is `None`.
     pub membership: Option<Arc<SharedMembershipState>>,
 }
 

@@ -1,6 +1,7 @@
-//! Starts, aborts or forces the migration of a lock name prefix to another group of nodes, at an
-//! operator's request (protocol section 12). `migration_driver` then takes the migration through
-//! its phases.
+//! Starts, aborts or forces the migration of a lock name prefix to another group of nodes.
+//!
+//! An operator requests these actions (protocol section 12). `migration_driver` then takes the
+//! migration through its phases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +29,7 @@ pub enum MigrationStartError {
     Not(PrefixMigrationError),
     /// Required nodes or fencing counters are unavailable or not ready.
     Missing(NoQuorum),
-    /// The prefix's previous migration might have ended too recently to start another. The field is
-    /// how long to wait.
+    /// The prefix might have migrated too recently. The field is how long to wait.
     ///
     /// Until then, keys left in the prefix's previous group could block renewals.
     TooSoon(Duration),
@@ -177,22 +177,25 @@ impl NodeGroupRouter {
             prefix,
             from = &**lost,
             to,
-            "forcing a lock prefix out of a lost group; it is unavailable for max_ttl"
+            "forcing a lock prefix out of a lost group; its locks are blocked until max_ttl passes"
         );
         self.routing.learn(&next);
         Ok(next)
     }
 
-    /// Returns the name of the group without a quorum that [`Self::force_migration`] would bypass.
-    /// Returns `None` if forcing the migration is unnecessary or would fail too.
+    /// Returns the name of the failed group that [`Self::force_migration`] would skip.
+    ///
+    /// That group has no quorum. Returns `None` if forcing the migration is unnecessary or would
+    /// fail too.
     pub fn group_bypassed_by_force(&self, prefix: &str, to: &str) -> Option<Arc<str>> {
         let target = self.group_named(to).ok()?;
         self.lost_group(&self.routes(), prefix, to)
             .filter(|_| target.voting() == target.quorum().listed())
     }
 
-    /// Returns the group that `prefix` would migrate away from, if that group has no quorum and the
-    /// migration is not already forced.
+    /// Returns the group that `prefix` would migrate from, if that group has no quorum.
+    ///
+    /// Returns `None` if the migration is already forced.
     fn lost_group(&self, routes: &RoutingTable, prefix: &str, to: &str) -> Option<Arc<str>> {
         let place = routes.placement_of_prefix(prefix);
         let other = if **place.group() == *to { place.destination() } else { place.group() };
@@ -251,7 +254,7 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
     }
     if let Some(group) = [from, to].into_iter().find(|group| group.is_reconfiguring()) {
         let said =
-            "the group's node list is changing; retry max_ttl after its last step".to_owned();
+            "the group's node list is changing; retry once it is stable for max_ttl".to_owned();
         return Err(NoQuorum {
             needed: 0,
             nodes: vec![NodeDiagnostic { node: format!("group {}", group.name).into(), said }],

@@ -3,12 +3,11 @@
 use super::{NodeGroup, NodeGroupRouter};
 
 impl NodeGroupRouter {
-    /// Decides whether the default group is allowed to restore the routing table from the
-    /// configuration after losing all its data. This is allowed only if no other group stores a
-    /// table.
+    /// Decides whether the default group may restore the routing table from the configuration.
     ///
-    /// Returns the decision and passes it to the group's membership state. `was_allowed` is the
-    /// result of the previous call.
+    /// It may do so after losing all its data, and only if no other group stores a table. Returns
+    /// the decision and passes it to the group's membership state. `was_allowed` is the result of
+    /// the previous call.
     pub(super) async fn prepare_table_restore(&self, was_allowed: bool) -> bool {
         let (routes, others) = (self.routes(), &self.all[1..]);
         let has_no_table =

@@ -208,8 +208,10 @@ impl NodeGroupRouter {
         all
     }
 
-    /// Returns the time since each lease on the lock `name` was last renewed, or `None` if no
-    /// renewal is recorded. `leases` has the remaining validity of each one.
+    /// Returns the time since each lease on the lock `name` was last renewed.
+    ///
+    /// `leases` pairs each lease ID with its remaining validity. A result is `None` if no renewal
+    /// is recorded.
     pub async fn times_since_renewal(
         &self,
         name: &LockName,

@@ -30,8 +30,9 @@ impl NodeGroup {
         self.shards[0].membership.as_deref().ok_or(SettingsError::NoQuorum)
     }
 
-    /// Validates a change of the node list to `target`. Nodes are added or removed one at a time,
-    /// and the result has the node list after each of those steps.
+    /// Plans a change of the node list to `target`, or fails if the change is invalid.
+    ///
+    /// Each step adds or removes one node. Returns the node list after each step.
     pub fn plan_nodes(&self, target: &[Arc<str>]) -> Result<Vec<Vec<Arc<str>>>, SettingsError> {
         self.settings_state()?.update(|view| view.plan_nodes(target))
     }
@@ -45,8 +46,9 @@ impl NodeGroup {
         self.wait_until_pins_are_stored().await
     }
 
-    /// Records an operator's confirmation that the previous server of `node` is stopped. The node's
-    /// quarantine, a waiting period before it votes again, can then start.
+    /// Records an operator's confirmation that the server which `node` replaced is stopped.
+    ///
+    /// The node can then start its quarantine, the waiting period before it votes again.
     ///
     /// Returns whether the node was waiting for this confirmation. After
     /// [`SettingsError::Unreachable`], the change might still take effect.
@@ -83,8 +85,9 @@ impl NodeGroup {
         Ok(())
     }
 
-    /// Returns whether this group's node list is changing, or changed so recently that leases
-    /// granted under the previous list might still be valid.
+    /// Returns whether this group's node list is changing or has recently changed.
+    ///
+    /// A change is recent while leases granted under the previous list might still be valid.
     pub(super) fn is_reconfiguring(&self) -> bool {
         let is_pending = |settings: StoredSettings| {
             settings.pinned_nodes.is_some() && settings.list_change.is_some()

@@ -79,8 +79,9 @@ label_enum!(
 );
 
 impl WakeCause {
-    /// The waiter was woken by a release at another proxy. This is an alias for `Told`, which is
-    /// public API and cannot be renamed.
+    /// The waiter was woken by a release at another proxy.
+    ///
+    /// This is a clearer name for `Told`, which is public API and cannot be renamed.
     #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
     pub(crate) const RemoteRelease: Self = Self::Told;
 }

@@ -560,8 +560,10 @@ impl NodeMetrics {
         self.votes_lost.increment(1);
     }
 
-    /// Counts long holds (lock keys that outlive their lease) that were copied to the node at the
-    /// end of its recovery from data loss.
+    /// Counts the long holds that were copied back to the node after it lost its data.
+    ///
+    /// A long hold is a lock key that outlives its lease. The count covers the copy at the end of
+    /// the node's recovery.
     pub(crate) fn holds_restored(&self, holds: u64) {
         self.holds_restored.increment(holds);
     }

@@ -29,21 +29,25 @@ use super::{ConnectionError, Op};
 /// Whether the Redis ACL allows this connection to run `MULTI` transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TransactionSupport {
-    /// Unknown, because no transaction has run yet or the latest one failed. The next transaction
-    /// is only a test, and contains no acquire.
+    /// No transaction has run yet, or the latest one failed.
+    ///
+    /// The next transaction only tests the permission, and contains no acquire.
     #[default]
     Unknown,
     Allowed,
     Denied,
 }
 
-/// The per-connection state that decides which acquires may increment their fencing token counter
-/// in a `MULTI` transaction instead of a Lua script.
+/// Per-connection state that decides whether an acquire can use `MULTI` instead of a Lua script.
+///
+/// It applies to acquires that increment a fencing token counter.
 #[derive(Debug, Default)]
 pub(super) struct AcquireTransactionState {
     pub support: TransactionSupport,
-    /// One bit per fencing token counter, set if the counter was last seen above the starting value
-    /// for unused counters. Empty until the first bit is set.
+    /// A bitmap of the fencing token counters that are known to be initialized.
+    ///
+    /// A bit is set if its counter was last seen above the base, the starting value for unused
+    /// counters. Empty until the first bit is set.
     initialized: Vec<u64>,
 }
 
@@ -56,8 +60,9 @@ impl AcquireTransactionState {
             && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
     }
 
-    /// Records that the fencing token counter `bucket` is above the starting value for unused
-    /// counters, so that `HINCRBY` alone yields a valid token.
+    /// Records that the fencing token counter `bucket` is initialized.
+    ///
+    /// The counter is above the base, so `HINCRBY` alone yields a valid token.
     pub(super) fn mark_initialized(&mut self, bucket: u16) {
         self.initialized.resize(usize::from(BUCKETS / 64), 0);
         if let Some(word) = self.initialized.get_mut(usize::from(bucket / 64)) {
@@ -98,8 +103,9 @@ pub(super) enum AcquireResult {
     Set,
     /// The key was set, and its fencing token counter now has this value.
     Counted(u64),
-    /// The key was set, but its fencing token counter must be raised to this value before the vote
-    /// counts.
+    /// The key was set, but its fencing token counter is too low.
+    ///
+    /// The vote counts only after the counter is raised to this value.
     BelowBase(u64),
     /// The key was not set, so the acquire can be retried in the Lua script.
     NotSet,

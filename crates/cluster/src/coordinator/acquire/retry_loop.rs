@@ -38,10 +38,11 @@ const YIELD_DELAY: Backoff = Backoff::new(Duration::from_millis(20), Duration::f
 const RELEASE_PROPAGATION_DELAY: Backoff =
     Backoff::new(Duration::from_millis(3), Duration::from_millis(3));
 
-/// The maximum number of consecutive acquire attempts that ask a single node before the others.
+/// The maximum number of consecutive attempts that request one node's vote before contacting the
+/// rest.
 ///
-/// Waiters do that to avoid splitting the votes. At this limit, an attempt asks all nodes at once,
-/// so that a leftover key on the single node cannot block the lock.
+/// Waiters start with one node to avoid splitting the votes. At this limit, an attempt contacts all
+/// nodes at once, so that a leftover key on that node cannot block the lock.
 const MAX_ONE_FIRST_ATTEMPTS: u32 = 2;
 
 /// Joins the wait queue and waits for the lock. Returns `None` if the caller cancelled.
@@ -113,8 +114,7 @@ fn failure_summary(failure: &AcquireFailure) -> String {
     .to_owned()
 }
 
-/// Waits until the limit on concurrent acquire attempts admits the caller, and then waits for the
-/// lock.
+/// Gets a permit from the limiter of concurrent acquire attempts, then waits for the lock.
 ///
 /// A permit from the limiter is needed only if the waiter's first attempt can start immediately.
 /// Later attempts need no permit, because releases limit their rate.
@@ -219,8 +219,8 @@ struct RetrySchedule {
     wait_ends: Instant,
     /// The number of consecutive failed attempts.
     failures: u32,
-    /// The number of consecutive attempts that asked a single node before the others, to avoid a
-    /// split vote.
+    /// The number of consecutive attempts that requested one node's vote first, to avoid a split
+    /// vote.
     one_first: u32,
     /// The time of the next attempt. `None` until the waiter reaches the head of the queue and a
     /// delay is scheduled.
@@ -385,9 +385,10 @@ fn next(
     WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
 }
 
-/// Adjusts `schedule` according to why the waiter was woken. Returns the wake-up cause for the
-/// metrics. If that cause determines the order in which to contact the nodes, returns the order
-/// too.
+/// Reschedules the next attempt according to why the waiter was woken.
+///
+/// Returns the wake-up cause for the metrics. Also returns the order in which to contact the nodes,
+/// if the cause requires a specific one.
 fn apply_wake_reason(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -426,10 +427,10 @@ fn apply_wake_reason(
     }
 }
 
-/// Delays a waiter's first acquire attempt if an earlier failure in its queue shows that the
-/// attempt would fail.
+/// Delays a waiter's first attempt if it is expected to fail.
 ///
-/// Called when the waiter has just reached the head of the queue.
+/// Called when the waiter has just reached the head of the queue. The prediction comes from the
+/// queue's last failure.
 fn reuse_last_refusal(
     coordinator: &Coordinator,
     spec: &KeyRequest,

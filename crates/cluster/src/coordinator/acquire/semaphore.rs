@@ -60,8 +60,9 @@ pub(super) async fn reclaim_previous_slot(
     }
 }
 
-/// Waits for the result of an acquire attempt. If the attempt found its semaphore slot taken, tries
-/// other free slots. `collector` then refers to the last attempt.
+/// Waits for an acquire attempt, and tries other semaphore slots if its slot was taken.
+///
+/// Updates `collector` to that of the last attempt.
 pub(super) async fn finish(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -72,8 +73,7 @@ pub(super) async fn finish(
     try_other_slots(coordinator, spec, collector, result, answer).await
 }
 
-/// Marks the refusal of one semaphore slot as inconclusive (`settled: false`), because one taken
-/// slot does not mean that the semaphore is full.
+/// Marks a "lock is held" failure as inconclusive, because other semaphore slots might be free.
 pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
     if let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result {
         *settled = false;

@@ -43,7 +43,7 @@ pub(crate) struct VoteCollector {
     ttl: Ttl,
     min_validity_ms: u64,
     received: Instant,
-    /// The time that earlier attempts of the request have waited.
+    /// The time that the client had already waited before it resent this request.
     waited: Duration,
     pub(crate) started: Instant,
     /// The number of host suspends (system sleeps) detected before the attempt started.
@@ -112,9 +112,10 @@ impl VoteCollector {
         self.store_release_permits(nodes.into_iter().map(post).collect());
     }
 
-    /// Returns how long this request for a shared lock has waited, in milliseconds. The nodes
-    /// refuse the request if a writer has waited longer. Returns `u32::MAX` if the request is
-    /// allowed to skip waiting writers.
+    /// Returns how long this request for a shared lock has waited, in milliseconds.
+    ///
+    /// The nodes refuse the request if a writer has waited longer. Returns `u32::MAX` if the
+    /// request is allowed to skip waiting writers.
     fn waited_ms(&self) -> u64 {
         if self.passes_writers {
             u32::MAX.into()
@@ -232,8 +233,10 @@ impl VoteCollector {
         }
     }
 
-    /// Performs the next step of deriving a fencing token from the nodes' counters. The step
-    /// delivers the token, reports a failure, or raises the counters that are too low.
+    /// Performs the next step in getting a fencing token from the nodes' counters.
+    ///
+    /// Depending on `count`, it delivers the token, reports a failure, or raises the counters that
+    /// are too low.
     fn advance_quorum_counter(self: &Arc<Self>, count: TokenRoundAction) {
         match count {
             TokenRoundAction::Token(number) => {
@@ -316,8 +319,9 @@ impl VoteCollector {
     }
 }
 
-/// Makes the collector of a successful attempt the owner of the granted lease until the client
-/// receives it.
+/// Lets a `Grant` deliver or release the lock that this attempt acquired.
+///
+/// The collector owns the lease until the client receives it.
 impl GrantedLocks for VoteCollector {
     fn answer(&self) -> Option<(Validity, Duration)> {
         let now = self.coordinator.env.now();
@@ -414,9 +418,7 @@ impl ReplyHandler for VoteCollector {
     }
 }
 
-/// Extracts a node's proof of cluster membership from its reply.
-///
-/// The proof shows that the node was allowed to vote when it updated its fencing token counter.
+/// Returns a reply's proof that the node could vote when it updated its fencing token counter.
 fn counter_proof(metadata: Option<ReplyMetadata>) -> Option<MembershipProof> {
     if mutant!("raise-ignores-incarnation") {
         Some(MembershipProof::default())
@@ -425,8 +427,9 @@ fn counter_proof(metadata: Option<ReplyMetadata>) -> Option<MembershipProof> {
     }
 }
 
-/// The reply handler for a request that raises a node's fencing token counter to the token being
-/// granted.
+/// The reply handler for a request that raises a node's fencing token counter.
+///
+/// The counter is raised to the token that is being granted.
 struct CounterRaiseReplyHandler(Arc<VoteCollector>);
 
 impl ReplyHandler for CounterRaiseReplyHandler {
@@ -450,15 +453,18 @@ impl TokenReceiver for VoteCollector {
     }
 }
 
-/// The reply handler for storing a new token block on the nodes that voted.
+/// The reply handler for recording a newly reserved block of fencing tokens on the nodes that
+/// voted.
 ///
 /// The block must be stored before the caller receives a token from it. This is needed once per
 /// block.
 struct TokenBlockAckCollector {
     collector: Arc<VoteCollector>,
     minted: IssuedToken,
-    /// The number of nodes that have yet to reply. Set to zero once the fencing token is rechecked,
-    /// so that later replies are ignored.
+    /// The number of replies still awaited.
+    ///
+    /// Set to zero as soon as there are enough replies to validate the fencing token again. Later
+    /// replies are then ignored.
     missing: Mutex<usize>,
 }
 

@@ -65,7 +65,7 @@ pub(crate) struct Waiter {
 #[derive(Default)]
 struct WaiterNotifications {
     reason: WakeReason,
-    /// The in-flight acquire attempt that the previous holder's release started for this waiter.
+    /// The in-flight attempt that hands the lock from its previous holder directly to this waiter.
     handover: Option<Arc<VoteCollector>>,
     /// The recent releases of this lock through other proxies.
     remote_releases: RemoteReleaseTracker,
@@ -73,7 +73,7 @@ struct WaiterNotifications {
     freed: Option<u32>,
     /// A detected deadlock. If set, this waiter's request must fail in order to break it.
     deadlock: Option<Arc<DeadlockCycle>>,
-    /// Whether the client has cancelled this wait through a later attempt of the same request.
+    /// Whether a retry of the same client request has cancelled this wait.
     is_abandoned: bool,
     /// Whether the waiter has left the queue.
     gone: bool,
@@ -131,8 +131,9 @@ pub(crate) enum WakeReason {
     RemoteRelease {
         /// Whether the notification came from the node that waiters ask first when they retry.
         from_first_node: bool,
-        /// Whether waiters at other proxies should get the lock first, because this proxy had it
-        /// recently.
+        /// Whether to let waiters at other proxies go first.
+        ///
+        /// Set if this proxy had the lock recently.
         after_others: bool,
     },
     /// The lock was released through this proxy, but waiters at other proxies go first.
@@ -231,8 +232,9 @@ impl LocalWaitQueues {
         next
     }
 
-    /// Claims a semaphore slot that was released while no caller at this proxy was waiting for it.
-    /// Only slot indexes below `slots` qualify.
+    /// Claims a released semaphore slot whose index is below `slots`.
+    ///
+    /// Only slots that were released while no caller at this proxy was waiting for them qualify.
     pub(crate) fn take_spare(&self, semaphore: &LockName, slots: u32) -> Option<u32> {
         self.queues().take_spare(semaphore, slots)
     }
@@ -269,9 +271,8 @@ impl LocalWaitQueues {
         self.wake_heads(name, |head| head.on_remote_release(release, from_first_node));
     }
 
-    /// Wakes the first waiter for the lock `name`.
-    ///
-    /// If `name` could be one slot of a semaphore, also wakes the first waiter for that semaphore.
+    /// Wakes the first waiter for `name` and, if `name` could be a semaphore slot, for that
+    /// semaphore.
     fn wake_heads(&self, name: &LockName, wake: impl Fn(&Waiter) -> bool) {
         self.wake_head(name, |head| {
             head.note_freed_slot(0);
@@ -341,7 +342,7 @@ fn semaphore_of(
     Some((LockName::new(semaphore).ok()?, slot))
 }
 
-/// Gives a waiter the in-flight acquire attempt that the previous holder's release started for it.
+/// Gives a waiter the in-flight attempt that hands the released lock directly to it.
 ///
 /// If the waiter has left the queue, abandons the attempt, which wakes the next waiter.
 pub(crate) fn deliver_handover(recipient: &Waiter, collector: Arc<VoteCollector>) {
@@ -419,8 +420,7 @@ impl WaitQueueGuard {
         self.waiter.woken.notified().await;
     }
 
-    /// Takes the in-flight acquire attempt that the previous holder's release started for this
-    /// waiter, if any.
+    /// Takes the in-flight attempt, if any, that hands the released lock directly to this waiter.
     pub(crate) fn take_handover(&self) -> Option<Arc<VoteCollector>> {
         self.waiter.wake_state().handover.take()
     }
@@ -442,8 +442,7 @@ impl WaitQueueGuard {
         self.waiter.wake_state().deadlock.take()
     }
 
-    /// Returns whether the client has cancelled this wait through a later attempt of the same
-    /// request.
+    /// Returns whether a retry of the same client request has cancelled this wait.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.waiter.wake_state().is_abandoned
     }
@@ -464,10 +463,10 @@ impl WaitQueueGuard {
         self.queues().last_refusal(self.name())
     }
 
-    /// Marks this waiter as having an acquire attempt in flight. Returns `false` if a release is
-    /// already passing the lock to this waiter.
+    /// Marks this waiter as having an acquire attempt in flight.
     ///
-    /// No release passes the lock directly to a marked waiter.
+    /// Returns `false` if the previous holder is already handing the lock over to this waiter. A
+    /// marked waiter receives no handover.
     pub(crate) fn begin_attempt(&self) -> bool {
         self.queues().on_try(self.name(), self.ticket)
     }

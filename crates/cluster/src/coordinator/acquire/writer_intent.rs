@@ -30,9 +30,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) struct WaitingWriterMarker<'a> {
     coordinator: &'a Arc<Coordinator>,
     spec: &'a KeyRequest,
-    /// The ID and the next refresh time of the marker that blocks new readers.
-    ///
-    /// The ID is random. `None` while the waiter is not blocking readers.
+    /// The marker's random ID and next refresh time, or `None` while readers are not blocked.
     marker: Option<(Arc<str>, Instant)>,
 }
 
@@ -42,8 +40,10 @@ impl<'a> WaitingWriterMarker<'a> {
         Self { coordinator, spec, marker: None }
     }
 
-    /// Starts blocking new readers if an exclusive request failed because of shared holders. Stops
-    /// blocking them once the lock has no shared holders.
+    /// Starts or stops blocking new readers after a failed acquire attempt.
+    ///
+    /// Blocking starts when shared holders cause an exclusive request to fail. It stops once the
+    /// lock has no shared holders.
     pub(super) fn on_refusal(&mut self, failure: &AcquireFailure) {
         let AcquireFailure::Contended { sharers, .. } = failure else { return };
         let is_exclusive = self.spec.mode == HoldMode::Exclusive && self.spec.slots == 1;

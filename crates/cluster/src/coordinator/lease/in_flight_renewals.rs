@@ -1,4 +1,4 @@
-//! Keeps a late reply to a renewal from restoring a lease that this proxy has since released.
+//! Tracks in-flight renewals, so that a slow one cannot recreate the key of a released lease.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
-//! Performs the I/O of a lease operation on one key: sends the requests of a [`KeyStateMachine`] to
-//! the nodes and passes their replies back to it.
+//! Performs the I/O for a lease operation on one key.
+//!
+//! The driver sends the requests of a [`KeyStateMachine`] to the nodes and passes their replies
+//! back to it.
 //!
 //! Replies are processed where they arrive, so an operation continues if its caller goes away. Only
 //! the reply that decides the result wakes the caller.
@@ -38,11 +40,14 @@ pub(crate) struct KeyNodeGroups<'a> {
     /// Whether a migration might still copy the key to some node. See
     /// [`LeasedKey::may_receive_copies`].
     pub may_receive_copies: bool,
-    /// Whether the group that serves the key has already applied the operation in an earlier run.
+    /// Whether this is a retry of an operation that the `serving` group has already applied.
+    ///
     /// See [`KeyStateMachine::resume`].
     pub is_applied: bool,
-    /// Whether to count votes against the node list from before a node was added or removed,
-    /// provided that this list can still form a quorum.
+    /// Whether to count votes against the previous node list.
+    ///
+    /// That is the list from before a node was added or removed. It is used only while it can still
+    /// form a quorum.
     pub uses_previous_list: bool,
 }
 
@@ -60,8 +65,9 @@ impl<'a> KeyNodeGroups<'a> {
     }
 }
 
-/// A running operation on one key of a lease. It also handles the replies to the operation's main
-/// request (`LeaseOperationStep::Primary`).
+/// A running operation on one key of a lease.
+///
+/// It is also the reply handler for the operation's main request, `LeaseOperationStep::Primary`.
 pub(super) struct KeyOperationDriver {
     pub(super) id: LockId,
     pub(super) serving: Arc<Coordinator>,
@@ -80,8 +86,9 @@ pub(super) struct KeyOperationDriver {
 
 struct KeyOperationDriverState {
     machine: KeyStateMachine,
-    /// The first waiter at this proxy, if the release did not pass the lock to it so that waiters
-    /// at other proxies can go first.
+    /// The local waiter that this release skipped, so that waiters at other proxies can go first.
+    ///
+    /// It is the first waiter in this proxy's queue.
     yielding: Option<Arc<Waiter>>,
     /// Whether the release notification might have reached another proxy.
     others_wait: bool,
@@ -211,7 +218,9 @@ impl KeyOperationDriver {
         }
     }
 
-    /// Stops waiting for slow nodes to end the lease. See [`KeyStateMachine::skip_slow_nodes`].
+    /// Stops waiting for slow nodes to confirm a release.
+    ///
+    /// See [`KeyStateMachine::skip_slow_nodes`].
     pub(super) fn skip_slow_nodes(&self) {
         let mut actions = Vec::new();
         self.state.lock().machine.skip_slow_nodes(&mut actions);

@@ -30,8 +30,9 @@ pub(super) use in_flight_renewals::InFlightRenewals;
 pub(crate) use key_operation_driver::KeyNodeGroups;
 pub(crate) use request_execution::{LeaseRequest, RunningLeaseRequest};
 
-/// The exclusive upper bound of the random number that goes into a lease's new lock value when the
-/// lease moves to a new lock ID. The value has room for 16 digits.
+/// The exclusive upper bound of the random number in an adopted lease's lock value.
+///
+/// Adoption moves a lease to a new lock ID and value. The value has room for 16 digits.
 const ADOPTION_TRY_LIMIT: u128 = 10_u128.pow(16);
 
 /// The result of releasing a lease.
@@ -225,11 +226,11 @@ impl Coordinator {
         run.status(run.verdict().await, context.received)
     }
 
-    /// Guesses how many times in a row a lock was passed directly to a waiter, for a lease that is
-    /// not cached.
+    /// Returns a random substitute for the number of consecutive handovers of an uncached lease.
     ///
-    /// Returns `handover_limit` once in `handover_limit + 1` calls on average, and otherwise 0.
-    /// Other proxies then get the lock as often as they would with an exact count.
+    /// A handover passes a lock directly to a waiter. The result is `handover_limit` once in
+    /// `handover_limit + 1` calls on average, and otherwise 0. Other proxies then get the lock as
+    /// often as they would with an exact count.
     fn random_handover_count(&self) -> u32 {
         let limit = self.settings.handover_limit;
         if self.env.random().is_multiple_of(u64::from(limit) + 1) { limit } else { 0 }
@@ -243,8 +244,9 @@ impl Coordinator {
             .map_or(Ttl::LONGEST.as_millis(), ceil_millis)
     }
 
-    /// Builds the operation that stores a tombstone, which records that the lease `value` on the
-    /// Redis key `key` has ended.
+    /// Builds the operation that stores a tombstone for the lease `value` on `key`.
+    ///
+    /// A tombstone records that a lease has ended.
     ///
     /// The tombstone lasts twice as long as the longest lease, because an in-flight renewal can
     /// extend a leftover copy of the lease once.
@@ -257,7 +259,7 @@ impl Coordinator {
     }
 }
 
-/// Returns the idempotency hash for moving a lease to a new lock ID.
+/// Returns the hash that identifies a request to move this lease to a new lock ID.
 ///
 /// The hash depends only on the lease's `value`, so every attempt has the same one.
 fn adoption_request_hash(value: &LockValue) -> u128 {

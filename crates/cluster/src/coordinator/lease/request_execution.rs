@@ -44,8 +44,9 @@ impl LeaseRequest<'_> {
         matches!(self, Self::Revoke | Self::Delete | Self::Release(..))
     }
 
-    /// Converts this request to the operation on a single key of `lease`. `key` is that key's lock
-    /// ID, and `index` is its position in the lease.
+    /// Returns the operation that this request performs on one key of `lease`.
+    ///
+    /// `key` is a lock ID for that key alone, and `index` is the key's position in the lease.
     fn operation(
         self,
         lease: &LockId,
@@ -118,8 +119,7 @@ impl RunningLeaseRequest {
         }
     }
 
-    /// Waits until every key has reached a quorum, waits as long again, and then stops waiting for
-    /// the remaining nodes.
+    /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum.
     async fn skip_slow_nodes(&self) -> Infallible {
         let env = &self.first.serving.env;
         env.sleep_until(self.started + MIN_QUORUM_TIME).await;
@@ -224,16 +224,16 @@ impl RunningLeaseRequest {
         Ok(status(true, validity))
     }
 
-    /// Returns the error for a lease check that found the lease but could not confirm that it has
-    /// any time left.
+    /// Returns the error for a check that found the lease but no remaining validity.
     pub(crate) fn no_time_confirmed(&self) -> NoQuorum {
         self.first.serving.no_quorum_for(
             "a quorum stores the lease, but for less time than the check took; retry",
         )
     }
 
-    /// Returns whether the lease was downgraded: the nodes reported a key as shared that the lock
-    /// ID lists as exclusive.
+    /// Returns whether the lease was downgraded from exclusive to shared.
+    ///
+    /// That is the case if the nodes report a key as shared that the lock ID lists as exclusive.
     pub(crate) fn is_downgraded(&self) -> bool {
         self.keys().any(|key| key.id.mode == HoldMode::Exclusive && is_shared(key))
     }
@@ -283,7 +283,7 @@ impl RunningLeaseRequest {
         }
         let (took_ms, ttl_ms) = (ceil_millis(spent.elapsed), ttl.as_millis());
         coordinator.no_quorum_for(&format!(
-            "the renewal took {took_ms} ms, which leaves no validity of its {ttl_ms} ms TTL; \
+            "the renewal took {took_ms} ms, so no usable time is left of its {ttl_ms} ms TTL; \
              retry, or use a longer TTL"
         ))
     }
@@ -307,8 +307,10 @@ fn is_shared(key: &KeyOperationDriver) -> bool {
     key.inspect(KeyStateMachine::verdict).is_some_and(|verdict| verdict.is_shared)
 }
 
-/// Returns whether an older proxy version has moved the lease to a new lock ID. Such versions
-/// replace the secret in the lock value, so the lease otherwise appears to be missing.
+/// Returns whether an older proxy version has moved the lease to a new lock ID.
+///
+/// Those versions replace the secret in the lock value. Without this check, the lease would appear
+/// to be missing.
 fn is_adopted_by_older_proxy(key: &KeyOperationDriver) -> bool {
     let request = adoption_request_hash(&key.id.value);
     let value = |reply: &Reply| match reply {

@@ -128,8 +128,10 @@ impl NodeLockScan<'_> {
         Self { cursor: Some(format!("={}", lua_scripts::pack(keys)).into()), ..self }
     }
 
-    /// Runs the scan to its end and adds the locks to `page`. Returns proof that the node was
-    /// allowed to vote throughout the scan, or `None` if it was not.
+    /// Runs the scan to its end and adds the locks to `page`.
+    ///
+    /// Returns the node's membership proof, or `None` if it could not vote at some point during the
+    /// scan.
     async fn fill(
         mut self,
         page: &mut NodeLockPage,
@@ -187,8 +189,7 @@ impl Coordinator {
         self.list_for(spec, |_| self).await
     }
 
-    /// Returns one page of held locks, and looks up each lock's details in the coordinator that
-    /// handles it.
+    /// Returns one page of held locks, with details that other coordinators supply.
     ///
     /// `shard_for` maps a lock name to the coordinator that knows the lock's fencing token and
     /// waiter count.
@@ -223,9 +224,10 @@ impl Coordinator {
         Ok(LockListPage { held, next_after: page.next_after })
     }
 
-    /// Scans every node and returns one page of locks per node. Each page starts as a copy of
-    /// `empty`, and `scan_of` starts the node's scan. Fails unless a quorum of voting nodes
-    /// completes its scan.
+    /// Scans every node and returns one page of locks per node.
+    ///
+    /// Each page starts as a copy of `empty`, and `scan_of` starts a node's scan. Fails unless a
+    /// quorum of voting nodes completes its scan.
     async fn scan_all_nodes<'a>(
         &'a self,
         empty: &NodeLockPage,

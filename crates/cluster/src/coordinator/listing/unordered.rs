@@ -92,8 +92,7 @@ impl Coordinator {
         }
     }
 
-    /// Reads from all nodes the keys that a scan step found on one node. Returns the locks that
-    /// might be held.
+    /// Checks one node's scan results against all nodes, and returns the locks that might be held.
     async fn resolve_batch(
         &self,
         step: ScanBatch,

@@ -17,8 +17,9 @@ use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
 use crate::node::lua_scripts::HoldCopyCondition;
 
-/// The stage that a node's quarantine (its waiting period after data loss) has reached when long
-/// holds are copied to the node.
+/// Whether a node is still in quarantine when long holds are copied to it.
+///
+/// Quarantine is the period after data loss during which the node cannot vote.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum QuarantineStage {
     /// The quarantine is in progress, so leases that the node lost might still be valid.
@@ -36,9 +37,10 @@ impl NodeRecovery {
             .fold(NodeSet::default(), NodeSet::with)
     }
 
-    /// Starts copying the long holds to each newly quarantined node. Repeats the copy whenever the
-    /// set of reachable nodes changes, because the nodes that still have the holds might lose their
-    /// data next.
+    /// Starts copying the long holds to each newly quarantined node.
+    ///
+    /// The nodes that still have the holds might lose their data next. The copy is therefore
+    /// repeated whenever the set of reachable nodes changes.
     pub(super) fn save_holds(self: &Arc<Self>) {
         if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")]
             .contains(&true)
@@ -68,8 +70,9 @@ impl NodeRecovery {
         }
     }
 
-    /// Copies the long holds to a node whose quarantine has ended. Otherwise the nodes that lost
-    /// their data would outvote the ones that kept it.
+    /// Copies the long holds to a node whose quarantine has ended.
+    ///
+    /// Without the copy, the nodes that lost a hold would outvote the ones that kept it.
     pub(super) async fn restore_holds(
         &self,
         recovering: &RecoveringNode,
@@ -79,7 +82,7 @@ impl NodeRecovery {
             let link = &self.links[recovering.node];
             link.on_holds_restored(restored);
             warn!(node = %link.address(), holds = restored, "restored long holds without a quorum \
-                after a quarantine; check `redlockd list` for holds that had been cancelled");
+                after a quarantine; cancelled holds may have reappeared, so check `redlockd list`");
         }
         Ok(())
     }

@@ -59,11 +59,9 @@ pub struct NodeRecovery {
 #[derive(Default)]
 struct RecoveryProgress {
     busy: AtomicBool,
-    /// The ID of the last recovery that extended the node's lock TTLs, and the time at which the
-    /// extension finished.
+    /// The latest extension of the node's lock TTLs: its recovery ID and when it finished.
     extension: Mutex<Option<(Arc<str>, Instant)>>,
-    /// The ID of the last recovery during which long holds were copied to this node, and the nodes
-    /// that they were read from.
+    /// The latest copy of long holds to this node: its recovery ID and the source nodes.
     saved_holds: Mutex<Option<(Arc<str>, NodeSet)>>,
     /// The last error that was logged, used to suppress repeats.
     last_error: Mutex<Option<NodeErrorKind>>,
@@ -231,8 +229,7 @@ impl NodeRecovery {
         Ok(Some(locks))
     }
 
-    /// Returns the upper bound on issued fencing tokens that a recovering node must store before it
-    /// votes.
+    /// Returns the fencing token high-water mark that a recovering node must store before it votes.
     ///
     /// This is the end of the latest token block that any node reported, and at least `least_us`.
     /// If a majority of the nodes lost data, `least_us` is the current Unix time in microseconds.
@@ -310,9 +307,10 @@ impl NodeRecovery {
         Ok(())
     }
 
-    /// Handles a Redis ACL error that prevents restoring the locks under another proxy's key
-    /// `prefix`. Recovery then waits until those locks have expired instead. Returns any other
-    /// `outcome` unchanged.
+    /// Waits for another proxy's locks to expire if the Redis ACL prevents restoring them.
+    ///
+    /// `prefix` is that proxy's key prefix. Any `outcome` other than such an ACL error is returned
+    /// unchanged.
     async fn outlast_if_denied<T: Default>(
         &self,
         recovering: &RecoveringNode,
@@ -333,9 +331,10 @@ impl NodeRecovery {
         Ok(T::default())
     }
 
-    /// Copies a migration's ballot (the record of whether it commits or aborts) to the recovering
-    /// node. Copies nothing unless every source node has the ballot, because the copy might
-    /// otherwise be older than the ballot that the node lost.
+    /// Copies a migration's commit-or-abort ballot to the recovering node.
+    ///
+    /// Copies nothing unless every source node has the ballot. The copy might otherwise be older
+    /// than the ballot that the node lost.
     async fn copy_ballot(
         &self,
         recovering: &RecoveringNode,
@@ -432,11 +431,10 @@ impl NodeRecovery {
     }
 }
 
-/// Checks that a source node has recorded the recovering node's new incarnation ID, which changes
-/// with each data loss.
+/// Checks that a source node has recorded the recovering node's latest data loss.
 ///
-/// Otherwise the source node's vote could still form a quorum with a vote that the recovering node
-/// cast before it lost its data.
+/// Each data loss gives a node a new incarnation ID. If the source node lacked that ID, its vote
+/// could still form a quorum with a vote that the recovering node cast before it lost its data.
 fn verify_source(
     recovering: &RecoveringNode,
     metadata: Option<ReplyMetadata>,

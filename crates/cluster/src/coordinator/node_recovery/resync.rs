@@ -1,5 +1,7 @@
-//! Performs a resync: copies the tombstones and locks from healthy nodes (the source nodes) to a
-//! recovering node (protocol section 6).
+//! Copies locks from healthy nodes to a recovering node (protocol section 6).
+//!
+//! The copy is called a resync, and the healthy nodes are its source nodes. It includes the
+//! tombstones, which record ended leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,9 +63,10 @@ const TOMBSTONE_PAGE_SIZE: usize = 500;
 /// The number of shared holders per page in `lua/scan.lua`.
 const HOLDER_PAGE_SIZE: usize = 500;
 
-/// The maximum number of lock values in a batch for which the writes to the recovering node are
-/// computed on the async thread. Larger batches use a blocking thread, so that a large shared lock
-/// does not delay requests.
+/// The maximum number of lock values that a batch processes on the async thread.
+///
+/// For a larger batch, a blocking thread computes the writes to the recovering node, so that a
+/// large shared lock does not delay requests.
 const MAX_INLINE_VALUES: usize = 2_000;
 
 /// The result of one scan step: the next cursor and the locks found.
@@ -74,8 +77,10 @@ pub(super) struct Resync<'a> {
     recovery: &'a NodeRecovery,
     recovering: &'a RecoveringNode,
     sources: NodeSet,
-    /// The incarnation ID of each source node that has replied. It must not change during the
-    /// resync, because a scan that continues after the node has lost data could miss entries.
+    /// The incarnation ID of each source node that has replied, used to detect data loss.
+    ///
+    /// An ID must not change during the resync. A scan that continues after its node has lost data
+    /// could miss entries.
     incarnations: Mutex<BTreeMap<NodeIndex, ScanEligibility>>,
     /// The quorum of the node list at the start of the resync.
     quorum: Quorum,
@@ -146,8 +151,9 @@ impl<'a> Resync<'a> {
         Ok(locks)
     }
 
-    /// Copies each source node's tombstones and index of long holds to the recovering node. Returns
-    /// the tombstones, and adds the index entries to `holds`.
+    /// Copies each source node's tombstones to the recovering node, and returns them.
+    ///
+    /// Also copies each node's index of long holds, and adds its entries to `holds`.
     async fn copy_tombstones(&self, holds: &mut HoldIndex) -> Result<Tombstones, RecoveryError> {
         let mut tombstones = Tombstones::default();
         for source in self.sources.iter() {
@@ -168,8 +174,9 @@ impl<'a> Resync<'a> {
         Ok(tombstones)
     }
 
-    /// Copies a source node's index of long holds to the recovering node. Adds the index entries
-    /// for ended holds to `tombstones`, and the other entries to `holds`.
+    /// Copies a source node's index of long holds to the recovering node.
+    ///
+    /// Adds the entries for ended holds to `tombstones`, and the other entries to `holds`.
     async fn copy_hold_index(
         &self,
         source: NodeIndex,

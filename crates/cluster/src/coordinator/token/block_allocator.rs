@@ -130,7 +130,7 @@ fn has_matching_quorum(answers: &TokenBlockReplies, accepts: fn(&Reply) -> bool)
     answers.has_quorum(|answer| answer.as_ref().is_some_and(|(reply, _)| accepts(reply)))
 }
 
-/// A collector of the nodes' replies to a read or reservation of a token block.
+/// The nodes' replies to a request that reads or reserves a block of fencing tokens.
 ///
 /// It finishes once a quorum of replies is accepted, or all nodes have replied or timed out.
 struct TokenBlockReplyCollector {

@@ -49,12 +49,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before the counter is queried again after an error.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long to keep retrying after connection errors, once the proxy has started reconnecting to
-/// the counter server.
+/// How long connection errors are retried after a reconnect to the counter server starts.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
-/// The number of fencing tokens that the test-only injected bug `token-before-quorum` fetches in
-/// advance.
+/// The number of fencing tokens to prefetch when a test injects the `token-before-quorum` bug.
 const MUTANT_SPARE_TOKENS: usize = 8;
 
 /// A fencing token from the counter server, with the token block that it belongs to.
@@ -98,8 +96,9 @@ pub struct CounterServerClient {
 #[derive(Default)]
 struct TokenRequestQueue {
     waiting: VecDeque<Arc<dyn TokenReceiver>>,
-    /// Whether a pending token request will also serve the grants in `waiting`, so that a new grant
-    /// need not send its own request.
+    /// Whether a token request is pending that will also serve the grants in `waiting`.
+    ///
+    /// If so, a new grant need not send its own request.
     in_flight: bool,
     /// Whether token requests must be sent one at a time, because one of them has to be retried.
     ///
@@ -395,8 +394,9 @@ impl CounterServerClient {
         }
     }
 
-    /// Puts `receivers` back at the front of the queue when their token request must be retried and
-    /// other requests may be in flight.
+    /// Puts `receivers` back at the front of the queue to retry their token request.
+    ///
+    /// Used when other requests may be in flight.
     fn requeue(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>) {
         let was_in_flight = {
             let mut queue = self.queue();
@@ -409,8 +409,7 @@ impl CounterServerClient {
         }
     }
 
-    /// Sends the next token request once the previous one, which was blocking the queue, has
-    /// finished.
+    /// Ends a token request that the queue was waiting for, and sends the next one.
     fn finish_request(self: &Arc<Self>) {
         self.queue().needs_retry = false;
         self.send_request();
@@ -466,8 +465,9 @@ fn tokens_to_request(receivers: &[Arc<dyn TokenReceiver>]) -> usize {
 /// An in-flight request for a batch of tokens.
 struct TokenRequest {
     fence: Arc<CounterServerClient>,
-    /// The grants that wait for these fencing tokens, in the order in which they reached their
-    /// quorums. Empty after the first reply.
+    /// The grants that wait for these fencing tokens. Empty after the first reply.
+    ///
+    /// They are ordered by when they reached a quorum.
     receivers: Mutex<Vec<Arc<dyn TokenReceiver>>>,
     /// Whether later token requests may be sent before this one gets its reply.
     overlaps: AtomicBool,
