@@ -191,8 +191,9 @@ fn open_tls(front_ends: &FrontEndConfig) -> Result<[Option<Arc<ServerTls>>; 2], 
     Ok([api_tls, admin_tls])
 }
 
-/// Creates the status page service, which accepts requests for the configured host names and for
-/// `host`.
+/// Creates the status page service.
+///
+/// It accepts requests for the names in `page_hosts` and for `host`, this machine's host name.
 fn status_pages(
     config: &Config,
     api: &Api,
@@ -257,7 +258,10 @@ async fn notify_when_ready(coordinator: Arc<NodeGroupRouter>, ready: oneshot::Se
     let _ = ready.send(());
 }
 
-/// Periodically updates the gRPC health status, compacts histograms and runs maintenance.
+/// Runs the proxy's periodic tasks.
+///
+/// They update the gRPC health status, compact histograms and run each coordinator's maintenance,
+/// such as removing expired leases from its cache.
 async fn run_housekeeping(
     coordinator: Arc<NodeGroupRouter>,
     registry: Arc<Registry>,
