@@ -349,7 +349,8 @@ pub const KEYS: &[Key] = &[
         "limits.max_hold",
         "35d",
         ConfigValueKind::Text,
-        "Maximum time for which a long hold keeps a lock unavailable, 0s to 400d. 0s disables long holds",
+        "Longest time for which a client can reserve a lock without renewing it (a long hold), 0s to \
+         400d. 0s disables long holds",
     ),
     key(
         "limits.max_inflight",

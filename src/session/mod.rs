@@ -50,7 +50,7 @@ pub use state::{
     LeaseAtRisk, Response, SessionEndReason, SessionEvent, SessionLeaseInfo, SessionOutbox,
 };
 use state::{LeaseMap, SharedSessionState};
-use throttle::RenewalAndReleaseLimiter;
+use throttle::BackgroundWorkLimiter;
 
 #[doc(hidden)]
 pub use crate::compat::aliases::session::*;
@@ -208,7 +208,7 @@ pub struct SessionManager {
     epoch: Instant,
     tasks: TaskTracker,
     risks: AtRiskLeaseTracker,
-    throttle: RenewalAndReleaseLimiter,
+    throttle: BackgroundWorkLimiter,
 }
 
 #[derive(Default)]
@@ -239,7 +239,7 @@ impl SessionManager {
             epoch,
             tasks: TaskTracker::new(),
             risks: AtRiskLeaseTracker::default(),
-            throttle: RenewalAndReleaseLimiter::default(),
+            throttle: BackgroundWorkLimiter::default(),
         })
     }
 
@@ -326,7 +326,7 @@ struct ResumedSessionLeases {
 
 /// An unfinished request to move an existing lease into this session, with the data needed to
 /// process its result.
-struct PendingLeaseMove {
+struct PendingAdoption {
     asked: PendingRequest,
     guard: RequestGuard,
     started: Instant,
@@ -380,7 +380,7 @@ enum CompletedOperation {
         guard: RequestGuard,
         why: AuditWriteError,
     },
-    PendingLeaseMove(PendingLeaseMove, Result<LeaseStatus, NoQuorum>),
+    PendingAdoption(PendingAdoption, Result<LeaseStatus, NoQuorum>),
     Renewed(PendingRenewal, Result<LeaseStatus, NoQuorum>),
     Released {
         lease: LeaseNumber,

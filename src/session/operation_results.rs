@@ -13,7 +13,7 @@ use redlockd_engine::renewal_schedule::RenewalBlocker;
 
 use super::state::{PendingEvent, SessionLease};
 use super::{
-    CompletedOperation, PendingLeaseMove, PendingRenewal, PendingRequest, RequestError, Session,
+    CompletedOperation, PendingAdoption, PendingRenewal, PendingRequest, RequestError, Session,
     SessionEvent, SessionPhase,
 };
 use crate::admission::RequestGuard;
@@ -30,7 +30,7 @@ impl Session {
                 self.fail(asked.seq, RequestError::Unwritten(why));
                 self.finish_request(Some((asked, guard)), RequestOutcome::Unavailable);
             }
-            CompletedOperation::PendingLeaseMove(adopted, answer) => {
+            CompletedOperation::PendingAdoption(adopted, answer) => {
                 self.on_adopted(adopted, answer)
             }
             CompletedOperation::Renewed(renewal, answer) => self.on_renewed(renewal, answer),
@@ -68,10 +68,10 @@ impl Session {
 
     pub(super) fn on_adopted(
         &mut self,
-        adopted: PendingLeaseMove,
+        adopted: PendingAdoption,
         answer: Result<LeaseStatus, NoQuorum>,
     ) {
-        let PendingLeaseMove {
+        let PendingAdoption {
             asked: PendingRequest { seq, received },
             mut guard,
             started,

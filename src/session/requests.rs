@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::state::SessionLease;
 use super::{
     CompletedOperation, InvalidField, KEEP_FOR_UNSUPPORTED, LeaseNumber, MAX_LEASES,
-    MAX_PENDING_REQUESTS, PendingLeaseMove, PendingRenewal, PendingRequest, RequestError, Seq,
+    MAX_PENDING_REQUESTS, PendingAdoption, PendingRenewal, PendingRequest, RequestError, Seq,
     Session, SessionEvent,
 };
 use crate::admission::{LimitedResource, RequestGuard};
@@ -156,8 +156,8 @@ impl Session {
             let mut adoption = coordinator.adoption(id, ttl, attempt);
             let answer = coordinator.adopt(&mut adoption, asked.received).await;
             let (before, id) = (adoption.old, adoption.new);
-            CompletedOperation::PendingLeaseMove(
-                PendingLeaseMove {
+            CompletedOperation::PendingAdoption(
+                PendingAdoption {
                     asked,
                     guard,
                     started,

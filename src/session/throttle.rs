@@ -27,7 +27,7 @@ const MAX_STARTING_RELEASES: usize = 8;
 const RELEASE_START_PERIOD: Duration = Duration::from_millis(2);
 
 /// Concurrency limits for background renewals and releases, shared by all sessions of a proxy.
-pub(super) struct RenewalAndReleaseLimiter {
+pub(super) struct BackgroundWorkLimiter {
     /// The semaphore that limits concurrent background renewals.
     ///
     /// Releases use a separate semaphore, so that they cannot delay renewals.
@@ -36,7 +36,7 @@ pub(super) struct RenewalAndReleaseLimiter {
     starting_releases: Semaphore,
 }
 
-impl Default for RenewalAndReleaseLimiter {
+impl Default for BackgroundWorkLimiter {
     fn default() -> Self {
         // One node batch each, so that the next batch is ready when a node finishes the current
         // one.
@@ -48,7 +48,7 @@ impl Default for RenewalAndReleaseLimiter {
     }
 }
 
-impl RenewalAndReleaseLimiter {
+impl BackgroundWorkLimiter {
     /// Runs a background lock release, after waiting until the concurrency limits allow it.
     pub(super) async fn release<T>(
         &self,
@@ -102,8 +102,7 @@ mod tests {
 
     /// Returns the peak number of concurrent releases if each takes `ms` milliseconds.
     async fn peak_concurrency(ms: u64) -> usize {
-        let (throttle, now, peak) =
-            (RenewalAndReleaseLimiter::default(), Cell::new(0), Cell::new(0));
+        let (throttle, now, peak) = (BackgroundWorkLimiter::default(), Cell::new(0), Cell::new(0));
         let release = async || {
             now.set(now.get() + 1);
             peak.set(peak.get().max(now.get()));

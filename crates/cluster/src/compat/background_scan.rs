@@ -6,15 +6,15 @@ use redlockd_engine::lock_summary::ScannedLock;
 use crate::coordinator::background_scan::ScanConsumer;
 
 /// An adapter that passes the locks found on the first scanned node to a callback.
-pub(super) struct FirstNodeRows<F>(Mutex<F>);
+pub(super) struct FirstNodeScanAdapter<F>(Mutex<F>);
 
-impl<F> FirstNodeRows<F> {
+impl<F> FirstNodeScanAdapter<F> {
     pub(super) fn new(on_rows: F) -> Self {
         Self(Mutex::new(on_rows))
     }
 }
 
-impl<F: FnMut(Vec<ScannedLock>, u64)> ScanConsumer for FirstNodeRows<F> {
+impl<F: FnMut(Vec<ScannedLock>, u64)> ScanConsumer for FirstNodeScanAdapter<F> {
     fn add_rows(&self, rows: Vec<ScannedLock>, asked_ms: u64, is_first_node: bool) {
         if is_first_node {
             self.0.lock()(rows, asked_ms);

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::background_scan::FirstNodeRows;
+use super::background_scan::FirstNodeScanAdapter;
 use crate::coordinator::acquire::grant::Grant;
 use crate::coordinator::acquire::request::{AcquireFailure, AcquireSpec, LeaseRequestContext};
 use crate::coordinator::client_activity::ClientActivity;
@@ -123,7 +123,9 @@ impl Coordinator {
         started: Instant,
         on_rows: impl FnMut(Vec<ScannedLock>, u64),
     ) -> Result<(), String> {
-        self.scan_in_background(rotation, started, &FirstNodeRows::new(on_rows)).await.map(drop)
+        self.scan_in_background(rotation, started, &FirstNodeScanAdapter::new(on_rows))
+            .await
+            .map(drop)
     }
 
     #[doc(hidden)]
@@ -221,7 +223,9 @@ impl NodeGroupRouter {
         started: Instant,
         on_rows: impl FnMut(Vec<ScannedLock>, u64),
     ) -> Result<(), String> {
-        self.scan_in_background(rotation, started, &FirstNodeRows::new(on_rows)).await.map(drop)
+        self.scan_in_background(rotation, started, &FirstNodeScanAdapter::new(on_rows))
+            .await
+            .map(drop)
     }
 
     #[doc(hidden)]

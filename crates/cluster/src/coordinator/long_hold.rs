@@ -132,15 +132,15 @@ pub(crate) async fn extend(
 /// A node's refusal contains only the holder's label. Reading the holder's reason costs two more
 /// round trips, so the proxy does that only if such a hold is likely. Names can collide in the
 /// cache, so both false positives and false negatives occur.
-pub(super) struct RecentlyHeldNames([AtomicU32; 256]);
+pub(super) struct LongHoldHintCache([AtomicU32; 256]);
 
-impl Default for RecentlyHeldNames {
+impl Default for LongHoldHintCache {
     fn default() -> Self {
         Self(std::array::from_fn(|_| AtomicU32::new(0)))
     }
 }
 
-impl RecentlyHeldNames {
+impl LongHoldHintCache {
     fn slot(&self, name: &LockName) -> (&AtomicU32, u32) {
         let hash = crc32fast::hash(name.as_str().as_bytes());
         (&self.0[hash as usize % self.0.len()], hash | 1)

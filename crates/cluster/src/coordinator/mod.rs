@@ -114,7 +114,7 @@ pub struct Coordinator {
     /// The state that lets another coordinator take over when the node addresses change.
     replacement: Replacement,
     lease_cache: Arc<LeaseCache>,
-    hold_hints: long_hold::RecentlyHeldNames,
+    hold_hints: long_hold::LongHoldHintCache,
     /// The number of long holds (lock keys that outlive their lease) that this coordinator has
     /// granted or deleted.
     hold_changes: AtomicU32,
@@ -232,7 +232,7 @@ impl Coordinator {
             replacement: Replacement::new(&draining),
             draining,
             lease_cache,
-            hold_hints: long_hold::RecentlyHeldNames::default(),
+            hold_hints: long_hold::LongHoldHintCache::default(),
             hold_changes: AtomicU32::new(0),
             next_try_number: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),
             group_routing: OnceLock::new(),

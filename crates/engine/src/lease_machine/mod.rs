@@ -30,7 +30,7 @@ pub use operation::{
     DriverAction, GroupRole, LeaseOperation, LeaseOperationStep, NodeRequest, ReleasedBy,
 };
 pub use operation_result::{Loss, Outcome, Verdict};
-use votes::{GroupDecision, LeaseVotes};
+use votes::{GroupDecision, LeaseReplyTally};
 
 /// One Redis key that a lease has locked, and the groups of nodes that store it.
 #[derive(Clone, Debug)]
@@ -73,12 +73,12 @@ pub struct KeyStateMachine {
     /// The replies to the operation's first request and to its fallback request.
     ///
     /// The steps are [`LeaseOperationStep::Primary`] and [`LeaseOperationStep::Fallback`].
-    votes: LeaseVotes,
+    votes: LeaseReplyTally,
     /// The replies to the latest follow-up request.
     ///
     /// That request either records that the lease has ended ([`LeaseOperationStep::Tombstone`]) or
     /// goes to a migration's destination group ([`LeaseOperationStep::Destination`]).
-    later_votes: Option<Box<LeaseVotes>>,
+    later_votes: Option<Box<LeaseReplyTally>>,
     verdict: Verdict,
     /// Whether a quorum of the group that serves the key has applied the operation.
     is_applied: bool,
@@ -96,7 +96,7 @@ impl KeyStateMachine {
     /// Creates the machine. Call [`Self::start`] next.
     pub fn new(operation: LeaseOperation, entry: LeasedKey) -> Self {
         Self {
-            votes: LeaseVotes::new(entry.serving, operation.ends_lease()),
+            votes: LeaseReplyTally::new(entry.serving, operation.ends_lease()),
             later_votes: None,
             step: Some(LeaseOperationStep::Primary),
             verdict: Verdict::held(
@@ -178,7 +178,7 @@ impl KeyStateMachine {
         self.deciding_votes().report()
     }
 
-    fn deciding_votes(&self) -> &LeaseVotes {
+    fn deciding_votes(&self) -> &LeaseReplyTally {
         self.later_votes
             .as_deref()
             .filter(|_| matches!(self.verdict.outcome, Outcome::Undecided(_)))
@@ -418,7 +418,7 @@ impl KeyStateMachine {
         actions: &mut Vec<DriverAction>,
     ) {
         (self.step, self.later_votes) =
-            (Some(step), Some(Box::new(LeaseVotes::new(quorum, false))));
+            (Some(step), Some(Box::new(LeaseReplyTally::new(quorum, false))));
         actions.push(DriverAction::Send(step, request));
     }
 

@@ -18,7 +18,7 @@ pub(super) enum GroupDecision {
 
 /// The replies of one group to the requests about one lease.
 #[derive(Debug)]
-pub(super) struct LeaseVotes {
+pub(super) struct LeaseReplyTally {
     round: LeaseRound,
     ends_lease: bool,
     /// The number of votes that confirm the lease, or `None` once any other reply has arrived.
@@ -51,7 +51,7 @@ fn copy_ms(reply: &Reply, value: &LockValue) -> Option<u64> {
     }
 }
 
-impl LeaseVotes {
+impl LeaseReplyTally {
     pub(super) fn new(quorum: Quorum, ends_lease: bool) -> Self {
         let round = if ends_lease { LeaseRound::release(quorum) } else { LeaseRound::new(quorum) };
         Self { round, ends_lease, confirmations: Some(0) }

@@ -78,15 +78,15 @@ impl LockHolderQuery {
             .replies
             .replies()
             .filter_map(|reply| stored(reply)?.value.as_deref())
-            .map(PossibleCurrentHolder::Lease);
-        let candidates = std::iter::once(PossibleCurrentHolder::SharedHolders).chain(leases);
+            .map(HolderCandidate::Lease);
+        let candidates = std::iter::once(HolderCandidate::SharedHolders).chain(leases);
         let best = candidates
             .clone()
             .max_by_key(|candidate| self.replies.voters(|reply| candidate.is_in(reply)).count());
         if let Some(held) = best.and_then(|candidate| self.held_by(candidate)) {
             return held;
         }
-        let is_denied = |candidate: PossibleCurrentHolder<'_>| {
+        let is_denied = |candidate: HolderCandidate<'_>| {
             self.replies.has_quorum(|reply| {
                 *reply == Some(Reply::Absent)
                     || (stored(reply).is_some() && !candidate.is_in(reply))
@@ -101,7 +101,7 @@ impl LockHolderQuery {
 
     /// Returns the details of the held lock if a quorum of the nodes reports `candidate` as its
     /// holder.
-    fn held_by(&self, candidate: PossibleCurrentHolder<'_>) -> Option<LockOccupancy> {
+    fn held_by(&self, candidate: HolderCandidate<'_>) -> Option<LockOccupancy> {
         let on_quorum = |number: fn(&StoredLock) -> u64| {
             self.replies
                 .quorum_value(|reply| stored(reply).filter(|_| candidate.is_in(reply)).map(number))
@@ -138,14 +138,14 @@ impl LockHolderQuery {
 
 /// A possible holder of the queried lock.
 #[derive(Clone, Copy)]
-enum PossibleCurrentHolder<'a> {
+enum HolderCandidate<'a> {
     /// The lock's shared holders, taken as a group. Each node reports only the holder whose lease
     /// ends last.
     SharedHolders,
     Lease(&'a [u8]),
 }
 
-impl PossibleCurrentHolder<'_> {
+impl HolderCandidate<'_> {
     fn is_in(self, reply: &Option<Reply>) -> bool {
         stored(reply).is_some_and(|stored| match self {
             Self::SharedHolders => stored.sharers > 0,

@@ -76,14 +76,14 @@ impl SharedHolderQuery {
     /// Returns the shared leases that might still be held, or `None` if too few voters replied.
     ///
     /// A lease is ruled out only if it is missing from a quorum of the nodes.
-    fn possible_holders(&self) -> Option<impl Iterator<Item = HolderCopies>> {
+    fn possible_holders(&self) -> Option<impl Iterator<Item = LeaseCopies>> {
         let (quorum, voters) =
             (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));
         if !quorum.reached(voters.count()) {
             return None;
         }
         let (mut leases, mut guarded) =
-            (BTreeMap::<LeaseSecret, HolderCopies>::new(), NodeSet::default());
+            (BTreeMap::<LeaseSecret, LeaseCopies>::new(), NodeSet::default());
         for node in voters.iter() {
             for stored in self.replies[node].iter().flatten().flatten() {
                 if stored.is_guard() {
@@ -93,7 +93,7 @@ impl SharedHolderQuery {
                     continue;
                 };
                 let Some(identity) = LeaseIdentity::of(value) else { continue };
-                let copies = leases.entry(identity.key).or_insert_with(|| HolderCopies::new(value));
+                let copies = leases.entry(identity.key).or_insert_with(|| LeaseCopies::new(value));
                 copies.value = preferred_value(copies.value.clone(), value.clone());
                 // A node that missed a downgrade still stores the lease as exclusive.
                 copies.is_shared |= stored.sharers > 0;
@@ -103,7 +103,7 @@ impl SharedHolderQuery {
                 }
             }
         }
-        let denials = move |copies: &HolderCopies| {
+        let denials = move |copies: &LeaseCopies| {
             voters.iter().filter(|node| !copies.nodes.has(*node) && !guarded.has(*node)).count()
         };
         Some(
@@ -115,7 +115,7 @@ impl SharedHolderQuery {
 }
 
 /// The copies of one lease on the voting nodes.
-struct HolderCopies {
+struct LeaseCopies {
     value: Arc<[u8]>,
     nodes: NodeSet,
     /// The remaining milliseconds on each of `nodes`.
@@ -123,7 +123,7 @@ struct HolderCopies {
     is_shared: bool,
 }
 
-impl HolderCopies {
+impl LeaseCopies {
     fn new(value: &Arc<[u8]>) -> Self {
         Self {
             value: value.clone(),

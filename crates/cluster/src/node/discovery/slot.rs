@@ -12,7 +12,7 @@ use redlockd_engine::primary_selection::voting_slot;
 
 use super::cluster_members::{ClusterMembers, SlotMap};
 use super::dialer::{Dialer, ServerEndpoint};
-use super::slot_commands::{ABSENT_KEY, SlotCommands, slot_prefix};
+use super::slot_commands::{ABSENT_KEY, SlotCommandRewriter, slot_prefix};
 use crate::node::address::RedisAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::{RECORD_KEY, RespValue, Scripts};
@@ -73,7 +73,7 @@ pub(super) struct SlotNode {
     /// All hash slots that the URL configures as lock nodes, each with its key prefix.
     slots: Vec<(u16, String)>,
     members: ClusterMembers,
-    commands: SlotCommands,
+    commands: SlotCommandRewriter,
     /// The `run_id` of the server on which this slot was seen migrating.
     ///
     /// Cleared once the node's membership record has been invalidated.
@@ -86,7 +86,7 @@ impl SlotNode {
             slot,
             slots: slots.into_iter().map(|slot| (slot, slot_prefix(slot))).collect(),
             members: ClusterMembers::new(seeds),
-            commands: SlotCommands::new(slot, scripts),
+            commands: SlotCommandRewriter::new(slot, scripts),
             migrated_from: Mutex::default(),
         }
     }

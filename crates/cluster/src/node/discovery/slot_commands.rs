@@ -28,7 +28,7 @@ pub fn slot_prefix(slot: u16) -> String {
 }
 
 /// A rewriter that confines Redis commands to one hash slot by prefixing their keys and channels.
-pub(super) struct SlotCommands {
+pub(super) struct SlotCommandRewriter {
     pub prefix: String,
     prelude: String,
     /// Two SHA-1 hashes per Lua script: of the original, and of the script with `prelude`
@@ -36,7 +36,7 @@ pub(super) struct SlotCommands {
     hashes: [(Arc<str>, String); 2],
 }
 
-impl SlotCommands {
+impl SlotCommandRewriter {
     pub(super) fn new(slot: u16, scripts: &Scripts) -> Self {
         let mut prelude = PRELUDE.to_owned();
         if mutant!("slot-scans-keep-the-prefix") {
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn keys_and_channels_get_the_prefix() {
         let scripts = Scripts::with_hasher(fred::util::sha1_hash);
-        let commands = SlotCommands::new(5_000, &scripts);
+        let commands = SlotCommandRewriter::new(5_000, &scripts);
         let encode = |lines: &[&str]| {
             let mut out = Vec::new();
             for line in lines {

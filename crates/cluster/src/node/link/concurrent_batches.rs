@@ -98,9 +98,9 @@ impl<'a> KeysInFlight<'a> {
         let mut keys = FxHashSet::default();
         for op in ops {
             match order_of(op) {
-                RequiredOrder::Any => {}
-                RequiredOrder::PerKey => drop(keys.insert(&**op.key())),
-                RequiredOrder::Total => return None,
+                OrderingConstraint::Any => {}
+                OrderingConstraint::PerKey => drop(keys.insert(&**op.key())),
+                OrderingConstraint::Total => return None,
             }
         }
         Some(Self(keys))
@@ -109,15 +109,15 @@ impl<'a> KeysInFlight<'a> {
     /// Returns whether `op` may be sent before the calls in flight have finished.
     pub(super) fn allows(&self, op: &Op) -> bool {
         match order_of(op) {
-            RequiredOrder::Any => true,
-            RequiredOrder::PerKey => !self.0.contains(&**op.key()),
-            RequiredOrder::Total => false,
+            OrderingConstraint::Any => true,
+            OrderingConstraint::PerKey => !self.0.contains(&**op.key()),
+            OrderingConstraint::Total => false,
         }
     }
 }
 
 /// The ordering constraint between one operation and the others.
-enum RequiredOrder {
+enum OrderingConstraint {
     /// The operation can run in any order.
     Any,
     /// The operation must stay in order with operations on the same key.
@@ -126,15 +126,15 @@ enum RequiredOrder {
     Total,
 }
 
-fn order_of(op: &Op) -> RequiredOrder {
+fn order_of(op: &Op) -> OrderingConstraint {
     // While a node is down, every release stores a tombstone. Only operations that run alone read
     // them.
     if let Operation::AddTombstones { .. } = op.view() {
-        return RequiredOrder::Any;
+        return OrderingConstraint::Any;
     }
     match op {
         // Token requests from different proxies have no order either.
-        Op::Tokens { .. } | Op::Replication { .. } => RequiredOrder::Any,
+        Op::Tokens { .. } | Op::Replication { .. } => OrderingConstraint::Any,
         Op::Acquire { .. }
         | Op::RaiseBucket { .. }
         | Op::Release { .. }
@@ -145,9 +145,9 @@ fn order_of(op: &Op) -> RequiredOrder {
         | Op::Leave { .. }
         | Op::Prolong { .. }
         | Op::Inspect { .. }
-        | Op::Describe { before: None, .. } => RequiredOrder::PerKey,
+        | Op::Describe { before: None, .. } => OrderingConstraint::PerKey,
         // The other operations are rare, and many of them use several keys or change the membership.
-        _ => RequiredOrder::Total,
+        _ => OrderingConstraint::Total,
     }
 }
 
