@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
+use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::address_change::{AddressChangeError, NamedAddress};
 use serde_json::json;
@@ -15,7 +16,7 @@ use super::node_groups::start_group;
 use super::reload::audit_proxy_event;
 use crate::access::authorization::AccessRules;
 use crate::config::stored_settings::differences;
-use crate::config::{Config, ExtraConfig};
+use crate::config::{Config, ExtraConfig, Nodes};
 
 /// The handle that changes the Redis addresses of a running proxy.
 pub(crate) struct AddressReloader {
@@ -47,10 +48,9 @@ impl AddressReloader {
 
     /// Checks that the proxy may switch to the addresses of `next`, without connecting to them.
     pub(crate) fn check(&self, next: &Config) -> Result<(), AddressReloadError> {
-        for (group, Config { nodes, .. }) in self.router.iter().zip(next.each_group()) {
-            let named = nodes.names.into_iter().zip(&nodes.addresses);
-            let named = named.map(|(name, url)| NamedAddress { name, address: url.label().into() });
-            group.check_addresses(&named.collect::<Vec<_>>())?;
+        let configs = self.running.each_group().into_iter().zip(next.each_group());
+        for (group, (old, new)) in self.router.iter().zip(configs) {
+            group.check_addresses(named_addresses(old.nodes), &named_addresses(new.nodes))?;
         }
         Ok(())
     }
@@ -110,4 +110,14 @@ impl AddressReloader {
             vec![("file", json!("config")), ("outcome", outcome)],
         );
     }
+}
+
+/// Returns the name and address of each node. Another database counts as another server.
+fn named_addresses(nodes: Nodes) -> Vec<NamedAddress> {
+    let address = |url: &RedisAddress| match url.database {
+        0 => url.label().into(),
+        database => format!("{}/{database}", url.label()).into(),
+    };
+    let named = nodes.names.into_iter().zip(&nodes.addresses);
+    named.map(|(name, url)| NamedAddress { name, address: address(url) }).collect()
 }

@@ -102,6 +102,9 @@ fn start_shard(
     let membership =
         SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
     membership.set_failover_margin(extra.failover_margin);
+    if previous.is_some() {
+        membership.set_read_only(true);
+    }
     let links: Vec<Arc<NodeLink>> = addresses
         .map(|(i, address)| {
             let handle = MembershipHandle::new(&membership, i);

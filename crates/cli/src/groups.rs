@@ -256,8 +256,12 @@ mod tests {
             max_ttl: seconds(3),
             pinned_max_ttl: seconds(1),
             grant_limit: seconds(2),
-            list_change: Some(PendingChange { waiting_for: "votes".into(), left: None }),
-            max_ttl_change: Some(PendingChange { waiting_for: "leases".into(), left: seconds(4) }),
+            list_change: Some(PendingChange { waiting_for: "votes".into(), ..Default::default() }),
+            max_ttl_change: Some(PendingChange {
+                waiting_for: "leases".into(),
+                left: seconds(4),
+                ..Default::default()
+            }),
             differences: vec!["d".into()],
         };
         assert_json(

@@ -36,6 +36,8 @@ pub enum AddressChangeError {
     OldServerRuns(NamedAddress),
     /// The node's running server would get another name.
     Renamed(NamedAddress),
+    /// None of the listed nodes would remain, although one of them still responds.
+    OtherCluster,
     /// The named node works with the current addresses, but not with the new ones. Also contains
     /// the cause.
     NodeFails(Arc<str>, String),
@@ -57,6 +59,10 @@ impl fmt::Display for AddressChangeError {
                 f,
                 "the server at {address} is the node {name}, but nodes.names gives it another \
                  name; list the names in the order of nodes.urls"
+            ),
+            Self::OtherCluster => f.write_str(
+                "the file has none of the nodes that are in use; to replace a node, keep its name \
+                 in nodes.names, and to move to another cluster, restart the proxy",
             ),
             Self::NodeFails(name, why) => {
                 write!(f, "node {name} does not work with its new URL: {why}")
@@ -97,7 +103,11 @@ pub fn check(
             return Err(AddressChangeError::OldServerRuns(node.clone()));
         }
     }
-    Ok(())
+    let remains = |old: &RunningNode| next.iter().any(|new| new.name == old.node.name);
+    match listed().any(|old| old.responds) && !listed().any(remains) {
+        true => Err(AddressChangeError::OtherCluster),
+        false => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -123,6 +133,7 @@ mod tests {
             Ok(()) => "accepted",
             Err(AddressChangeError::OldServerRuns(_)) => "old server runs",
             Err(AddressChangeError::Renamed(_)) => "renamed",
+            Err(AddressChangeError::OtherCluster) => "other cluster",
             Err(other) => panic!("{other}"),
         }
     }
@@ -157,6 +168,12 @@ mod tests {
         ] {
             assert_eq!(verdict(states, next), "old server runs", "{states} to {next}");
         }
+    }
+
+    #[test]
+    fn a_proxy_does_not_leave_a_running_cluster() {
+        assert_eq!(verdict("v--", "xx yy zz"), "other cluster");
+        assert_eq!(verdict("---", "xx yy zz"), "accepted");
     }
 
     #[test]

@@ -81,3 +81,27 @@ async fn a_slot_that_is_down_fails_every_call() {
     let fault = || drop(cluster.command(0, &["CLUSTER", "DELSLOTS", "5000"]).unwrap());
     assert_all_calls_fail(&cluster, "is down", fault).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_accepts_another_seed_but_not_another_cluster() {
+    let (cluster, other) = (start_cluster(3, 0), start_cluster(3, 0));
+    let url = |cluster: &redlockd::dev::redis_cluster::RedisCluster, seed: usize| {
+        format!("redis+cluster://{}", cluster.members()[seed].address())
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let write =
+        |url: String| std::fs::write(file.path(), format!("nodes.urls = [{url:?}]")).unwrap();
+    write(url(&cluster, 0));
+    let proxy = Proxy::start_with_file(file.path(), &["--nodes-bootstrap", "now"]).await;
+    let _other_proxy = start_proxy(&url(&other, 0), &[]).await;
+    wait_for_voting(&proxy, 3).await;
+    let mut client = proxy.client().await;
+    let held = granted(&mut client, long_lease("held")).await;
+    for (url, logged) in
+        [(url(&other, 0), "leads to another server"), (url(&cluster, 1), "reloaded the Redis")]
+    {
+        write(url);
+        until(logged, || async { proxy.log().contains(logged).then_some(()) }).await;
+        assert!(is_held(&mut client, &held.lock_id).await);
+    }
+}

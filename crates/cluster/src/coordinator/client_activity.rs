@@ -19,7 +19,7 @@ const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum number of idle connections that become active before other tasks get to run.
 const MAX_RESUMES_PER_YIELD: usize = 16;
 
-/// The delay that a newly active connection gets for each one already queued ahead of it.
+/// The time by which each queued connection delays the first read of a newly active one.
 ///
 /// This is an upper bound. It matters when many idle connections become active at once.
 const RESUME_DELAY_PER_CONNECTION: Duration = Duration::from_micros(200);

@@ -23,7 +23,7 @@ use redlockd_engine::validity::ceil_millis;
 use super::fanout::{ReplyWithMetadata, ask};
 use super::lease_metadata::{delete_metadata, metadata_key};
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::{HoldCopyCondition, pack};
+use crate::node::lua_scripts::{CopyPrecondition, pack};
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op};
 
@@ -246,7 +246,7 @@ impl<'a> HoldStore<'a> {
                 self.ask_all(Op::update_hold_index(&index_updates)).await;
             }
             let copied = self
-                .copy_to_quorum(self, &keys, &readings, &goals, &HoldCopyCondition::Always)
+                .copy_to_quorum(self, &keys, &readings, &goals, &CopyPrecondition::Always)
                 .await;
             // One blocked hold must not keep the later ones from being repaired.
             for result in join_all(left).await.into_iter().chain([copied]) {
@@ -298,7 +298,7 @@ impl<'a> HoldStore<'a> {
         keys: &[Key],
         readings: &[LockValuesByNode<'_>],
         goals: &[DesiredHoldState<'_>],
-        condition: &HoldCopyCondition,
+        condition: &CopyPrecondition,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let outcomes = self.copy(source, self.nodes, keys, readings, goals, condition).await;
         match outcomes
@@ -327,7 +327,7 @@ impl<'a> HoldStore<'a> {
         keys: &[Key],
         readings: &[LockValuesByNode<'_>],
         goals: &[DesiredHoldState<'_>],
-        condition: &HoldCopyCondition,
+        condition: &CopyPrecondition,
     ) -> Vec<HoldReplicationResult> {
         let copies = keys.iter().zip(readings).zip(goals);
         let outcomes =
@@ -350,7 +350,7 @@ impl<'a> HoldStore<'a> {
         key: &Key,
         reading: &LockValuesByNode<'_>,
         goal: &DesiredHoldState<'_>,
-        condition: &HoldCopyCondition,
+        condition: &CopyPrecondition,
     ) -> HoldReplicationResult {
         let write = |node| match reading.step(node, goal) {
             NodeHoldUpdate::Keep => None,

@@ -58,26 +58,26 @@ impl GroupVersions {
 }
 
 impl NodeGroup {
-    fn named_nodes(&self) -> impl Iterator<Item = (NamedAddress, ServerStatusSnapshot)> {
-        self.node_names()
-            .into_iter()
-            .zip(self.nodes())
-            .map(|(name, server)| (NamedAddress { name, address: server.address.clone() }, server))
-    }
-
-    fn running_nodes(&self) -> Vec<RunningNode> {
+    /// Checks that this group may switch from the node addresses `current` to `next`, without
+    /// connecting to them.
+    #[doc(hidden)]
+    pub fn check_addresses(
+        &self,
+        current: Vec<NamedAddress>,
+        next: &[NamedAddress],
+    ) -> Result<(), AddressChangeError> {
         let running = |(node, server): (NamedAddress, ServerStatusSnapshot)| RunningNode {
             node,
             responds: matches!(server.status.reach, Reachability::Up | Reachability::Unfit(_)),
             votes: server.condition().0 == ServerHealth::Up,
         };
-        self.named_nodes().map(running).collect()
+        let running: Vec<RunningNode> =
+            current.into_iter().zip(self.nodes()).map(running).collect();
+        address_change::check(self.quorum(), &running, next)
     }
 
-    /// Checks that this group may switch to the node addresses `next`, without connecting to them.
-    #[doc(hidden)]
-    pub fn check_addresses(&self, next: &[NamedAddress]) -> Result<(), AddressChangeError> {
-        address_change::check(self.quorum(), &self.running_nodes(), next)
+    fn named_nodes(&self) -> impl Iterator<Item = (Arc<str>, ServerStatusSnapshot)> {
+        self.node_names().into_iter().zip(self.nodes())
     }
 
     fn ready(&self) -> Result<(), Vec<String>> {
@@ -86,18 +86,23 @@ impl NodeGroup {
 
     /// Checks that switching from `old` to this group would lose no working node, and no quorum.
     fn check_works_like(&self, old: &Self) -> Result<(), AddressChangeError> {
-        let voters: Vec<RunningNode> =
-            old.running_nodes().into_iter().filter(|old| old.votes).collect();
-        for (node, server) in self.named_nodes() {
-            let Some(voter) = voters.iter().find(|old| old.node.name == node.name) else {
+        let run_id = |server: &ServerStatusSnapshot| Some(server.status.probe.clone()?.run_id);
+        for (name, before) in old.named_nodes() {
+            let Some((_, server)) = self.named_nodes().find(|(other, _)| *other == name) else {
                 continue;
             };
-            let (health, why) = server.condition();
-            // A server at a new address needs a resync before it votes.
-            let is_resyncing = health == ServerHealth::Quarantined && voter.node != node;
-            if health != ServerHealth::Up && !is_resyncing {
-                return Err(AddressChangeError::NodeFails(node.name, why));
-            }
+            let why = match (server.condition(), server.address == before.address) {
+                _ if before.condition().0 != ServerHealth::Up => continue,
+                // A server at a new address needs a resync before it votes.
+                ((ServerHealth::Up | ServerHealth::Quarantined, _), false) => continue,
+                ((ServerHealth::Up, _), true) if run_id(&server) == run_id(&before) => continue,
+                // A cluster or Sentinel URL gives its nodes the same addresses on any servers.
+                ((ServerHealth::Up, _), true) => {
+                    "it leads to another server, while the current one still runs".to_owned()
+                }
+                ((_, why), _) => why,
+            };
+            return Err(AddressChangeError::NodeFails(name, why));
         }
         match old.ready() {
             Ok(()) => self.ready().map_err(AddressChangeError::NotReady),
@@ -132,7 +137,8 @@ impl NodeGroupRouter {
         }
         versions.push(next);
         for (old, new) in old.shards.iter().zip(&versions.current().shards) {
-            old.membership.iter().for_each(|membership| membership.stop_writing());
+            old.membership.iter().for_each(|membership| membership.set_read_only(true));
+            new.membership.iter().for_each(|membership| membership.set_read_only(false));
             old.coordinator.replace_with(&new.coordinator);
         }
         let replaced: Vec<_> = old.coordinators().map(Arc::clone).collect();

@@ -14,7 +14,7 @@ use redlockd_engine::validity::ceil_millis;
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, routing_error};
 use crate::coordinator::{Coordinator, NoQuorum};
-use crate::node::lua_scripts::HoldCopyCondition;
+use crate::node::lua_scripts::CopyPrecondition;
 
 /// The result of [`NodeGroupRouter::change_hold`].
 #[doc(hidden)]
@@ -96,7 +96,7 @@ async fn write_next_version(
         [DesiredHoldState { hold: Some(hold), witness: None, longest_lease_ms: 0 }],
     );
     let outcomes = store
-        .copy(&store, store.nodes(), &keys, &readings, &goals, &HoldCopyCondition::Always)
+        .copy(&store, store.nodes(), &keys, &readings, &goals, &CopyPrecondition::Always)
         .await;
     match outcomes.into_iter().next() {
         Some(outcome) if group.quorum().reached(outcome.writes) => Ok(HoldChange::Changed(value)),

@@ -27,7 +27,7 @@ use crate::coordinator::hold_repair::{
 use crate::coordinator::holder_queries::LockStatus;
 use crate::coordinator::lease::ReleaseOutcome;
 use crate::coordinator::lock_id::LockId;
-use crate::node::lua_scripts::HoldCopyCondition;
+use crate::node::lua_scripts::CopyPrecondition;
 
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -207,7 +207,7 @@ impl NodeGroupRouter {
                     destination.goal(best.best_copy(), source_decides.then_some(best))
                 }));
             destination
-                .copy_to_quorum(&source, &keys, &readings, &goals, &HoldCopyCondition::Migrating)
+                .copy_to_quorum(&source, &keys, &readings, &goals, &CopyPrecondition::Migrating)
                 .await?;
         }
         // A node that lost data meanwhile may have been resynced before the copies arrived.

@@ -12,7 +12,7 @@ use redlockd_engine::resync_writes::ResyncOp;
 use super::operation_codec::{Operation, WRITE_PROBE};
 use super::{Op, channel_number};
 
-pub(crate) use super::operation_codec::HoldCopyCondition;
+pub(crate) use super::operation_codec::CopyPrecondition;
 pub use super::operation_codec::pack;
 pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 

@@ -49,7 +49,7 @@ pub struct SharedMembershipState {
     /// `seen_route_changes` is the table's change count at the last sync.
     routing: OnceLock<Arc<SharedRoutingTable>>,
     seen_route_changes: AtomicU64,
-    /// Whether the proxy has switched to other node addresses, and no longer writes from this view.
+    /// Whether this view writes no membership records, because the proxy uses other addresses.
     is_read_only: AtomicBool,
 }
 
@@ -122,10 +122,15 @@ impl SharedMembershipState {
             .expect("the bits of a quorum are never zero")
     }
 
-    /// Stops updating membership records from this view. Otherwise the view could bring back a
-    /// server that has been replaced.
-    pub(crate) fn stop_writing(&self) {
-        self.is_read_only.store(true, Ordering::Relaxed);
+    /// Stops or resumes the updates of membership records from this view.
+    ///
+    /// A view is read-only until the proxy switches to its addresses, so that a rejected
+    /// configuration changes no record. It is read-only again after the next switch, so that it
+    /// cannot bring back a replaced server.
+    #[doc(hidden)]
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.is_read_only.store(is_read_only, Ordering::Relaxed);
+        self.call_all();
     }
 
     /// Returns the names of the configured nodes, in configuration order.

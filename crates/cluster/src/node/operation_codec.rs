@@ -42,7 +42,7 @@ const PERMISSION_TEST: &str = "redlockd:check";
 pub(super) const WRITE_PROBE: &str = "redlockd:probe";
 
 /// The precondition for copying a long hold, a lock key that outlives its lease, to a node.
-pub(crate) enum HoldCopyCondition {
+pub(crate) enum CopyPrecondition {
     Always,
     /// The node's routing table shows a migration in progress.
     Migrating,
@@ -183,14 +183,14 @@ impl Op {
     pub(crate) fn copy_hold(
         key: Arc<str>,
         write: &HoldWrite,
-        condition: &HoldCopyCondition,
+        condition: &CopyPrecondition,
     ) -> Self {
         let condition = match condition {
-            HoldCopyCondition::Always => {
+            CopyPrecondition::Always => {
                 if write.may_be_released { "copy" } else { "restore" }.to_owned()
             }
-            HoldCopyCondition::Migrating => "migrate".to_owned(),
-            HoldCopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
+            CopyPrecondition::Migrating => "migrate".to_owned(),
+            CopyPrecondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
         };
         let action = format!(
             "{condition} {} {}",

@@ -27,7 +27,7 @@ pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 /// The ratio of an in-use marker's TTL to its refresh interval.
 const INTERVAL_DIVISOR: u32 = 4;
 
-/// The time at which this proxy last marked its settings as in use on one node.
+/// A timer that periodically records on one node which settings this proxy relies on.
 #[derive(Default)]
 pub(super) struct SettingsInUseAnnouncer(Mutex<Option<Instant>>);
 

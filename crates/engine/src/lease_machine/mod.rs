@@ -30,7 +30,7 @@ pub use operation::{
     DriverAction, GroupRole, LeaseOperation, LeaseOperationStep, NodeRequest, ReleasedBy,
 };
 pub use operation_result::{Loss, Outcome, Verdict};
-use votes::{GroupDecision, LeaseReplyTally};
+use votes::{LeaseQuorumVerdict, LeaseReplyTally};
 
 /// One Redis key that a lease has locked, and the groups of nodes that store it.
 #[derive(Clone, Debug)]
@@ -255,13 +255,13 @@ impl KeyStateMachine {
         };
         let Some(decision) = decision else { return };
         let fallback = match decision {
-            GroupDecision::Held => None,
-            GroupDecision::Unknown
+            LeaseQuorumVerdict::Held => None,
+            LeaseQuorumVerdict::Unknown
                 if !self.operation.ends_lease() || !self.votes.has_mismatch() =>
             {
                 None
             }
-            GroupDecision::NotHeld(_) | GroupDecision::Unknown => {
+            LeaseQuorumVerdict::NotHeld(_) | LeaseQuorumVerdict::Unknown => {
                 self.operation.fallback_request(self.entry.mode)
             }
         };
@@ -279,29 +279,33 @@ impl KeyStateMachine {
         match self.votes.decide(&self.entry.value, is_read) {
             None => {}
             // The lease is stored, but the failed request has not extended it.
-            Some(GroupDecision::Held) if is_read => {
-                self.conclude_serving_group(GroupDecision::Unknown, actions)
+            Some(LeaseQuorumVerdict::Held) if is_read => {
+                self.conclude_serving_group(LeaseQuorumVerdict::Unknown, actions)
             }
             Some(decision) => self.conclude_serving_group(decision, actions),
         }
     }
 
-    fn conclude_serving_group(&mut self, decision: GroupDecision, actions: &mut Vec<DriverAction>) {
+    fn conclude_serving_group(
+        &mut self,
+        decision: LeaseQuorumVerdict,
+        actions: &mut Vec<DriverAction>,
+    ) {
         let (value, reports_time) = (&self.entry.value, !self.operation.ends_lease());
         match decision {
-            GroupDecision::Held => {
+            LeaseQuorumVerdict::Held => {
                 self.is_applied = true;
                 let at_least_ms = self.operation.ttl().map_or(0, |ttl| ttl.as_millis());
                 self.verdict.left_ms =
                     reports_time.then(|| self.votes.held_ms(at_least_ms)).flatten();
             }
-            GroupDecision::NotHeld(loss) => {
+            LeaseQuorumVerdict::NotHeld(loss) => {
                 self.verdict.outcome = Outcome::NotHeld(loss);
                 // A revoked lease keeps its remaining time, within which the holder must stop.
                 let is_relied_on = self.operation.ttl().is_some() && loss == Loss::Revoked;
                 self.verdict.left_ms = is_relied_on.then(|| self.votes.blocked_ms(value)).flatten();
             }
-            GroupDecision::Unknown => {
+            LeaseQuorumVerdict::Unknown => {
                 (self.verdict.outcome, self.step) = (Outcome::Undecided(GroupRole::Serving), None);
                 return;
             }
@@ -446,17 +450,17 @@ impl KeyStateMachine {
             if is_copy { votes.decide(&self.entry.value, false) } else { votes.decide_reached() };
         match decision {
             None => {}
-            Some(GroupDecision::Held) if step == LeaseOperationStep::Tombstone => {
+            Some(LeaseQuorumVerdict::Held) if step == LeaseOperationStep::Tombstone => {
                 self.start_destination_step(actions)
             }
-            Some(GroupDecision::Held) => {
+            Some(LeaseQuorumVerdict::Held) => {
                 // No adoption can succeed once a quorum of the destination lacks a later version.
                 // Only the holder's request reports other versions.
                 let value = &self.entry.value;
                 let is_final = match self.operation {
                     LeaseOperation::Release(ReleasedBy::Holder) => !votes.has_copy(value),
                     LeaseOperation::Release(ReleasedBy::Session) => {
-                        votes.decide(value, false) == Some(GroupDecision::Held)
+                        votes.decide(value, false) == Some(LeaseQuorumVerdict::Held)
                     }
                     _ => false,
                 };
@@ -469,7 +473,7 @@ impl KeyStateMachine {
                 (self.verdict.destination_ms, self.step) =
                     (self.operation.ttl().map(|ttl| ttl.as_millis()), None);
             }
-            Some(GroupDecision::NotHeld(_) | GroupDecision::Unknown) => {
+            Some(LeaseQuorumVerdict::NotHeld(_) | LeaseQuorumVerdict::Unknown) => {
                 (self.verdict.outcome, self.step) = (Outcome::Undecided(step.group()), None);
             }
         }

@@ -10,7 +10,7 @@ use crate::vote_tally::{MembershipProof, VoteTally, VoterEligibility};
 
 /// The conclusion from one group's replies to one request about a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum GroupDecision {
+pub(super) enum LeaseQuorumVerdict {
     Held,
     NotHeld(Loss),
     Unknown,
@@ -116,43 +116,43 @@ impl LeaseReplyTally {
     /// confirm nor deny the lease. With `needs_time`, the decision waits until a revoked lease's
     /// remaining time is known.
     #[inline]
-    pub(super) fn decide(&self, value: &LockValue, needs_time: bool) -> Option<GroupDecision> {
+    pub(super) fn decide(&self, value: &LockValue, needs_time: bool) -> Option<LeaseQuorumVerdict> {
         let (quorum, pending) = (self.tally().quorum(), self.pending());
         if quorum.reached(pending) {
             return None;
         }
         let held = self.held();
         if quorum.reached(held) {
-            return Some(GroupDecision::Held);
+            return Some(LeaseQuorumVerdict::Held);
         }
         let adopted = self.count(|reply| is_adopted(reply, value));
         let denied = self.count(|reply| {
             denies(reply) && (!is_adopted(reply, value) || mutant!("later-version-denies"))
         });
         if quorum.reached(adopted) {
-            return Some(GroupDecision::NotHeld(Loss::Adopted));
+            return Some(LeaseQuorumVerdict::NotHeld(Loss::Adopted));
         }
         if !quorum.reached(denied) {
             return (!quorum.reached(held.max(denied).max(adopted) + pending))
-                .then_some(GroupDecision::Unknown);
+                .then_some(LeaseQuorumVerdict::Unknown);
         }
         let is_revoked =
             |reply| other_copy(reply, value).is_some_and(|copy| copy.form == LeaseForm::Revoked);
         if !self.replies().any(is_revoked) {
-            return Some(GroupDecision::NotHeld(Loss::Missing));
+            return Some(LeaseQuorumVerdict::NotHeld(Loss::Missing));
         }
         (!needs_time || self.decide_blocked_ms(value).is_some())
-            .then_some(GroupDecision::NotHeld(Loss::Revoked))
+            .then_some(LeaseQuorumVerdict::NotHeld(Loss::Revoked))
     }
 
     /// Decides whether a quorum has executed the request, whatever each node found.
-    pub(super) fn decide_reached(&self) -> Option<GroupDecision> {
+    pub(super) fn decide_reached(&self) -> Option<LeaseQuorumVerdict> {
         let (quorum, reached) =
             (self.tally().quorum(), self.count(|reply| !matches!(reply, Reply::Unknown(_))));
         if quorum.reached(reached) {
-            return Some(GroupDecision::Held);
+            return Some(LeaseQuorumVerdict::Held);
         }
-        (!quorum.reached(reached + self.pending())).then_some(GroupDecision::Unknown)
+        (!quorum.reached(reached + self.pending())).then_some(LeaseQuorumVerdict::Unknown)
     }
 
     /// Decides how many more milliseconds the lease blocks the lock, as [`Self::blocked_ms`] does.

@@ -315,8 +315,9 @@ impl StoredSettings {
         reconfiguration::difference(&self.nodes, self.target_nodes()).len()
     }
 
-    /// Returns the earliest time from now at which the last step of the node list change starts.
-    /// `None` if no step is left, or if the next one waits for more than time.
+    /// Returns the time until the last node is added or removed, if nothing else delays that.
+    ///
+    /// Returns `None` if no step is left, or if the next step waits for an event such as a resync.
     #[doc(hidden)]
     pub fn last_step_in(&self) -> Option<Duration> {
         let later_steps = u32::try_from(self.steps_left()).ok()?.checked_sub(1)?;

@@ -98,7 +98,7 @@ async fn replace_a_dead_node(nodes: usize) {
         assert_not_granted(&proxies[1], name).await;
     }
     let mut caller = proxies[1].client().await;
-    release_with_retries(&mut caller, &held.lock_id).await;
+    release_with_retries(&caller, &held.lock_id).await;
     let next = proto::AcquireRequest { wait: seconds(30), ..long_lease("held") };
     assert!(token(&granted(&mut caller, next).await) > token(&held));
     assert_eq!(lease.release().await.unwrap(), redlock_client::Released::Freed);
@@ -132,7 +132,11 @@ async fn waiters_keep_their_order_and_watchers_continue() {
         waiters.push(start_waiting(&proxy, long_lease("a")).await);
         wait_for_waiters(&proxy, "a", count).await;
     }
-    let both = proto::AcquireRequest { more_names: vec!["second".into()], ..long_lease("first") };
+    let both = proto::AcquireRequest {
+        mode: proto::LockMode::All.into(),
+        more_names: vec!["second".into()],
+        ..long_lease("first")
+    };
     let hold = proto::AcquireRequest {
         mode: proto::LockMode::Hold.into(),
         hold_for: seconds(7_200),
@@ -193,12 +197,15 @@ async fn a_rejected_file_changes_nothing() {
         (with_last(evicting.url()), &names, "allkeys-lru"),
         (urls.clone(), &swapped, "gives it another name"),
         (spares.urls(), &names, "still responds"),
-        (spares.urls(), &[], "could not grant locks"),
+        (spares.urls(), &[], "none of the nodes"),
+        (urls.iter().map(|url| format!("{url}/1")).collect(), &[], "has a new address"),
+        ([&urls[..1], &spares.urls()[..2]].concat(), &[], "keeping the previous one"),
     ] {
+        let earlier = proxy.log().len();
         file.write(&urls, names);
         until(cause, || async {
             let is_rejection = |line: &str| line.contains("cannot reload") && line.contains(cause);
-            proxy.log().lines().any(is_rejection).then_some(())
+            proxy.log()[earlier..].lines().any(is_rejection).then_some(())
         })
         .await;
         assert_eq!(proxy.metric("redlock_file_rejected{file=\"config\"}").await, 1.0);
@@ -206,6 +213,7 @@ async fn a_rejected_file_changes_nothing() {
         assert!(is_held(&mut client, &held.lock_id).await);
     }
     assert!(!proxy.log().contains("hunter2"));
+    assert!(spares.nodes.iter().all(|spare| record(spare).is_none()));
     file.write(&urls, &[]);
     wait_for_log(&proxy, "configuration reloaded").await;
     assert_eq!(proxy.metric("redlock_file_rejected{file=\"config\"}").await, 0.0);

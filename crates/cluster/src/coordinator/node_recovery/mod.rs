@@ -34,7 +34,7 @@ use crate::node::membership::SharedMembershipState;
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op, ReplyMetadata};
 
-mod holds;
+mod long_hold_restore;
 mod resync;
 
 use resync::Resync;

@@ -409,7 +409,7 @@ impl CounterServerClient {
         }
     }
 
-    /// Ends a token request that the queue was waiting for, and sends the next one.
+    /// Marks the in-flight token request as finished, and sends the next queued one.
     fn finish_request(self: &Arc<Self>) {
         self.queue().needs_retry = false;
         self.send_request();

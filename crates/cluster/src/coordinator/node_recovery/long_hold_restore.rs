@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
-use crate::node::lua_scripts::HoldCopyCondition;
+use crate::node::lua_scripts::CopyPrecondition;
 
 /// Whether a node is still in quarantine when long holds are copied to it.
 ///
@@ -113,7 +113,7 @@ impl NodeRecovery {
     ) -> Result<u64, NodeErrorKind> {
         let (target, condition) = (
             NodeSet::default().with(recovering.node),
-            HoldCopyCondition::Recovering(recovering.mark.clone()),
+            CopyPrecondition::Recovering(recovering.mark.clone()),
         );
         let nodes = (self.membership.quorum(), self.reachable_nodes().with(recovering.node));
         let store = HoldStore::open(&self.links, &*self.env, prefix, nodes).await?;
