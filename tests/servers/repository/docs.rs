@@ -94,7 +94,7 @@ fn the_alerts_use_only_metrics_and_labels_that_exist() {
         assert!(known, "the alerts name {word}, which does not exist");
         named += 1;
     }
-    let code = ["mod.rs", "labels.rs"]
+    let code = ["mod.rs", "labels.rs", "node.rs"]
         .map(|name| code(&root().join("crates/cluster/src/metrics").join(name)))
         .concat();
     let mut matched = 0;
