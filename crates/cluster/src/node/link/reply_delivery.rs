@@ -50,7 +50,8 @@ impl NodeLink {
                 reply = self.discard_vote(&entry.op, reply, status);
             }
             if let Reply::Unknown(why) = &reply {
-                self.observer.on_error(why.kind.label());
+                let is_expected = eligibility.vote.is_err() && lacks_counters(&why.kind);
+                self.observer.on_error(if is_expected { "no_vote" } else { why.kind.label() });
                 if let NodeErrorKind::ServerError(_) = why.kind {
                     self.writes.suspect();
                 }
@@ -83,11 +84,10 @@ impl NodeLink {
                 self.record_lost_vote();
                 Reply::Unknown(NodeError { kind, may_have_landed: true })
             }
-            // A node gets its fencing counters when it rejoins, so its status is the real cause.
-            Reply::Unknown(NodeError {
-                kind: NodeErrorKind::ServerError(error),
-                may_have_landed,
-            }) if error.contains("NOCOUNTERS") => {
+            // The node's status is the real cause.
+            Reply::Unknown(NodeError { kind: error, may_have_landed })
+                if lacks_counters(&error) =>
+            {
                 Reply::Unknown(NodeError { kind, may_have_landed })
             }
             reply => reply,
@@ -157,4 +157,9 @@ impl NodeLink {
             entry.reply_to.on_reply(self.index, Reply::Unknown(why), None);
         }
     }
+}
+
+/// Returns whether the node has no fencing token counters, which it gets when it joins the cluster.
+fn lacks_counters(error: &NodeErrorKind) -> bool {
+    matches!(error, NodeErrorKind::ServerError(message) if message.contains("NOCOUNTERS"))
 }
