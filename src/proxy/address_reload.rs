@@ -10,12 +10,11 @@ use redlockd_engine::address_change::{AddressChangeError, NamedAddress};
 use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::node_groups::start_group;
 use super::reload::audit_proxy_event;
 use crate::access::authorization::AccessRules;
-use crate::config::stored_settings::differences;
 use crate::config::{Config, ExtraConfig, Nodes};
 
 /// The handle that changes the Redis addresses of a running proxy.
@@ -81,10 +80,6 @@ impl AddressReloader {
             self.hide_unused_servers();
             let addresses: Vec<String> = new.nodes.addresses.iter().map(|it| it.label()).collect();
             info!(group = %previous.name, nodes = %addresses.join(","), "reloaded the Redis addresses");
-            let settings = router.iter().nth(index).and_then(|group| group.stored_settings());
-            for (difference, remedy) in settings.iter().flat_map(|it| differences(it, &new.group)) {
-                warn!("{difference}. {remedy}");
-            }
         }
         Ok(())
     }

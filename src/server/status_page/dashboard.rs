@@ -42,7 +42,9 @@ pub(super) fn render(
             section.leaf("h1", &[], &verdict.sentence);
             if !verdict.wrong.is_empty() {
                 section.tag("ul", &[], |list| {
-                    verdict.wrong.iter().for_each(|wrong| list.leaf("li", &[], wrong))
+                    for problem in &verdict.wrong {
+                        list.tag("li", &[], |item| text_with_code(item, problem));
+                    }
                 });
             }
             if let Some(step) = &verdict.step {

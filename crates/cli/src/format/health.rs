@@ -69,7 +69,14 @@ pub fn summarize_health(
         None if mood == HealthLevel::Good => None,
         None => Some("Run `redlockd nodes` to see the state of each node.".to_owned()),
     };
-    HealthSummary { mood, sentence, wrong: unhealthy.into_iter().map(wrong).collect(), step }
+    let mut wrong: Vec<String> = unhealthy.into_iter().map(wrong).collect();
+    if wrong.is_empty() && mood != HealthLevel::Good {
+        // A listed node that has no address in this proxy's file appears in no other way.
+        let settings =
+            nodes.iter().flat_map(|nodes| &nodes.groups).flat_map(|group| &group.settings);
+        wrong.extend(settings.flat_map(|settings| settings.differences.clone()));
+    }
+    HealthSummary { mood, sentence, wrong, step }
 }
 
 /// The reason that a proxy gives for not being ready while it shuts down.

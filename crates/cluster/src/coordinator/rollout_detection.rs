@@ -36,7 +36,10 @@ pub(super) async fn run(
     let (mut logged, mut serving_since) = (None, None);
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
-        let Some(settings) = membership.stored_settings() else { continue };
+        let Some(settings) = membership.stored_settings().filter(|_| !membership.is_read_only())
+        else {
+            continue;
+        };
         let wanted = membership.wanted_changes();
         // Give other proxies time to announce themselves after a common start or an outage.
         let has_quorum =
@@ -84,17 +87,17 @@ fn log_changes(before: &StoredSettings, now: &StoredSettings) {
             warn!(
                 stored,
                 configured,
-                "the stored node list differs from nodes.urls; this proxy uses the stored list"
+                "the node list in effect has changed, and differs from this proxy's file"
             );
         } else {
-            info!(stored, "the stored node list has changed");
+            info!(stored, "the node list in effect has changed");
         }
     }
     if before.max_ttl != now.max_ttl {
         if now.max_ttl_differs() {
-            warn!(stored = ?now.max_ttl, configured = ?now.configured_max_ttl, "the stored max_ttl differs from limits.max_ttl");
+            warn!(stored = ?now.max_ttl, configured = ?now.configured_max_ttl, "the max_ttl in effect differs from this proxy's file");
         } else {
-            info!(stored = ?now.max_ttl, "the stored max_ttl has changed");
+            info!(stored = ?now.max_ttl, "the max_ttl in effect has changed");
         }
     }
 }

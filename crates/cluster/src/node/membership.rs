@@ -133,6 +133,10 @@ impl SharedMembershipState {
         self.call_all();
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Relaxed)
+    }
+
     /// Returns the names of the configured nodes, in configuration order.
     pub(crate) fn node_names(&self) -> Vec<Arc<str>> {
         self.members().node_names().to_vec()
@@ -528,7 +532,7 @@ impl MembershipHandle {
     }
 
     pub(super) fn settings_in_use(&self) -> SettingFlags {
-        match self.membership.is_read_only.load(Ordering::Relaxed) {
+        match self.membership.is_read_only() {
             true => SettingFlags::default(),
             false => self.membership.members().settings_in_use(),
         }
@@ -567,7 +571,7 @@ impl MembershipHandle {
         now: Instant,
         fresh: impl FnOnce() -> u128,
     ) -> Option<MembershipRecordChange> {
-        if self.membership.is_read_only.load(Ordering::Relaxed) {
+        if self.membership.is_read_only() {
             return None;
         }
         let mut members = self.membership.members();

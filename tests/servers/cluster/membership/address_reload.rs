@@ -83,6 +83,11 @@ async fn replace_a_dead_node(nodes: usize) {
     file.write(&cluster.urls(), &[]);
     // Without the names, the new server is a spare, and the proxy says how to use it.
     wait_for_log(&proxies[0], &format!("set `names = {names:?}`")).await;
+    until("the status page to start with that advice", || async {
+        let page = proxies[0].http_get("/").await.1;
+        page.split("Next step").next().unwrap().contains("replaces the missing one").then_some(())
+    })
+    .await;
     assert_eq!(proxies[0].metric_sum("redlock_node_standby", "").await, 0.0);
     file.write(&cluster.urls(), &names);
     for proxy in &proxies {
@@ -291,6 +296,7 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
     let _removed = cluster.nodes.pop();
     file.write(&cluster.urls(), &[]);
     wait_for_servers(&proxies[1], &cluster, 2).await;
+    assert_eq!(proxies[1].metric_sum("redlock_node_errors_total", "server_error").await, 0.0);
     assert!(!load.is_finished(), "an acquire has failed");
     load.abort();
 }
