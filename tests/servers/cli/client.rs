@@ -342,7 +342,9 @@ async fn nodes_has_a_line_for_each_server() {
             "votes_lost",
             "group",
         ];
-        assert_eq!(fields(line), names);
+        let added: &[&str] =
+            if text(&line["role"]) == "lock" { &["name", "settings"] } else { &["settings"] };
+        assert_eq!(fields(line), [&names, added].concat());
         assert_eq!(text(&line["node"]), server.address());
         assert_contains(text(&line["version"]), &["."]);
     }

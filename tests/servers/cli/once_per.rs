@@ -245,12 +245,12 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
     assert_failed(
         &job("public", "report --once-per day"),
         77,
-        &["marker report@20", "`lock` permission on \"report@*\""],
+        &["marker lock report@20", "`lock` permission on \"report@*\""],
     );
     assert_failed(
         &job("oncall", "report --once-per day"),
         USAGE,
-        &["marker report@20", "`max_hold` of this identity"],
+        &["marker lock report@20", "`max_hold` of this identity"],
     );
     assert_eq!(job("worker", "report --once-per day").stdout, "ran\n");
 

@@ -79,7 +79,7 @@ async fn hold(proxy: &Proxy, name: &str, owner: &str) -> proto::Granted {
 }
 
 /// Checks the headers and content of the overview page of three nodes without locks.
-async fn assert_idle_overview(cluster: &Cluster, proxy: &Proxy) {
+async fn assert_idle_overview(proxy: &Proxy) {
     let page = get_page(proxy, "/").await;
     assert_eq!(page.status, 200);
     assert_contains(
@@ -98,12 +98,8 @@ async fn assert_idle_overview(cluster: &Cluster, proxy: &Proxy) {
         ],
     );
 
-    let first_node = cluster.nodes.iter().map(Redis::address).min().unwrap();
     let version = concat!("Version ", env!("CARGO_PKG_VERSION"));
-    assert_contains(
-        &page.body,
-        &[&format!("Cluster {first_node} +2"), "<span>Proxy ", version, "<nav>"],
-    );
+    assert_contains(&page.body, &["Cluster n1 +2", "<span>Proxy ", version, "<nav>"]);
     assert!(
         !page.body.contains("=\"/"),
         "an absolute URL breaks the page under a path prefix: {}",
@@ -116,7 +112,7 @@ async fn assert_idle_overview(cluster: &Cluster, proxy: &Proxy) {
 async fn page_shows_holders_and_waiters() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    assert_idle_overview(&cluster, &proxy).await;
+    assert_idle_overview(&proxy).await;
 
     let granted = hold(&proxy, "orders/42", "app@web-3:4711").await;
     let page = until("the lock to show", || async {

@@ -251,7 +251,7 @@ impl<'a> PeriodicJob<'a> {
         let text = text.replace("--at-most-every: ", "");
         let remedy = match code {
             ExitCode::NOT_ALLOWED => {
-                format!("; grant the `lock` permission on \"{}@*\"", self.args.name)
+                format!(" (the `lock` permission on \"{}@*\" covers every period)", self.args.name)
             }
             _ => String::new(),
         };
