@@ -1,7 +1,9 @@
 //! Tests requests that continue or abandon an earlier attempt.
 
-use redlockd::proto::AcquireRequest;
+use std::time::Duration;
+
 use redlockd::proto::acquire_response::Outcome;
+use redlockd::proto::{AcquireRequest, LockMode};
 use tonic::Code;
 
 use crate::support::*;
@@ -103,6 +105,7 @@ async fn the_attempts_of_one_wait_are_reported_as_one() {
     release(&mut client, &held.lock_id).await;
     assert!(matches!(last.await.unwrap(), Ok(Outcome::Granted(_))));
     assert!(!run(&proxy, &["history", "a"]).stdout.contains("refused"));
+    wait_for_grant_after(&proxy, "a", Duration::from_secs(40)).await;
     assert_eq!(proxy.metric("redlock_wait_duration_seconds_count").await, 1.0);
     assert!(proxy.metric("redlock_wait_duration_seconds_sum").await >= 40.0);
     assert_eq!(proxy.metric("redlock_waits_given_up_total").await, 0.0);
@@ -110,4 +113,40 @@ async fn the_attempts_of_one_wait_are_reported_as_one() {
     contended(&mut client, AcquireRequest { wait: millis(50), ..request_for("a") }).await;
     assert_contains(&run(&proxy, &["history", "a"]).stdout, &["refused"]);
     assert_eq!(proxy.metric("redlock_waits_given_up_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn the_history_shows_the_whole_wait_for_every_kind_of_lock() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let continued = |name: &str| AcquireRequest {
+        name: name.into(),
+        request_id: format!("{name:-<16}").into_bytes().into(),
+        wait: seconds(60),
+        waited: seconds(3_600),
+        ..attempt(2)
+    };
+    for request in [
+        AcquireRequest { mode: LockMode::Shared.into(), ..continued("shared") },
+        AcquireRequest {
+            mode: LockMode::All.into(),
+            more_names: vec!["second".into()],
+            ..continued("first")
+        },
+    ] {
+        let name = request.name.clone();
+        granted(&mut client, request).await;
+        wait_for_grant_after(&proxy, &name, Duration::from_secs(3_600)).await;
+    }
+}
+
+/// Waits until the history of the lock has a grant that followed a wait of at least `waited`.
+async fn wait_for_grant_after(proxy: &Proxy, name: &str, waited: Duration) {
+    until("the grant with its whole wait", || async {
+        let events = run(proxy, &["history", name, "--output", "json"]).stdout;
+        let mut events = events.lines().map(|line| line.parse::<serde_json::Value>().unwrap());
+        events.find(|event| event["lasted_ms"].as_u64() >= Some(waited.as_millis() as u64))
+    })
+    .await;
 }

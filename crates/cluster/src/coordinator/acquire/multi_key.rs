@@ -129,7 +129,7 @@ impl GrantedLocks for MultiKeyGrant {
         }
         if let Some(observer) = observer {
             let (now, owner) = (self.coordinator.now(), self.spec.owner.as_ref());
-            let waited = now.saturating_duration_since(self.spec.received);
+            let waited = self.spec.total_wait(now);
             let event =
                 LeaseEvent::Granted { ttl: self.spec.ttl, owner, waited, handed_over: false };
             self.coordinator.record_event(&id, event, now, observer);

@@ -346,8 +346,8 @@ impl GrantedLocks for VoteCollector {
         let id = self.lock_id(token);
         if let Some(observer) = observer {
             let now = self.coordinator.env.now();
-            let (ttl, owner, waited) =
-                (self.ttl, self.owner.as_ref(), now.saturating_duration_since(self.received));
+            let (ttl, owner) = (self.ttl, self.owner.as_ref());
+            let waited = now.saturating_duration_since(self.received) + self.waited;
             let event = LeaseEvent::Granted { ttl, owner, waited, handed_over: self.is_handover() };
             self.coordinator.record_event(&id, event, now, observer);
         }
