@@ -34,6 +34,14 @@ fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, Stri
             "If the new server replaces the missing one, set `names = {names:?}` beside the URLs. \
              Otherwise correct nodes.urls, or {command}"
         ),
+        None if settings.pinned_nodes.is_some()
+            && target.iter().all(|name| settings.configured_nodes.contains(name)) =>
+        {
+            format!(
+                "To add the standby nodes, {command}. To drop them, wait for max_ttl after their \
+                 removal, then delete them from the file and stop their servers"
+            )
+        }
         None => format!("Correct nodes.urls, or {command}"),
     };
     (describe("node list", is_changing, &target.join(","), &configured), remedy)

@@ -57,8 +57,8 @@ impl fmt::Display for AddressChangeError {
             ),
             Self::Renamed(NamedAddress { name, address }) => write!(
                 f,
-                "the server at {address} is the node {name}, but nodes.names gives it another \
-                 name; list the names in the order of nodes.urls"
+                "the server at {address} is the node {name}, but the file gives it another \
+                 name; keep that name in nodes.names, in the order of nodes.urls"
             ),
             Self::OtherCluster => f.write_str(
                 "the file has none of the nodes that are in use; to replace a node, keep its name \

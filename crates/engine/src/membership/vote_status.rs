@@ -145,9 +145,9 @@ impl fmt::Display for VoteStatus {
                 write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())
             }
             Self::OutNamed => f.write_str(
-                "superseded: the other nodes have recorded a newer server for this address, so the \
-                 proxy is resolving it again. If this persists, make the hostname resolve to the \
-                 same server on all proxies",
+                "superseded: the other nodes have recorded a newer server for this node. If this \
+                 persists, the proxies reach different servers: compare nodes.urls and nodes.names \
+                 in their files, and the addresses to which the hostname resolves",
             ),
             Self::Suspect => f.write_str(
                 "the node's clock appears to have stepped forward; the proxy is reading the other \
