@@ -220,9 +220,14 @@ groups:
             round-trip times in `redlockd nodes`. If one server is slow, check its SLOWLOG, disk and
             CPU. If all are slow, check the proxy's host.
 
+      # The proxy discards a few replies when a node joins or leaves. The offsets keep such a
+      # burst from making the alert pending.
       - alert: RedlockNodeErrors
-        expr: rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[5m]) > 0
-        for: 10m
+        expr: >-
+          rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[5m]) > 0
+          and rate(redlock_node_errors_total[5m] offset 5m) > 0
+          and rate(redlock_node_errors_total[5m] offset 9m) > 0
+        for: 1m
         labels:
           severity: warning
         annotations:

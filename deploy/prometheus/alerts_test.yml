@@ -660,6 +660,16 @@ tests:
       - { eval_time: 15m, alertname: RedlockNodeErrors, exp_alerts: [] }
       - { eval_time: 18m, alertname: RedlockNodeErrors, exp_alerts: [] }
 
+  - name: "RedlockNodeErrors: is not pending after the few errors of a node list change"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_errors_total{job="redlockd",instance="p1:9464",node="r1:6379",kind="server_error"}'
+        values: '0x1 2x1 4x14'
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="RedlockNodeErrors"}[18m])
+        eval_time: 18m
+        exp_samples: []
+
   - name: "RedlockClockOffset: fires when a node is 1.5 s behind"
     interval: 1m
     input_series:
