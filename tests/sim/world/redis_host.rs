@@ -198,14 +198,14 @@ pub fn execute(
             .history
             .note(now, format_args!("{} {}", wire.label(), format_commands(request, &answers)));
     }
-    // The proxy retries a release that fails in a call of its own only once.
-    if let [Op::Leave { value, .. }] = batch
-        && answers.iter().any(|answer| {
-            answer.as_ref().is_err_and(|error| error.to_string().contains("half way"))
-        })
-    {
+    // The proxy drops a release if its retry also fails in a call of its own.
+    let is_aborted = answers
+        .iter()
+        .any(|answer| answer.as_ref().is_err_and(|error| error.to_string().contains("half way")));
+    for op in batch.iter().filter(|_| is_aborted) {
+        let Op::Leave { value, .. } = op else { continue };
         let stored = (wire.site, value.as_str().to_owned());
-        if !state.failed_releases.insert(stored.clone()) {
+        if !state.failed_releases.insert(stored.clone()) && batch.len() == 1 {
             state.excused.insert(stored, "the server aborted its release twice");
         }
     }
