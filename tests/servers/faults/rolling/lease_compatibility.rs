@@ -133,7 +133,9 @@ impl MixedVersions {
             let mut client = proxy.client().await;
             assert!(!is_held(&mut client, lock_id).await, "{:?}", lock.request);
             for name in &lock.blocks {
-                let next = granted(&mut client, exclusive(name)).await;
+                // Without a wait, a proxy can repeat the refusal that it has just cached.
+                let request = AcquireRequest { wait: seconds(30), ..exclusive(name) };
+                let next = granted(&mut client, request).await;
                 assert_eq!(release(&mut client, &next.lock_id).await, ReleaseOutcome::Released);
                 self.cluster.wait_for_no_keys().await;
             }
