@@ -225,7 +225,7 @@ groups:
       - alert: RedlockNodeErrors
         expr: >-
           rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[5m]) > 0
-          and rate(redlock_node_errors_total[5m] offset 5m) > 0
+          and rate(redlock_node_errors_total[4m] offset 5m) > 0
           and rate(redlock_node_errors_total[5m] offset 9m) > 0
         for: 1m
         labels:

@@ -665,6 +665,8 @@ tests:
     input_series:
       - series: 'redlock_node_errors_total{job="redlockd",instance="p1:9464",node="r1:6379",kind="server_error"}'
         values: '0x1 2x1 4x14'
+      - series: 'redlock_node_errors_total{job="redlockd",instance="p1:9464",node="r2:6379",kind="server_error"}'
+        values: '0x1 2x6 4x9'
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="RedlockNodeErrors"}[18m])
         eval_time: 18m
