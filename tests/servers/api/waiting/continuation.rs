@@ -116,7 +116,7 @@ async fn the_attempts_of_one_wait_are_reported_as_one() {
 }
 
 #[tokio::test]
-async fn the_history_shows_the_whole_wait_for_every_kind_of_lock() {
+async fn the_history_shows_the_whole_wait_for_shared_and_multi_name_locks() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
