@@ -27,14 +27,14 @@ impl LockStateMachine {
         let mut wanted = Vec::new();
         for (id, entry) in &mut self.entries {
             match (&mut entry.phase, &entry.state) {
-                (LockPhase::Detached { from }, Some(state)) => {
-                    *from = None;
+                (LockPhase::Detached { retry_at }, Some(state)) => {
+                    *retry_at = None;
                     detached.push((state.lost_at(), *id));
                 }
-                (LockPhase::AcquireQueued { from }, _)
-                    if from.is_none() || entry.progress.failover_error.is_some() =>
+                (LockPhase::AcquireQueued { retry_at }, _)
+                    if retry_at.is_none() || entry.progress.failover_error.is_some() =>
                 {
-                    (*from, entry.progress.failover_error) = (None, None);
+                    (*retry_at, entry.progress.failover_error) = (None, None);
                     wanted.push(*id);
                 }
                 _ => {}
@@ -106,15 +106,17 @@ impl LockStateMachine {
                 entry.attempt += 1;
                 entry.last_error =
                     Some("the connection to the proxy was lost before it responded".to_owned());
-                entry.phase = LockPhase::AcquireQueued { from: None };
+                entry.phase = LockPhase::AcquireQueued { retry_at: None };
             }
-            LockPhase::Held { .. } if is_wanted => entry.phase = LockPhase::Detached { from: None },
+            LockPhase::Held { .. } if is_wanted => {
+                entry.phase = LockPhase::Detached { retry_at: None }
+            }
             LockPhase::Held { .. } => return self.queue_unary_release(id),
             LockPhase::Releasing { .. } => {
                 self.mark_release_in_doubt(id);
                 return self.queue_unary_release(id);
             }
-            LockPhase::Adopting { .. } => entry.phase = LockPhase::Detached { from: None },
+            LockPhase::Adopting { .. } => entry.phase = LockPhase::Detached { retry_at: None },
             LockPhase::AcquireQueued { .. }
             | LockPhase::Detached { .. }
             | LockPhase::UnaryReleaseQueued { .. }

@@ -120,11 +120,11 @@ impl LockStateMachine {
                     state.set_lock_id(LockId::new(&granted.lock_id));
                 }
                 entry.adopt_attempts = 0;
-                entry.phase = LockPhase::Held { lease: granted.lease, late: None };
+                entry.phase = LockPhase::Held { lease: granted.lease, overdue_at: None };
                 self.adopting.remove(&granted.lease);
-                let is_leaving = entry.release.is_some();
+                let is_releasing = entry.release.is_some();
                 self.on_renewed(now, id, end);
-                if is_leaving {
+                if is_releasing {
                     self.enqueue(QueuedMessage::Release(id));
                 }
             }
@@ -184,8 +184,10 @@ impl LockStateMachine {
         }
         let state = Arc::new(state);
         entry.state = Some(state.clone());
-        entry.phase =
-            LockPhase::Held { lease: granted.lease, late: Some(renewal_overdue_at(now, &state)) };
+        entry.phase = LockPhase::Held {
+            lease: granted.lease,
+            overdue_at: Some(renewal_overdue_at(now, &state)),
+        };
         self.overdue.remove(&id);
         let needs_ttl_reduction =
             entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
@@ -211,8 +213,9 @@ impl LockStateMachine {
         };
         let (ttl, notice) = (options.lock.ttl, options.notice);
         // Renewals also get shorter towards the maximum hold, where the whole period is needed.
-        let is_ending =
-            state.max_hold_deadline().is_some_and(|ends| ends < now + validity + validity / 2);
+        let is_ending = state
+            .max_hold_deadline()
+            .is_some_and(|deadline| deadline < now + validity + validity / 2);
         if !is_ending {
             state.set_notice(if validity < ttl / 2 + notice / 2 {
                 notice.mul_f64(validity.div_duration_f64(ttl))
@@ -227,7 +230,8 @@ impl LockStateMachine {
         let Some(state) = &entry.state else { return };
         state.extend(now, end);
         if let LockPhase::Held { lease, .. } = entry.phase {
-            entry.phase = LockPhase::Held { lease, late: Some(renewal_overdue_at(now, state)) };
+            entry.phase =
+                LockPhase::Held { lease, overdue_at: Some(renewal_overdue_at(now, state)) };
             self.overdue.remove(&id);
         }
         self.update_timer(id);
@@ -273,7 +277,7 @@ impl LockStateMachine {
         match final_reason {
             Some(reason) => {
                 state.mark_lost(Lost { reason, detail: lost.detail.clone() });
-                self.set_phase(id, LockPhase::Detached { from: None });
+                self.set_phase(id, LockPhase::Detached { retry_at: None });
                 self.reset_adoptions(id);
             }
             None => {
@@ -308,8 +312,8 @@ impl LockStateMachine {
         after: Option<Duration>,
         stay_on_proxy: bool,
     ) {
-        let from = Some(now + self.retry_delay(after));
-        self.set_phase(id, LockPhase::Detached { from });
+        let retry_at = Some(now + self.retry_delay(after));
+        self.set_phase(id, LockPhase::Detached { retry_at });
         if self.settings.has_other_proxies() && !stay_on_proxy {
             self.overdue.insert(id);
         }
@@ -326,7 +330,7 @@ impl LockStateMachine {
                     reason: LossReason::NotHeld,
                     detail: "the proxy released the lease unexpectedly".to_owned(),
                 });
-                self.set_phase(id, LockPhase::Detached { from: None });
+                self.set_phase(id, LockPhase::Detached { retry_at: None });
                 self.reset_adoptions(id);
             }
             _ => {}
@@ -347,11 +351,11 @@ impl LockStateMachine {
         self.retry_or_fail(now, id, AcquireError::Contended(contended), Some(after));
     }
 
-    /// Returns the client-side ID of the lock whose pending acquire was sent with sequence number
-    /// `seq`.
+    /// Returns the ID of the entry whose pending acquire was sent with sequence number `seq`.
     pub(super) fn pending_acquire(&self, seq: u64) -> Option<u64> {
         let id = self.entry_by_seq.get(&seq)?;
-        matches!(self.entries.get(id)?.phase, LockPhase::Acquiring { seq: asked, .. } if asked == seq).then_some(*id)
+        matches!(self.entries.get(id)?.phase, LockPhase::Acquiring { seq: sent, .. } if sent == seq)
+            .then_some(*id)
     }
 
     fn is_releasing(&self, seq: u64) -> bool {
@@ -384,7 +388,7 @@ impl LockStateMachine {
                         detail: failed.message.clone(),
                     });
                 }
-                self.set_phase(id, LockPhase::Detached { from: None });
+                self.set_phase(id, LockPhase::Detached { retry_at: None });
                 self.reset_adoptions(id);
             }
             LockPhase::Adopting { .. } => {
@@ -400,8 +404,8 @@ impl LockStateMachine {
             LockPhase::Releasing { .. } => {
                 entry.last_error = Some(failed.message.clone());
                 self.mark_release_in_doubt(id);
-                let from = now + self.retry_delay(after);
-                self.set_phase(id, LockPhase::UnaryReleaseQueued { from: Some(from) });
+                let retry_at = now + self.retry_delay(after);
+                self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at: Some(retry_at) });
             }
             _ => {}
         }
@@ -485,8 +489,10 @@ impl LockStateMachine {
     ) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.progress.failed_proxies += 1;
-        let is_over =
-            entry.options.wait_deadline.is_some_and(|ends| ends <= now + RETRY_DELAY_RANGE.1);
+        let is_over = entry
+            .options
+            .wait_deadline
+            .is_some_and(|deadline| deadline <= now + RETRY_DELAY_RANGE.1);
         if is_over && entry.progress.failed_proxies < self.settings.proxy_count {
             entry.progress.failover_error = Some(error.clone());
             self.retry(id, Some(now + self.settings.retry_timeout), error.to_string());
@@ -509,19 +515,21 @@ impl LockStateMachine {
         error: AcquireError,
         after: Option<Duration>,
     ) {
-        let from = now + self.retry_delay(after);
+        let retry_at = now + self.retry_delay(after);
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if entry.release.is_some() || entry.options.wait_deadline.is_some_and(|ends| ends <= from) {
+        if entry.release.is_some()
+            || entry.options.wait_deadline.is_some_and(|deadline| deadline <= retry_at)
+        {
             return self.fail_acquire(id, error);
         }
-        self.retry(id, Some(from), error.to_string());
+        self.retry(id, Some(retry_at), error.to_string());
     }
 
-    fn retry(&mut self, id: u64, from: Option<Instant>, error: String) {
+    fn retry(&mut self, id: u64, retry_at: Option<Instant>, error: String) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.attempt += 1;
         entry.last_error = Some(error);
-        self.set_phase(id, LockPhase::AcquireQueued { from });
+        self.set_phase(id, LockPhase::AcquireQueued { retry_at });
     }
 
     pub(super) fn fail_acquire(&mut self, id: u64, error: AcquireError) {

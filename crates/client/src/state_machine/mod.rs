@@ -32,6 +32,9 @@ pub(super) use inbound::is_denial;
 /// Minimum and maximum delay before a retry at the same proxy.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
+/// The key of a lock's entry within this client, unrelated to the lock ID that a proxy issues.
+type EntryId = u64;
+
 /// Configuration of the state machine.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StateMachineConfig {
@@ -85,30 +88,30 @@ pub(super) struct ProtocolViolation(pub(super) &'static str);
 ///
 /// The variants share these fields:
 ///
-/// - `from`: the earliest time for the next attempt (`None` means now).
+/// - `retry_at`: the earliest time for the next attempt (`None` means now).
 /// - `seq` and `sent`: the sequence number and the send time of the request.
-/// - `late`: the time at which the proxy's next response becomes overdue.
+/// - `overdue_at`: the time at which the proxy's next response becomes overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LockPhase {
     /// The acquire request is queued and has not been sent to the proxy yet.
-    AcquireQueued { from: Option<Instant> },
+    AcquireQueued { retry_at: Option<Instant> },
     /// The acquire request has been sent and is awaiting the proxy's response.
-    Acquiring { seq: u64, sent: Instant, late: Option<Instant> },
+    Acquiring { seq: u64, sent: Instant, overdue_at: Option<Instant> },
     /// The lock is held, and the current session renews its lease.
     ///
     /// `lease` is the number that identifies the lease within that session.
-    Held { lease: u64, late: Option<Instant> },
+    Held { lease: u64, overdue_at: Option<Instant> },
     /// The lease has no session that renews it, for example after a disconnect.
     ///
     /// Unless the lease is already lost, it must be moved to a new session.
-    Detached { from: Option<Instant> },
+    Detached { retry_at: Option<Instant> },
     /// A request to move the lease to the current session has been sent and is awaiting the proxy's
     /// response.
-    Adopting { seq: u64, sent: Instant, late: Option<Instant> },
+    Adopting { seq: u64, sent: Instant, overdue_at: Option<Instant> },
     /// A release request has been sent on the session stream and is awaiting the proxy's response.
-    Releasing { lease: u64, seq: u64, late: Option<Instant> },
+    Releasing { lease: u64, seq: u64, overdue_at: Option<Instant> },
     /// The lease is queued for release by a unary `Release` RPC, outside the session stream.
-    UnaryReleaseQueued { from: Option<Instant> },
+    UnaryReleaseQueued { retry_at: Option<Instant> },
     /// A unary `Release` RPC for the lease is in flight.
     UnaryReleasing,
 }
@@ -189,48 +192,46 @@ impl LockEntry {
 
     fn next_deadline(&self, retry_timeout: Duration) -> Option<Instant> {
         let by_phase = match self.phase {
-            LockPhase::AcquireQueued { from }
-            | LockPhase::Detached { from }
-            | LockPhase::UnaryReleaseQueued { from } => from,
-            LockPhase::Acquiring { late, .. }
-            | LockPhase::Held { late, .. }
-            | LockPhase::Adopting { late, .. }
-            | LockPhase::Releasing { late, .. } => late,
+            LockPhase::AcquireQueued { retry_at }
+            | LockPhase::Detached { retry_at }
+            | LockPhase::UnaryReleaseQueued { retry_at } => retry_at,
+            LockPhase::Acquiring { overdue_at, .. }
+            | LockPhase::Held { overdue_at, .. }
+            | LockPhase::Adopting { overdue_at, .. }
+            | LockPhase::Releasing { overdue_at, .. } => overdue_at,
             LockPhase::UnaryReleasing => None,
         };
-        let asked = self.caller.as_ref().and_then(|_| self.reply_deadline(retry_timeout));
+        let reply_deadline = self.caller.as_ref().and_then(|_| self.reply_deadline(retry_timeout));
         let held = self.state.as_ref().filter(|_| self.release.is_none());
         // Once the lease is marked lost, the next deadline is its actual expiry.
-        let ends = held.map(|state| match state.is_marked_lost() {
+        let lease_deadline = held.map(|state| match state.is_marked_lost() {
             true => state.valid_until(),
             false => state.lost_at(),
         });
-        [by_phase, asked, ends, self.release.as_ref().map(|leaving| leaving.deadline)]
-            .into_iter()
-            .flatten()
-            .min()
+        let release_deadline = self.release.as_ref().map(|release| release.deadline);
+        [by_phase, reply_deadline, lease_deadline, release_deadline].into_iter().flatten().min()
     }
 }
 
 /// A queued outbound message. It is built at send time, and skipped if it is obsolete by then.
 #[derive(Clone, Copy, Debug)]
 enum QueuedMessage {
-    Acquire(u64),
-    Adopt(u64),
-    Release(u64),
+    Acquire(EntryId),
+    Adopt(EntryId),
+    Release(EntryId),
     /// Cancels the acquire with this sequence number.
     Cancel(u64),
     /// Releases a newly granted lease that is unusable or that no caller is waiting for.
     ///
     /// Contains the lease's number within the session.
     ReleaseOrphan(u64),
-    /// Downgrades an exclusive lock to a shared lock. Contains the lock's ID within this client.
-    Downgrade(u64),
+    /// Downgrades an exclusive lock to a shared lock.
+    Downgrade(EntryId),
     /// Lowers a lease's TTL to the configured value after the lock was acquired with a longer one.
     ///
     /// The initial TTL spans the lock's minimum hold period (`at_most_every`). If renewals kept
     /// using it, a crashed holder would block other callers for another whole period.
-    ReduceTtl(u64),
+    ReduceTtl(EntryId),
 }
 
 impl QueuedMessage {
@@ -251,12 +252,12 @@ struct SessionState {
     is_draining: bool,
     /// Whether the proxy keeps a caller's place in the wait queue across several requests.
     keeps_place: bool,
-    /// IDs of the locks that still await a response on this session. The client waits for them
+    /// The entries that still await a response on this session. The client waits for them
     /// before switching sessions.
     ///
     /// `Some` once a replacement session is ready, after which no new requests are sent on this
     /// one.
-    awaited_before_switch: Option<Vec<u64>>,
+    awaited_before_switch: Option<Vec<EntryId>>,
 }
 
 /// I/O-free state machine that tracks all locks of one client.
@@ -264,28 +265,26 @@ struct SessionState {
 pub(super) struct LockStateMachine {
     settings: StateMachineConfig,
     seq: u64,
-    entries: BTreeMap<u64, LockEntry>,
-    timers: BTreeSet<(Instant, u64)>,
+    entries: BTreeMap<EntryId, LockEntry>,
+    timers: BTreeSet<(Instant, EntryId)>,
+    /// The number of entries with each TTL. The shortest TTL sets the keep-alive interval.
     ttls: BTreeMap<Duration, usize>,
     session: Option<SessionState>,
-    /// Index for finding the lock that a proxy's message refers to.
-    ///
-    /// Maps the current session's message sequence numbers and lease numbers to client-side lock
-    /// IDs.
-    entry_by_seq: BTreeMap<u64, u64>,
+    /// The entry that each sequence number and lease number of the current session refers to.
+    entry_by_seq: BTreeMap<u64, EntryId>,
     outbox: VecDeque<QueuedMessage>,
-    /// IDs of the locks whose leases are waiting to be moved to the current session.
-    adopt_queue: VecDeque<u64>,
+    /// The entries whose leases are waiting to be moved to the current session.
+    adopt_queue: VecDeque<EntryId>,
     /// Sequence numbers of the unanswered requests to move a lease to the current session.
     adopting: BTreeSet<u64>,
-    unary_release_queue: VecDeque<u64>,
-    /// IDs of the locks for which the proxy's response is overdue. If there are any, the client
+    unary_release_queue: VecDeque<EntryId>,
+    /// The entries for which the proxy's response is overdue. If there are any, the client
     /// fails over to a new session.
-    overdue: BTreeSet<u64>,
-    /// The ID of a lock whose response is overdue but has not triggered a failover.
+    overdue: BTreeSet<EntryId>,
+    /// An entry whose response is overdue but has not triggered a failover.
     ///
     /// `on_timer` takes and returns this value, so it is always `None` outside that method.
-    overdue_without_failover: Option<u64>,
+    overdue_without_failover: Option<EntryId>,
     random: u64,
     is_closed: bool,
 }
@@ -315,7 +314,7 @@ impl LockStateMachine {
 
     pub(super) fn acquire(
         &mut self,
-        id: u64,
+        id: EntryId,
         options: AcquireOptions,
         request_id: [u8; 16],
         caller: PendingCaller,
@@ -325,7 +324,7 @@ impl LockStateMachine {
             let _ = caller.reply.send(Err(AcquireError::Closed));
             return;
         }
-        // A maximum hold also caps the first TTL.
+        // The caller's `max_hold` option also caps the first TTL.
         let uses_long_hold = options.lock.min_hold.is_some()
             && options.lock.max_hold.is_some_and(|max| max < options.first_ttl);
         let entry = self.insert_entry(id, options, lease_permit);
@@ -338,7 +337,7 @@ impl LockStateMachine {
     /// Starts holding a lease that another process has acquired, and moves it to this session.
     pub(super) fn attach(
         &mut self,
-        id: u64,
+        id: EntryId,
         options: AcquireOptions,
         state: Arc<LeaseState>,
         permit: OwnedSemaphorePermit,
@@ -350,7 +349,7 @@ impl LockStateMachine {
             });
         }
         let entry = self.insert_entry(id, options, permit);
-        (entry.state, entry.phase) = (Some(state), LockPhase::Detached { from: None });
+        (entry.state, entry.phase) = (Some(state), LockPhase::Detached { retry_at: None });
         self.enqueue(QueuedMessage::Adopt(id));
         self.update_timer(id);
     }
@@ -360,7 +359,7 @@ impl LockStateMachine {
     ///
     /// Fails unless the lease is valid and held in a session, because its lock ID could otherwise
     /// be about to change.
-    pub(super) fn detach(&mut self, now: Instant, id: u64) -> Result<(), ()> {
+    pub(super) fn detach(&mut self, now: Instant, id: EntryId) -> Result<(), ()> {
         let entry = self.entries.get(&id).filter(|entry| {
             matches!(entry.phase, LockPhase::Held { .. }) && entry.release.is_none()
         });
@@ -374,7 +373,7 @@ impl LockStateMachine {
 
     fn insert_entry(
         &mut self,
-        id: u64,
+        id: EntryId,
         options: AcquireOptions,
         lease_permit: OwnedSemaphorePermit,
     ) -> &mut LockEntry {
@@ -387,7 +386,7 @@ impl LockStateMachine {
             progress: AcquireProgress::default(),
             caller: None,
             last_error: None,
-            phase: LockPhase::AcquireQueued { from: None },
+            phase: LockPhase::AcquireQueued { retry_at: None },
             state: None,
             min_hold_until: None,
             adopt_attempts: 0,
@@ -398,11 +397,11 @@ impl LockStateMachine {
         self.entries.entry(id).or_insert(entry)
     }
 
-    /// Releases the lease of lock `id`, or cancels its acquire if that is still pending.
+    /// Releases the lease of entry `id`, or cancels its acquire if that is still pending.
     pub(super) fn release(
         &mut self,
         now: Instant,
-        id: u64,
+        id: EntryId,
         reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>,
     ) {
         let Some(entry) = self.entries.get_mut(&id) else {
@@ -415,39 +414,40 @@ impl LockStateMachine {
         let is_first = entry.release.is_none();
         entry.last_error.take_if(|_| is_first);
         // Stop retrying shortly after the lease expires, when nothing is left to release.
-        let ends = entry
+        let lease_deadline = entry
             .state
             .as_ref()
             .map(|state| state.valid_until().max(now) + self.settings.retry_timeout / 10);
-        let until = ends.into_iter().fold(now + self.settings.retry_timeout, Instant::min);
+        let deadline =
+            lease_deadline.into_iter().fold(now + self.settings.retry_timeout, Instant::min);
         let was_valid = entry.state.as_ref().is_some_and(|state| !state.is_lost(now));
-        let ends = entry.state.as_ref().map_or(now, |state| state.valid_until());
-        let leaving = entry.release.get_or_insert_with(|| PendingRelease {
-            deadline: until,
+        let lease_expiry = entry.state.as_ref().map_or(now, |state| state.valid_until());
+        let release = entry.release.get_or_insert_with(|| PendingRelease {
+            deadline,
             was_valid,
-            lease_expiry: ends,
+            lease_expiry,
             is_in_doubt: false,
             replies: Vec::new(),
         });
-        leaving.replies.extend(reply);
+        release.replies.extend(reply);
         if is_first {
             self.start_release(id);
         }
     }
 
-    /// Returns how much longer lock `id` must stay unavailable after its release, or `None` if it
+    /// Returns how much longer entry `id` must stay unavailable after its release, or `None` if it
     /// can be freed immediately.
-    pub(super) fn keep_for(&self, now: Instant, id: u64) -> Option<prost_types::Duration> {
+    pub(super) fn keep_for(&self, now: Instant, id: EntryId) -> Option<prost_types::Duration> {
         self.entries.get(&id)?.min_hold_until?.checked_duration_since(now).map(proto_duration)
     }
 
-    /// Cancels the minimum hold period (`at_most_every`) of lock `id`, so that a release frees the
+    /// Cancels the minimum hold period (`at_most_every`) of entry `id`, so that a release frees the
     /// lock immediately.
-    pub(super) fn clear_min_hold(&mut self, id: u64) {
+    pub(super) fn clear_min_hold(&mut self, id: EntryId) {
         self.entries.get_mut(&id).into_iter().for_each(|entry| entry.min_hold_until = None);
     }
 
-    fn start_release(&mut self, id: u64) {
+    fn start_release(&mut self, id: EntryId) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         match entry.phase {
             // An earlier attempt may have stored a long hold, so the next one abandons it.
@@ -457,7 +457,7 @@ impl LockStateMachine {
             LockPhase::Held { .. } => self.enqueue(QueuedMessage::Release(id)),
             // An unconfirmed adoption may have changed the lock ID. Adopt again to learn it.
             LockPhase::Detached { .. } if entry.adopt_attempts > 0 => {
-                entry.phase = LockPhase::Detached { from: None };
+                entry.phase = LockPhase::Detached { retry_at: None };
                 self.enqueue(QueuedMessage::Adopt(id));
             }
             LockPhase::Detached { .. } => self.queue_unary_release(id),
@@ -471,7 +471,7 @@ impl LockStateMachine {
 
     /// Queues a request to downgrade an exclusive lock to a shared lock. Replies with `Err` if the
     /// lease is not currently held in a session.
-    pub(super) fn downgrade(&mut self, id: u64, reply: oneshot::Sender<Result<(), ()>>) {
+    pub(super) fn downgrade(&mut self, id: EntryId, reply: oneshot::Sender<Result<(), ()>>) {
         let held =
             self.entries.get_mut(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }));
         match held {
@@ -514,11 +514,11 @@ impl LockStateMachine {
         self.entries.is_empty()
     }
 
-    /// Records that a release of lock `id` has an unknown outcome: it might have taken effect on
+    /// Records that a release of entry `id` has an unknown outcome: it might have taken effect on
     /// some or all nodes.
-    fn mark_release_in_doubt(&mut self, id: u64) {
-        if let Some(leaving) = self.entries.get_mut(&id).and_then(|entry| entry.release.as_mut()) {
-            leaving.is_in_doubt = true;
+    fn mark_release_in_doubt(&mut self, id: EntryId) {
+        if let Some(release) = self.entries.get_mut(&id).and_then(|entry| entry.release.as_mut()) {
+            release.is_in_doubt = true;
         }
     }
 
@@ -526,12 +526,12 @@ impl LockStateMachine {
     ///
     /// A lease that expired while its release was in flight counts as freed, because it was valid
     /// for as long as its holder used it.
-    fn complete_release(&mut self, now: Instant, id: u64, outcome: ReleaseOutcome) {
+    fn complete_release(&mut self, now: Instant, id: EntryId, outcome: ReleaseOutcome) {
         if self
             .entries
             .get(&id)
             .and_then(|entry| entry.release.as_ref())
-            .is_some_and(|leaving| leaving.lease_expiry <= now)
+            .is_some_and(|release| release.lease_expiry <= now)
         {
             self.mark_release_in_doubt(id);
         }
@@ -540,32 +540,32 @@ impl LockStateMachine {
 
     // Entry bookkeeping.
 
-    /// Queues lock `id` for release by a unary gRPC call instead of on the session stream.
-    fn queue_unary_release(&mut self, id: u64) {
-        self.set_phase(id, LockPhase::UnaryReleaseQueued { from: None });
+    /// Queues entry `id` for release by a unary gRPC call instead of on the session stream.
+    fn queue_unary_release(&mut self, id: EntryId) {
+        self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at: None });
         self.unary_release_queue.push_back(id);
     }
 
-    /// Moves lock `id` to a new lifecycle phase.
+    /// Moves entry `id` to a new lifecycle phase.
     ///
     /// Also forgets the message sequence numbers of its previous phase.
-    fn set_phase(&mut self, id: u64, phase: LockPhase) {
+    fn set_phase(&mut self, id: EntryId, phase: LockPhase) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        for number in numbers(entry.phase) {
+        for number in sequence_numbers(entry.phase) {
             self.entry_by_seq.remove(&number);
             self.adopting.remove(&number);
         }
         entry.phase = phase;
         self.overdue.remove(&id);
-        if phase == (LockPhase::AcquireQueued { from: None }) {
+        if phase == (LockPhase::AcquireQueued { retry_at: None }) {
             self.enqueue(QueuedMessage::Acquire(id));
         }
         self.update_timer(id);
     }
 
-    fn finish(&mut self, id: u64, outcome: Result<Released, ReleaseError>) {
+    fn finish(&mut self, id: EntryId, outcome: Result<Released, ReleaseError>) {
         let Some(entry) = self.entries.remove(&id) else { return };
-        for number in numbers(entry.phase) {
+        for number in sequence_numbers(entry.phase) {
             self.entry_by_seq.remove(&number);
             self.adopting.remove(&number);
         }
@@ -579,21 +579,21 @@ impl LockStateMachine {
                 self.ttls.remove(&entry.options.lock.ttl);
             }
         }
-        let Some(leaving) = entry.release else { return };
+        let Some(release) = entry.release else { return };
         let outcome = match outcome {
             // The lease was valid, so an earlier attempt freed it or it expired after use.
-            Ok(Released::NotHeld) if leaving.was_valid && leaving.is_in_doubt => {
+            Ok(Released::NotHeld) if release.was_valid && release.is_in_doubt => {
                 Ok(Released::Freed)
             }
             outcome => outcome,
         };
-        for reply in leaving.replies {
+        for reply in release.replies {
             let _ = reply.send(outcome.clone());
         }
     }
 
-    /// Sets the timer of lock `id` to that lock's next deadline.
-    fn update_timer(&mut self, id: u64) {
+    /// Sets the timer of entry `id` to its next deadline.
+    fn update_timer(&mut self, id: EntryId) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let next = entry.next_deadline(self.settings.retry_timeout);
         if next == entry.timer {
@@ -622,7 +622,8 @@ impl LockStateMachine {
     }
 }
 
-fn numbers(phase: LockPhase) -> Vec<u64> {
+/// Returns the keys that an entry in `phase` has in `entry_by_seq`.
+fn sequence_numbers(phase: LockPhase) -> Vec<u64> {
     match phase {
         LockPhase::Acquiring { seq, .. } | LockPhase::Adopting { seq, .. } => vec![seq],
         LockPhase::Held { lease, .. } => vec![lease],

@@ -167,7 +167,7 @@ impl LockStateMachine {
         let entry = self
             .entries
             .get_mut(&id)
-            .filter(|entry| entry.phase == LockPhase::AcquireQueued { from: None })?;
+            .filter(|entry| entry.phase == LockPhase::AcquireQueued { retry_at: None })?;
         let options = &entry.options;
         let (progress, abandon) = (&mut entry.progress, entry.release.is_some());
         let slice = match session.keeps_place {
@@ -227,7 +227,7 @@ impl LockStateMachine {
         entry.phase = LockPhase::Acquiring {
             seq,
             sent: now,
-            late: Some(now + wait + self.settings.retry_timeout / 3),
+            overdue_at: Some(now + wait + self.settings.retry_timeout / 3),
         };
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
@@ -238,14 +238,17 @@ impl LockStateMachine {
         let entry = self
             .entries
             .get_mut(&id)
-            .filter(|entry| entry.phase == LockPhase::Detached { from: None })?;
+            .filter(|entry| entry.phase == LockPhase::Detached { retry_at: None })?;
         let state = entry.state.as_ref()?;
         if state.is_lost(now) && entry.release.is_none() {
             return None;
         }
         entry.adopt_attempts += 1;
-        entry.phase =
-            LockPhase::Adopting { seq, sent: now, late: Some(midpoint(now, state.lost_at())) };
+        entry.phase = LockPhase::Adopting {
+            seq,
+            sent: now,
+            overdue_at: Some(midpoint(now, state.lost_at())),
+        };
         let left = state
             .max_hold_deadline()
             .map(|ends| ends.saturating_duration_since(now).max(MIN_MAX_HOLD));
@@ -264,8 +267,11 @@ impl LockStateMachine {
     fn release_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
         let entry = self.entries.get_mut(&id)?;
         let LockPhase::Held { lease, .. } = entry.phase else { return None };
-        entry.phase =
-            LockPhase::Releasing { lease, seq, late: Some(now + self.settings.retry_timeout / 3) };
+        entry.phase = LockPhase::Releasing {
+            lease,
+            seq,
+            overdue_at: Some(now + self.settings.retry_timeout / 3),
+        };
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
         Some(ClientMessage::Release(proto::SessionRelease {
@@ -277,7 +283,7 @@ impl LockStateMachine {
     /// Returns the next lease to release with a unary `Release` RPC, and marks that release as in
     /// flight.
     ///
-    /// The result is the lock's client-side ID and the secret lock ID to send.
+    /// The result is the entry ID and the secret lock ID to send.
     pub(crate) fn next_unary_release(&mut self) -> Option<(u64, LockId)> {
         if self.is_switching_session() {
             return None;
@@ -286,7 +292,7 @@ impl LockStateMachine {
             let Some(entry) = self
                 .entries
                 .get_mut(&id)
-                .filter(|entry| entry.phase == LockPhase::UnaryReleaseQueued { from: None })
+                .filter(|entry| entry.phase == LockPhase::UnaryReleaseQueued { retry_at: None })
             else {
                 continue;
             };
@@ -309,8 +315,8 @@ impl LockStateMachine {
             Some(outcome) => self.complete_release(now, id, outcome),
             None => {
                 self.mark_release_in_doubt(id);
-                let from = now + self.retry_delay(None);
-                self.set_phase(id, LockPhase::UnaryReleaseQueued { from: Some(from) });
+                let retry_at = now + self.retry_delay(None);
+                self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at: Some(retry_at) });
             }
         }
     }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::outcome::{AcquireError, ReleaseError};
 
-use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
+use super::{EntryId, LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
 /// The error message for a request that times out with no earlier error to report.
 const NO_RESPONSE: &str = "no proxy responded in time";
@@ -28,9 +28,9 @@ impl LockStateMachine {
     /// Handles the timers that are due.
     ///
     /// An overdue response normally starts a failover, but not always if only one proxy is
-    /// configured. In that case, returns the ID of the affected lock, and the caller can force a
+    /// configured. In that case, returns the affected entry's ID, and the caller can force a
     /// new session with [`Self::request_failover`].
-    pub(crate) fn on_timer(&mut self, now: Instant) -> Option<u64> {
+    pub(crate) fn on_timer(&mut self, now: Instant) -> Option<EntryId> {
         while let Some((instant, id)) =
             self.timers.first().copied().filter(|(instant, _)| *instant <= now)
         {
@@ -43,15 +43,15 @@ impl LockStateMachine {
         self.overdue_without_failover.take().filter(|id| self.entries.contains_key(id))
     }
 
-    /// Marks the response for lock `id` as overdue. While any lock is marked, the background task
+    /// Marks the response for entry `id` as overdue. While any entry is marked, the background task
     /// tries to open a new session.
-    pub(crate) fn request_failover(&mut self, id: u64) {
+    pub(crate) fn request_failover(&mut self, id: EntryId) {
         self.overdue.insert(id);
     }
 
-    fn on_entry_timer(&mut self, now: Instant, id: u64) {
+    fn on_entry_timer(&mut self, now: Instant, id: EntryId) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if entry.release.as_ref().is_some_and(|leaving| leaving.deadline <= now) {
+        if entry.release.as_ref().is_some_and(|release| release.deadline <= now) {
             let error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
             // The release was never sent. Send it anyway, or the proxy would keep renewing.
             if let LockPhase::Held { lease, .. } = entry.phase {
@@ -78,43 +78,47 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    fn on_phase_timer(&mut self, now: Instant, id: u64) {
+    fn on_phase_timer(&mut self, now: Instant, id: EntryId) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        let again = entry
+        let next_overdue_at = entry
             .state
             .as_ref()
             .map(|state| midpoint(now, state.lost_at()))
-            .filter(|again| *again > now);
+            .filter(|next_overdue_at| *next_overdue_at > now);
         let is_due = |instant: Option<Instant>| instant.is_some_and(|instant| instant <= now);
         match &mut entry.phase {
-            LockPhase::AcquireQueued { from } if is_due(*from) => {
-                *from = None;
+            LockPhase::AcquireQueued { retry_at } if is_due(*retry_at) => {
+                *retry_at = None;
                 self.enqueue(QueuedMessage::Acquire(id));
             }
-            LockPhase::Detached { from } if is_due(*from) => {
-                *from = None;
+            LockPhase::Detached { retry_at } if is_due(*retry_at) => {
+                *retry_at = None;
                 self.enqueue(QueuedMessage::Adopt(id));
             }
-            LockPhase::UnaryReleaseQueued { from } if is_due(*from) => self.queue_unary_release(id),
-            LockPhase::Held { late, .. } | LockPhase::Adopting { late, .. } if is_due(*late) => {
-                *late = again;
+            LockPhase::UnaryReleaseQueued { retry_at } if is_due(*retry_at) => {
+                self.queue_unary_release(id)
+            }
+            LockPhase::Held { overdue_at, .. } | LockPhase::Adopting { overdue_at, .. }
+                if is_due(*overdue_at) =>
+            {
+                *overdue_at = next_overdue_at;
                 self.on_overdue(now, id);
             }
-            LockPhase::Acquiring { late, .. } | LockPhase::Releasing { late, .. }
-                if is_due(*late) =>
+            LockPhase::Acquiring { overdue_at, .. } | LockPhase::Releasing { overdue_at, .. }
+                if is_due(*overdue_at) =>
             {
-                *late = Some(now + self.settings.retry_timeout / 3);
+                *overdue_at = Some(now + self.settings.retry_timeout / 3);
                 self.on_overdue(now, id);
             }
             _ => {}
         }
     }
 
-    /// Requests a new session because the proxy's response for lock `id` is overdue.
+    /// Requests a new session because the proxy's response for entry `id` is overdue.
     ///
     /// If only one proxy is configured, the session is kept unless the proxy has sent nothing for
     /// half of the lock's TTL.
-    fn on_overdue(&mut self, now: Instant, id: u64) {
+    fn on_overdue(&mut self, now: Instant, id: EntryId) {
         let Some(session) = &self.session else { return };
         let max_silence =
             self.entries.get(&id).map_or(Duration::ZERO, |entry| entry.options.lock.ttl / 2);
