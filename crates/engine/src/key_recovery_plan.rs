@@ -172,6 +172,7 @@ pub(super) enum KeyRecoveryPlan {
         holders: BTreeMap<Arc<str>, u64>,
         guard_ms: Option<u64>,
     },
+    /// A guard with this TTL.
     Guard(u64),
 }
 

@@ -24,9 +24,7 @@ const TOMBSTONE_KEY: &str = "redlockd:ended";
 /// See `redlockd_engine::migration`.
 const BALLOT_KEY: &str = "redlockd:migration";
 
-/// The key of the sorted set that lists a node's long holds: lock keys that outlive their lease.
-///
-/// See `redlockd_engine::long_hold`.
+/// The key of the hold index (see `redlockd_engine::long_hold`).
 const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
 /// The marker prefix that makes an [`Op::Teach`] run `holds.lua`.
@@ -41,7 +39,7 @@ const PERMISSION_TEST: &str = "redlockd:check";
 /// The marker that makes an [`Op::Note`] run `write_probe.lua`. It goes in the `list` field.
 pub(super) const WRITE_PROBE: &str = "redlockd:probe";
 
-/// The precondition for copying a long hold, a lock key that outlives its lease, to a node.
+/// The precondition for copying a long hold to a node.
 pub(crate) enum CopyPrecondition {
     Always,
     /// The node's routing table shows a migration in progress.
@@ -97,7 +95,7 @@ pub(super) enum Operation<'a> {
 impl Op {
     /// Decodes this `Op` into a typed [`Operation`].
     ///
-    /// No other function inspects the reserved keys and prefixes that mark an encoded operation.
+    /// The scans built by [`Op::read_keys`] and [`Op::scan_prefix`] stay [`Operation::Plain`].
     #[inline]
     pub(super) fn view(&self) -> Operation<'_> {
         match self {
@@ -132,12 +130,12 @@ impl Op {
         }
     }
 
-    /// Builds the operation that records leases as ended, by storing tombstones for them.
+    /// Builds the operation that stores tombstones.
     ///
     /// `members` lists the tombstones, separated by spaces. They last for `ms` milliseconds.
     ///
-    /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). If a key
-    /// outlives its lease (a long hold), its tombstone lasts as long as the key.
+    /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). The tombstone
+    /// of a long hold lasts as long as its key.
     pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
         Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
     }
@@ -172,20 +170,20 @@ impl Op {
         }
     }
 
-    /// Builds the operation that makes a lock key outlive its lease, as a long hold.
+    /// Builds the operation that turns a lock key into a long hold.
     ///
     /// It extends the key's TTL to `ms`, and adds the key to the hold index.
     pub(crate) fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
         Self::write_hold(key, "extend", value.as_str().into(), ms)
     }
 
-    /// Builds the operation that copies a long-held lock to a node, if the node meets `condition`.
+    /// Builds the operation that copies a long hold to a node, if the node meets `condition`.
     pub(crate) fn copy_hold(
         key: Arc<str>,
         write: &HoldWrite,
         condition: &CopyPrecondition,
     ) -> Self {
-        let condition = match condition {
+        let verb = match condition {
             CopyPrecondition::Always => {
                 if write.may_be_released { "copy" } else { "restore" }.to_owned()
             }
@@ -193,7 +191,7 @@ impl Op {
             CopyPrecondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
         };
         let action = format!(
-            "{condition} {} {}",
+            "{verb} {} {}",
             write.max_ms.unwrap_or(0),
             write.replaces.as_deref().unwrap_or_default()
         );
@@ -208,7 +206,7 @@ impl Op {
         Self::write_hold(key, "drop", value, ms)
     }
 
-    /// Builds the operation that deletes a long-held lock after it has migrated to another group.
+    /// Builds the operation that deletes a long hold after it has migrated to another group.
     ///
     /// It also deletes `entry` from the hold index. The node must store version `table` of the
     /// routing table.
@@ -216,14 +214,14 @@ impl Op {
         Self::write_hold(key, &format!("moved {table}"), entry, 1)
     }
 
-    /// Builds the operation that reads one page of the node's index of long-held locks.
+    /// Builds the operation that reads one page of the node's hold index.
     ///
     /// The first cursor is `0`.
     pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
         Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
     }
 
-    /// Builds the operation that updates the node's index of long-held locks.
+    /// Builds the operation that updates the node's hold index.
     ///
     /// Each entry has a TTL in milliseconds. A TTL of zero removes the entry.
     pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
@@ -248,7 +246,7 @@ impl Op {
         Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
     }
 
-    /// Builds the operation that reads one page of tombstones, which record ended leases.
+    /// Builds the operation that reads one page of tombstones.
     ///
     /// They are ordered by latest expiry first. The page starts at offset `skip`.
     pub(crate) fn read_tombstones(skip: usize) -> Self {

@@ -411,10 +411,7 @@ impl NodeLink {
         self.membership.as_ref().map(MembershipHandle::stored_max_ttl)
     }
 
-    /// Reports to the observer how many long holds were copied to the node.
-    ///
-    /// A long hold is a lock key that outlives its lease. They are copied at the end of the node's
-    /// recovery from data loss.
+    /// Reports to the observer how many long holds were copied at the end of the node's recovery.
     pub(crate) fn on_holds_restored(&self, holds: u64) {
         self.observer.on_holds_restored(holds);
     }
