@@ -163,16 +163,17 @@ fn request(
         }
         Some(ClientMessage::Open(open)) => ClientRequest::Open(options(open)?),
         Some(ClientMessage::Acquire(acquire)) => {
-            let asked = acquire.request.ok_or_else(|| {
+            let acquire_request = acquire.request.ok_or_else(|| {
                 invalid_field(
                     "request",
                     "the session's acquire message has no `request` field; set it to specify the \
                      lock to acquire",
                 )
             })?;
-            let caller_info = acquire_options::caller_info(&asked, caller_info, authorizer)?;
+            let caller_info =
+                acquire_options::caller_info(&acquire_request, caller_info, authorizer)?;
             let (spec, max_hold) = (
-                convert::acquire(asked, caller_info, ttls, received, None)?,
+                convert::acquire(acquire_request, caller_info, ttls, received, None)?,
                 max_hold(acquire.max_hold)?,
             );
             if let Some(hold) =

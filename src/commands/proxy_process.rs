@@ -34,17 +34,16 @@ const MAX_OPEN_FILES: u64 = 1 << 20;
 pub(super) struct ProxyProcess {
     config: Config,
     layers: Layers,
-    reread: Option<ConfigSource>,
+    config_source: Option<ConfigSource>,
     filter: reload::Handle<Targets, Registry>,
 }
 
 impl ProxyProcess {
-    /// Initialises logging and prepares the process to serve. `reread` is the source of later
-    /// versions of the configuration.
+    /// Initialises logging and prepares the process to serve.
     ///
-    /// Without `reread`, SIGHUP shuts the proxy down, as expected of a process that is tied to a
-    /// terminal.
-    pub(super) fn new(config: Config, layers: Layers, reread: Option<ConfigSource>) -> Self {
+    /// SIGHUP reloads the configuration from `config_source`. If that is `None`, SIGHUP shuts the
+    /// proxy down, as expected of a process that is tied to a terminal.
+    pub(super) fn new(config: Config, layers: Layers, config_source: Option<ConfigSource>) -> Self {
         let (filter, handle) = reload::Layer::new(filter(&config));
         // Any non-empty `NO_COLOR` value disables colours (see no-color.org).
         let in_colour = std::io::stderr().is_terminal()
@@ -56,15 +55,15 @@ impl ProxyProcess {
             LogFormat::Text => registry.with(lines).init(),
             LogFormat::Json => registry.with(lines.json().flatten_event(true)).init(),
         }
-        Self { config, layers, reread, filter: handle }
+        Self { config, layers, config_source, filter: handle }
     }
 
     /// Serves requests until SIGTERM or SIGINT, then shuts down gracefully. A second signal exits
-    /// immediately.
-    pub(super) fn serve(self, cluster: Option<Cluster>) -> ExitCode {
+    /// immediately. `dev_servers` are the Redis servers that `redlockd dev` started.
+    pub(super) fn serve(self, dev_servers: Option<Cluster>) -> ExitCode {
         raise_file_limit();
         let runtime = runtime(1);
-        let result = runtime.block_on(self.run(cluster));
+        let result = runtime.block_on(self.run(dev_servers));
         // A task owns the `dev` servers, so dropping the runtime stops them.
         drop(runtime);
         match result {
@@ -76,7 +75,7 @@ impl ProxyProcess {
         }
     }
 
-    async fn run(self, cluster: Option<Cluster>) -> Result<(), proxy::StartError> {
+    async fn run(self, dev_servers: Option<Cluster>) -> Result<(), proxy::StartError> {
         // Install the handlers first, so that a signal during startup is not missed.
         let signals =
             [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
@@ -88,28 +87,31 @@ impl ProxyProcess {
         let http = bind(config.metrics_listen, "metrics_listen").await?;
         let addresses = (grpc.local_addr()?, http.local_addr()?);
         let shutdown = CancellationToken::new();
-        let reload = Arc::new(Notify::new());
+        let reload_files = Arc::new(Notify::new());
         let log_filter = self.filter;
-        let reloader = self.reread.map(|source| ConfigReloader {
+        let config_reloader = self.config_source.map(|source| ConfigReloader {
             source,
             initial: self.layers,
             // This fails only if the log subscriber has been dropped.
             set_log_filter: Box::new(move |config| drop(log_filter.reload(filter(config)))),
             requested: Arc::default(),
         });
-        let on_hangup = reloader.as_ref().map(|it| [it.requested.clone(), reload.clone()]);
+        // SIGHUP wakes two tasks. One reloads the configuration. The other reloads the certificates
+        // and the access file, and reopens the audit log.
+        let on_hangup =
+            config_reloader.as_ref().map(|it| [it.requested.clone(), reload_files.clone()]);
         tokio::spawn(handle_signals(signals, shutdown.clone(), on_hangup));
         let (ready, is_ready) = tokio::sync::oneshot::channel();
-        match cluster {
+        match dev_servers {
             None => {
                 preflight::must_be_safe_to_serve(&config, extra).await?;
                 announce(addresses, &config);
             }
             // Announce `dev` only once it can grant locks, because users paste the suggested
             // command immediately.
-            Some(cluster) => {
+            Some(dev_servers) => {
                 let config = config.clone();
-                tokio::spawn(dev::watch(cluster, shutdown.clone()));
+                tokio::spawn(dev::watch(dev_servers, shutdown.clone()));
                 tokio::spawn(async move {
                     if is_ready.await.is_ok() {
                         announce(addresses, &config);
@@ -118,8 +120,9 @@ impl ProxyProcess {
                 });
             }
         }
-        let on_start = |proxy| drop(reloader.map(|reloader| tokio::spawn(reloader.run(proxy))));
-        proxy::serve_with((config, extra), grpc, http, shutdown, reload, ready, on_start).await
+        let on_start = |proxy| drop(config_reloader.map(|it| tokio::spawn(it.run(proxy))));
+        proxy::serve_with((config, extra), grpc, http, shutdown, reload_files, ready, on_start)
+            .await
     }
 }
 

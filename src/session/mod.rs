@@ -327,7 +327,7 @@ struct ResumedSessionLeases {
 /// An unfinished request to move an existing lease into this session, with the data needed to
 /// process its result.
 struct PendingAdoption {
-    asked: PendingRequest,
+    pending: PendingRequest,
     guard: RequestGuard,
     started: Instant,
     /// The lease's lock ID before the move, which `id` replaces.
@@ -344,7 +344,7 @@ struct PendingAdoption {
 /// An unfinished lease renewal, with the data needed to process its result.
 struct PendingRenewal {
     lease: LeaseNumber,
-    asked: Option<(PendingRequest, RequestGuard)>,
+    pending: Option<(PendingRequest, RequestGuard)>,
     /// The client message from which the renewed lease's validity is measured.
     ///
     /// This is the sequence number and receipt time of the last message received before the renewal
@@ -370,13 +370,13 @@ struct ResumeRequest {
 /// release.
 enum CompletedOperation {
     Acquired {
-        asked: PendingRequest,
+        pending: PendingRequest,
         guard: RequestGuard,
         ttl: Ttl,
         max_hold: Option<Duration>,
     },
     AuditFailed {
-        asked: PendingRequest,
+        pending: PendingRequest,
         guard: RequestGuard,
         why: AuditWriteError,
     },
@@ -384,7 +384,7 @@ enum CompletedOperation {
     Renewed(PendingRenewal, Result<LeaseStatus, NoQuorum>),
     Released {
         lease: LeaseNumber,
-        asked: Option<(PendingRequest, RequestGuard)>,
+        pending: Option<(PendingRequest, RequestGuard)>,
         answer: Result<ReleaseOutcome, NoQuorum>,
     },
     Resumed {

@@ -21,20 +21,20 @@ use crate::admission::RequestGuard;
 impl Session {
     pub(super) fn on_done(&mut self, done: CompletedOperation) {
         match done {
-            CompletedOperation::Acquired { asked, mut guard, ttl, max_hold } => {
+            CompletedOperation::Acquired { pending, mut guard, ttl, max_hold } => {
                 self.pending_requests -= 1;
-                guard.set_outcome(self.on_acquired(asked, ttl, max_hold));
+                guard.set_outcome(self.on_acquired(pending, ttl, max_hold));
             }
-            CompletedOperation::AuditFailed { asked, guard, why } => {
-                self.acquires.remove(&asked.seq);
-                self.fail(asked.seq, RequestError::Unwritten(why));
-                self.finish_request(Some((asked, guard)), RequestOutcome::Unavailable);
+            CompletedOperation::AuditFailed { pending, guard, why } => {
+                self.acquires.remove(&pending.seq);
+                self.fail(pending.seq, RequestError::Unwritten(why));
+                self.finish_request(Some((pending, guard)), RequestOutcome::Unavailable);
             }
             CompletedOperation::PendingAdoption(adopted, answer) => {
                 self.on_adopted(adopted, answer)
             }
             CompletedOperation::Renewed(renewal, answer) => self.on_renewed(renewal, answer),
-            CompletedOperation::Released { lease, asked, answer } => {
+            CompletedOperation::Released { lease, pending, answer } => {
                 let outcome = match &answer {
                     Ok(ReleaseOutcome::Released) => RequestOutcome::Released,
                     Ok(ReleaseOutcome::NotHeld) => RequestOutcome::NotHeld,
@@ -43,11 +43,11 @@ impl Session {
                 match answer {
                     Ok(released) => self.send_event(SessionEvent::Released(lease, released)),
                     Err(no_quorum) => {
-                        let seq = asked.as_ref().map_or(lease, |(asked, _)| asked.seq);
+                        let seq = pending.as_ref().map_or(lease, |(pending, _)| pending.seq);
                         self.fail(seq, RequestError::NoQuorum(no_quorum));
                     }
                 }
-                self.finish_request(asked, outcome);
+                self.finish_request(pending, outcome);
             }
             CompletedOperation::Resumed { session_id, seq, hand_over } => {
                 self.on_leases_transferred(session_id, seq, hand_over)
@@ -57,10 +57,10 @@ impl Session {
 
     fn finish_request(
         &mut self,
-        asked: Option<(PendingRequest, RequestGuard)>,
+        pending: Option<(PendingRequest, RequestGuard)>,
         outcome: RequestOutcome,
     ) {
-        if let Some((_, mut guard)) = asked {
+        if let Some((_, mut guard)) = pending {
             self.pending_requests -= 1;
             guard.set_outcome(outcome);
         }
@@ -72,7 +72,7 @@ impl Session {
         answer: Result<LeaseStatus, NoQuorum>,
     ) {
         let PendingAdoption {
-            asked: PendingRequest { seq, received },
+            pending: PendingRequest { seq, received },
             mut guard,
             started,
             before,
@@ -200,7 +200,7 @@ impl Session {
     }
 
     fn on_renewed(&mut self, renewal: PendingRenewal, answer: Result<LeaseStatus, NoQuorum>) {
-        let PendingRenewal { lease, asked, ack_basis, started, ttl, suspend_count } = renewal;
+        let PendingRenewal { lease, pending, ack_basis, started, ttl, suspend_count } = renewal;
         let sessions = &self.sessions;
         let (since_epoch, now) =
             (sessions.since_epoch(started), sessions.since_epoch(self.coordinator.now()));
@@ -246,14 +246,14 @@ impl Session {
             Err(no_quorum) => {
                 kept(&|kept| kept.schedule.not_renewed(now, RenewalBlocker::NoQuorum));
                 self.reschedule(lease);
-                match &asked {
-                    Some((asked, _)) => self.fail(asked.seq, RequestError::NoQuorum(no_quorum)),
+                match &pending {
+                    Some((pending, _)) => self.fail(pending.seq, RequestError::NoQuorum(no_quorum)),
                     None => self.last_renewal_error = Some(no_quorum),
                 }
                 RequestOutcome::Unavailable
             }
         };
-        self.finish_request(asked, outcome);
+        self.finish_request(pending, outcome);
     }
 }
 

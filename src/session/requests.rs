@@ -50,14 +50,14 @@ impl Session {
     pub(super) fn admit(
         &self,
         rpc: Rpc,
-        asked: PendingRequest,
+        pending: PendingRequest,
         pool: LimitedResource,
     ) -> Option<RequestGuard> {
-        let mut guard = self.sessions.admission.begin_request(rpc, asked.received);
+        let mut guard = self.sessions.admission.begin_request(rpc, pending.received);
         match guard.admit(pool, &self.authorizer.caller(&self.caller)) {
             Ok(()) => Some(guard),
             Err(full) => {
-                self.fail(asked.seq, RequestError::TooMany(full));
+                self.fail(pending.seq, RequestError::TooMany(full));
                 None
             }
         }
@@ -71,7 +71,7 @@ impl Session {
 
     pub(super) fn acquire(
         &mut self,
-        asked: PendingRequest,
+        pending: PendingRequest,
         spec: AcquireSpec,
         options: AcquireOptions,
         max_hold: Option<Duration>,
@@ -80,13 +80,15 @@ impl Session {
         spec.request
             .iter_mut()
             .for_each(|(request_id, _)| self.authorizer.scope_request_id(request_id));
-        if self.reject_if_unavailable(asked.seq) || !self.authorize_lock(asked.seq, spec.names()) {
+        if self.reject_if_unavailable(pending.seq)
+            || !self.authorize_lock(pending.seq, spec.names())
+        {
             return;
         }
         if spec.about.takes_over
             && let Err(denied) = self.authorizer.may(Permission::Force, spec.name.as_str())
         {
-            return self.fail(asked.seq, RequestError::Denied(denied));
+            return self.fail(pending.seq, RequestError::Denied(denied));
         }
         if spec.bundle.is_some()
             && let Some((one, other)) = self.coordinator.find_split_names(spec.names())
@@ -98,16 +100,16 @@ impl Session {
                 other.as_str()
             );
             return self.fail(
-                asked.seq,
+                pending.seq,
                 RequestError::Invalid(InvalidField { field: "more_names", problem }),
             );
         }
         let pool =
             if spec.wait.is_zero() { LimitedResource::Requests } else { LimitedResource::Waiters };
-        let Some(guard) = self.admit(Rpc::Acquire, asked, pool) else { return };
+        let Some(guard) = self.admit(Rpc::Acquire, pending, pool) else { return };
         let guard = guard.with_trace(&spec.trace);
         let (mut answer, answered) = oneshot::channel();
-        self.acquires.insert(asked.seq, answered);
+        self.acquires.insert(pending.seq, answered);
         self.pending_requests += 1;
         let (coordinator, ttl) = (self.coordinator.clone(), spec.ttl);
         if spec.about.takes_over {
@@ -118,15 +120,15 @@ impl Session {
                     () = answer.closed() => {}
                     taken = sessions.take_over_with_options(spec, options, &authorizer) => match taken {
                         Ok(outcome) => drop(answer.send(outcome)),
-                        Err(why) => return CompletedOperation::AuditFailed { asked, guard, why },
+                        Err(why) => return CompletedOperation::AuditFailed { pending, guard, why },
                     },
                 }
-                CompletedOperation::Acquired { asked, guard, ttl, max_hold }
+                CompletedOperation::Acquired { pending, guard, ttl, max_hold }
             }));
         }
         self.work.push(Box::pin(async move {
             coordinator.acquire_and_send(spec, options, answer).await;
-            CompletedOperation::Acquired { asked, guard, ttl, max_hold }
+            CompletedOperation::Acquired { pending, guard, ttl, max_hold }
         }));
     }
 
@@ -137,7 +139,7 @@ impl Session {
 
     pub(super) fn adopt(
         &mut self,
-        asked: PendingRequest,
+        pending: PendingRequest,
         id: LockId,
         ttl: Ttl,
         attempt: u32,
@@ -145,20 +147,23 @@ impl Session {
     ) {
         let requested_ttl = cap_ttl(ttl, max_hold);
         let ttl = self.coordinator.clamp_ttl(requested_ttl.min(self.allowed_ttl()));
-        if self.reject_if_unavailable(asked.seq) || !self.authorize_lock(asked.seq, id.names()) {
+        if self.reject_if_unavailable(pending.seq) || !self.authorize_lock(pending.seq, id.names())
+        {
             return;
         }
-        let Some(guard) = self.admit(Rpc::Adopt, asked, LimitedResource::Requests) else { return };
+        let Some(guard) = self.admit(Rpc::Adopt, pending, LimitedResource::Requests) else {
+            return;
+        };
         self.pending_requests += 1;
         let (coordinator, started, suspend_count) =
             (self.coordinator.clone(), self.coordinator.now(), self.coordinator.suspend_count());
         self.work.push(Box::pin(async move {
             let mut adoption = coordinator.adoption(id, ttl, attempt);
-            let answer = coordinator.adopt(&mut adoption, asked.received).await;
+            let answer = coordinator.adopt(&mut adoption, pending.received).await;
             let (before, id) = (adoption.old, adoption.new);
             CompletedOperation::PendingAdoption(
                 PendingAdoption {
-                    asked,
+                    pending,
                     guard,
                     started,
                     before,
@@ -179,7 +184,7 @@ impl Session {
         &mut self,
         lease: LeaseNumber,
         keep_for: Duration,
-        asked: PendingRequest,
+        pending: PendingRequest,
     ) {
         if !keep_for.is_zero()
             && self
@@ -191,13 +196,13 @@ impl Session {
         {
             let problem = KEEP_FOR_UNSUPPORTED.to_owned();
             return self.fail(
-                asked.seq,
+                pending.seq,
                 RequestError::Invalid(InvalidField { field: "keep_for", problem }),
             );
         }
         match self.remove_lease(lease) {
-            Some(kept) => self.start_release(lease, kept, Some((asked, keep_for))),
-            None => self.fail(asked.seq, RequestError::NoSuchLease(lease)),
+            Some(kept) => self.start_release(lease, kept, Some((pending, keep_for))),
+            None => self.fail(pending.seq, RequestError::NoSuchLease(lease)),
         }
     }
 
@@ -205,15 +210,15 @@ impl Session {
         &mut self,
         lease: LeaseNumber,
         kept: Box<SessionLease>,
-        asked: Option<(PendingRequest, Duration)>,
+        pending: Option<(PendingRequest, Duration)>,
     ) {
         if kept.grant.is_some() {
             // The grant was never delivered. Dropping it releases the lock.
             return self.send_event(SessionEvent::Released(lease, ReleaseOutcome::Released));
         }
-        let keep_for = asked.map(|(_, keep_for)| keep_for);
-        let at = asked.map_or_else(|| self.coordinator.now(), |(asked, _)| asked.received);
-        let asked = asked.map(|(asked, _)| self.begin_without_permit(Rpc::Release, asked));
+        let keep_for = pending.map(|(_, keep_for)| keep_for);
+        let at = pending.map_or_else(|| self.coordinator.now(), |(pending, _)| pending.received);
+        let pending = pending.map(|(pending, _)| self.begin_without_permit(Rpc::Release, pending));
         let (sessions, authorizer) = (self.sessions.clone(), self.authorizer.clone());
         self.work.push(Box::pin(async move {
             let coordinator = &sessions.coordinator;
@@ -238,33 +243,33 @@ impl Session {
                     &authorizer,
                 );
             }
-            CompletedOperation::Released { lease, asked, answer }
+            CompletedOperation::Released { lease, pending, answer }
         }));
     }
 
     pub(super) fn renew_now(
         &mut self,
         lease: LeaseNumber,
-        asked: PendingRequest,
+        pending: PendingRequest,
         ttl: Option<Ttl>,
         downgrade: bool,
     ) {
         if downgrade
             && self.shared.state().leases.get(&lease).is_some_and(|kept| !kept.id.can_downgrade())
         {
-            return self.fail(asked.seq, RequestError::SharedAlready);
+            return self.fail(pending.seq, RequestError::SharedAlready);
         }
         if self.pending_requests >= MAX_PENDING_REQUESTS {
-            return self.fail(asked.seq, RequestError::TooManyUnanswered);
+            return self.fail(pending.seq, RequestError::TooManyUnanswered);
         }
         let names: Option<Vec<LockName>> =
             self.shared.state().leases.get(&lease).map(|kept| kept.id.names().cloned().collect());
-        if names.is_some_and(|names| !self.authorize_lock(asked.seq, &names)) {
+        if names.is_some_and(|names| !self.authorize_lock(pending.seq, &names)) {
             return;
         }
         let sessions = &self.sessions;
         let (now, ack_basis) =
-            (sessions.since_epoch(self.coordinator.now()), sessions.since_epoch(asked.received));
+            (sessions.since_epoch(self.coordinator.now()), sessions.since_epoch(pending.received));
         let longest = self
             .shared
             .state()
@@ -272,11 +277,11 @@ impl Session {
             .get_mut(&lease)
             .map(|kept| kept.schedule.request_renewal(ttl, now, ack_basis));
         match longest {
-            None => self.fail(asked.seq, RequestError::NoSuchLease(lease)),
-            Some(Err(hindrance)) => self.fail(asked.seq, RequestError::Hindered(hindrance)),
+            None => self.fail(pending.seq, RequestError::NoSuchLease(lease)),
+            Some(Err(hindrance)) => self.fail(pending.seq, RequestError::Hindered(hindrance)),
             Some(Ok(ttl)) => {
-                let asked = self.begin_without_permit(Rpc::Renew, asked);
-                self.start_renewal(lease, Some(asked), ttl, downgrade);
+                let pending = self.begin_without_permit(Rpc::Renew, pending);
+                self.start_renewal(lease, Some(pending), ttl, downgrade);
             }
         }
     }
@@ -287,16 +292,16 @@ impl Session {
     fn begin_without_permit(
         &mut self,
         rpc: Rpc,
-        asked: PendingRequest,
+        pending: PendingRequest,
     ) -> (PendingRequest, RequestGuard) {
         self.pending_requests += 1;
-        (asked, self.sessions.admission.begin_request(rpc, asked.received))
+        (pending, self.sessions.admission.begin_request(rpc, pending.received))
     }
 
     pub(super) fn start_renewal(
         &mut self,
         lease: LeaseNumber,
-        asked: Option<(PendingRequest, RequestGuard)>,
+        pending: Option<(PendingRequest, RequestGuard)>,
         ttl: Ttl,
         downgrade: bool,
     ) {
@@ -315,7 +320,7 @@ impl Session {
             (self.coordinator.clone(), self.sessions.clone(), self.shared.state().acked);
         let ttl = ttl.min(self.allowed_ttl());
         self.work.push(Box::pin(async move {
-            let (_permit, ttl) = match &asked {
+            let (_permit, ttl) = match &pending {
                 Some(_) => (None, ttl),
                 None => sessions.throttle.renewal(&coordinator, ttl).await,
             };
@@ -326,7 +331,7 @@ impl Session {
                 false => coordinator.renew(&id, ttl, ack_basis.1).await,
             };
             CompletedOperation::Renewed(
-                PendingRenewal { lease, asked, ack_basis, started, ttl, suspend_count },
+                PendingRenewal { lease, pending, ack_basis, started, ttl, suspend_count },
                 answer,
             )
         }));

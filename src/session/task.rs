@@ -171,7 +171,7 @@ impl Session {
         }
         let is_first = std::mem::replace(&mut self.last_seq, seq) == 0;
         self.shared.state().acked = (seq, received);
-        let asked = PendingRequest { seq, received };
+        let pending = PendingRequest { seq, received };
         match request {
             ClientRequest::Open(options) if is_first => self.open(seq, options),
             ClientRequest::Open(_) => {
@@ -179,13 +179,15 @@ impl Session {
                     "an `open` message must be the first message of the session stream".to_owned();
                 self.fail(seq, RequestError::Invalid(InvalidField { field: "open", problem }));
             }
-            ClientRequest::Acquire(spec, max_hold) => self.acquire(asked, spec, options, max_hold),
-            ClientRequest::Adopt { id, ttl, attempt, max_hold } => {
-                self.adopt(asked, id, ttl, attempt, max_hold)
+            ClientRequest::Acquire(spec, max_hold) => {
+                self.acquire(pending, spec, options, max_hold)
             }
-            ClientRequest::Release(lease, keep_for) => self.release(lease, keep_for, asked),
+            ClientRequest::Adopt { id, ttl, attempt, max_hold } => {
+                self.adopt(pending, id, ttl, attempt, max_hold)
+            }
+            ClientRequest::Release(lease, keep_for) => self.release(lease, keep_for, pending),
             ClientRequest::Renew(lease, ttl, downgrade) => {
-                self.renew_now(lease, asked, ttl, downgrade)
+                self.renew_now(lease, pending, ttl, downgrade)
             }
             ClientRequest::Cancel(acquire) => {
                 if self.acquires.remove(&acquire).is_some() {

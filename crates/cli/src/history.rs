@@ -100,10 +100,10 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
             let calls = calls.map_err(|why| {
                 (proxy.clone(), CliError { text: why, code: ExitCode::UNAVAILABLE })
             })?;
-            let asked = clock::now();
+            let sent_at = clock::now();
             let answer = OperatorServiceClient::new(calls).history(request).await;
             // Assume that the proxy responded halfway through the round trip.
-            let at = wall_clock() - (clock::now() - asked) / 2;
+            let at = wall_clock() - (clock::now() - sent_at) / 2;
             answer
                 .map(|answer| known(answer.into_inner(), at))
                 .map_err(|status| (proxy, status.into()))

@@ -325,7 +325,7 @@ impl PageRequest {
     }
 
     async fn slow_queues<'a>(&self, waits: &'a ListWaitsResponse) -> Vec<SlowQueue<'a>> {
-        let asked =
+        let lookups =
             wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES).map(|queue| async move {
                 SlowQueue {
                     queue,
@@ -333,7 +333,7 @@ impl PageRequest {
                     typical_hold: events::typical_hold_time(&self.history(&queue.name).await),
                 }
             });
-        join_all(asked).await.into_iter().filter(SlowQueue::needs_attention).collect()
+        join_all(lookups).await.into_iter().filter(SlowQueue::needs_attention).collect()
     }
 
     /// Returns the client's identity if the client may revoke the lock `name` from this page.

@@ -153,13 +153,13 @@ impl NodeGroupRouter {
         if !groups.iter().any(has_other_list) || groups.iter().any(|key| key.is_migrating) {
             return Ok((run, verdict));
         }
-        let again = RunningLeaseRequest::start(id, request, |index| KeyNodeGroups {
+        let second_run = RunningLeaseRequest::start(id, request, |index| KeyNodeGroups {
             uses_previous_list: true,
             ..groups[index]
         });
-        let second = again.verdict().await;
+        let second = second_run.verdict().await;
         Ok(if second.outcome == Outcome::Held && self.routing.changes() == changes {
-            (again, second)
+            (second_run, second)
         } else {
             (run, verdict)
         })

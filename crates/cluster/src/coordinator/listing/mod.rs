@@ -338,11 +338,11 @@ impl Coordinator {
         if let Some(at) = free_from.filter(|_| self.client_activity().has_multiple_clients()) {
             self.env.sleep_until(at).await;
         }
-        let asked = self.env.now();
+        let sent_at = self.env.now();
         let answer = ask(&self.links[node], op, &*self.env).await;
         let now = self.env.now();
-        self.trace_reply(node, &answer, asked, now);
-        *free_from = Some(now + SCAN_PAUSE_FACTOR * (now - asked).min(MAX_STEP_BUSY_TIME));
+        self.trace_reply(node, &answer, sent_at, now);
+        *free_from = Some(now + SCAN_PAUSE_FACTOR * (now - sent_at).min(MAX_STEP_BUSY_TIME));
         answer
     }
 

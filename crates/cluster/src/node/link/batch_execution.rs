@@ -54,15 +54,15 @@ impl NodeLink {
     ) -> Result<(), Arc<str>> {
         self.set_reach(Reachability::Suspended);
         loop {
-            let asked = self.env.now();
+            let probed_at = self.env.now();
             match self.bounded_call(connection, closed, &[]).await {
                 Err(ConnectionError::Closed(why)) => return Err(why),
                 // Any timely response closes the breaker, even an error.
-                _ if self.env.now() - asked <= self.timing.call => {
+                _ if self.env.now() - probed_at <= self.timing.call => {
                     self.consecutive_timeouts.store(0, Ordering::Relaxed);
                     return Ok(());
                 }
-                _ => self.env.sleep_until(asked + SUSPENDED_PROBE_INTERVAL).await,
+                _ => self.env.sleep_until(probed_at + SUSPENDED_PROBE_INTERVAL).await,
             }
         }
     }
