@@ -188,8 +188,8 @@ fn hold_for(
     let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, authorizer)?;
     if !groups.supports_holds(&name(&message.name)?) {
         return invalid(
-            "long holds need a key prefix, because a node that loses data cannot get its locks \
-             back without one; set nodes.key_prefix"
+            "long holds need a key prefix, because a node that loses data cannot recover its \
+             locks without one; set nodes.key_prefix"
                 .to_owned(),
         );
     }

@@ -172,8 +172,9 @@ impl Api {
 }
 
 /// The part of an error message that suggests `--force` and warns about its effects.
-const FORCE_ADVICE: &str = "if its servers are off and will stay off, use `--force`, which ends \
-    the running leases under the prefix and blocks new ones for the duration of limits.max_ttl";
+const FORCE_ADVICE: &str = "if that group's servers are off and will stay off, use `--force`, \
+     which ends the running leases under the prefix and blocks new ones for the duration of \
+     limits.max_ttl";
 
 /// Converts the reason why a migration to `group` could not start to an API error.
 ///

@@ -190,10 +190,10 @@ pub struct BootstrapArgs {
     after_help = "This command logs only warnings and errors by default. Use --log-level info to see more."
 )]
 pub struct DevArgs {
-    /// Number of lock nodes to start, 1 to 9
+    /// Number of Redis nodes to start, 1 to 9
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..=9))]
     pub nodes: u8,
-    /// Start a Redis Cluster with three shards, each with a replica and acting as one lock node
+    /// Start a Redis Cluster with three shards, each with a replica and acting as one Redis node
     #[arg(long, conflicts_with = "nodes")]
     pub(super) cluster: bool,
     /// Redis server executable to start [default: redis-server or valkey-server on PATH]

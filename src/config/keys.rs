@@ -300,7 +300,7 @@ pub const KEYS: &[Key] = &[
         "fencing.counter",
         "quorum",
         ConfigValueKind::Text,
-        "Source of fencing tokens: `quorum` uses the lock nodes and has no single point of failure; \
+        "Source of fencing tokens: `quorum` uses the Redis nodes and has no single point of failure; \
          `designated` uses one dedicated Redis server, and is the default if fencing.url is set",
     ),
     key(

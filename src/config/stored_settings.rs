@@ -31,8 +31,8 @@ fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, Stri
     let remedy = match names_after_replacement(target, &settings.configured_nodes) {
         _ if is_changing => "Update nodes.urls when the change is complete".to_owned(),
         Some(names) => format!(
-            "If the new server replaces the missing one, set `names = {names:?}` beside the URLs. \
-             Otherwise correct nodes.urls, or {command}"
+            "If the new server replaces the missing one, set `names = {names:?}` next to \
+             nodes.urls. Otherwise correct nodes.urls, or {command}"
         ),
         None if settings.pinned_nodes.is_some()
             && target.iter().all(|name| settings.configured_nodes.contains(name)) =>

@@ -239,7 +239,8 @@ impl SettingsChangeArgs {
                 Some(SettingsChangeProgress::Done(text)) => return Ok(text),
                 Some(SettingsChangeProgress::Replaced) => {
                     return Err(Status::failed_precondition(
-                        "another command has replaced this change; see `redlockd nodes`",
+                        "another command has replaced this change with a different one; see \
+                         `redlockd nodes`",
                     )
                     .into());
                 }

@@ -57,12 +57,13 @@ impl fmt::Display for AddressChangeError {
             ),
             Self::Renamed(NamedAddress { name, address }) => write!(
                 f,
-                "the server at {address} is the node {name}, but the file gives it another \
-                 name; keep that name in nodes.names, in the order of nodes.urls"
+                "the server at {address} is the node {name}, but the configuration file gives it \
+                 another name; keep that name in nodes.names, in the order of nodes.urls"
             ),
             Self::OtherCluster => f.write_str(
-                "the file has none of the nodes that are in use; to replace a node, keep its name \
-                 in nodes.names, and to move to another cluster, restart the proxy",
+                "the configuration file has none of the nodes that are in use; to replace a \
+                 node, keep its name in nodes.names, and to move to another cluster, restart the \
+                 proxy",
             ),
             Self::NodeFails(name, why) => {
                 write!(f, "node {name} does not work with its new URL: {why}")

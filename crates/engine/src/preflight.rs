@@ -230,7 +230,7 @@ pub fn override_effect(name: &str, has_spare_servers: bool) -> Option<&'static s
     match name {
         "eviction" => Some("a lock that Redis evicts can be granted to a second client"),
         "replica" | "cluster-mode" if has_spare_servers => {
-            Some("the proxy does not use the reported servers")
+            Some("the proxy runs without the servers that failed this check")
         }
         "same-server" if has_spare_servers => {
             Some("a server that is listed twice votes only once in each group")
@@ -300,7 +300,8 @@ pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<Prefl
             "repl-backlog-ttl is {} s; a failover that no proxy detects within that time is mistaken for a restart",
             backlog_ttl.as_secs()
         ),
-        advice: "Set repl-backlog-ttl to 3600 (the default): a proxy that misses a failover does not wait for the old primary"
+        advice: "Set repl-backlog-ttl to 3600 (the default). A proxy that misses a failover lets \
+             the new primary vote while the old one may still grant locks"
             .to_owned(),
     })
 }

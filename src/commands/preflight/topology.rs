@@ -75,7 +75,7 @@ fn adapt(
         ("cluster-mode", None, _) => {
             finding.advice = format!(
                 "Set nodes.urls to the single URL {scheme}+cluster://{}, with the same credentials. \
-                 The proxy then uses three of the shards as its lock nodes",
+                 The proxy then uses three of the shards as its Redis nodes",
                 node.address.label()
             );
         }
@@ -120,9 +120,11 @@ fn explain(
             let severity = if has_quorum && !is_new { warning } else { unsafe_ };
             ("same-shard", severity, same_shard_advice(is_new.then_some(slots)))
         }
-        HashSlotProblem::Migrating => {
-            ("migrating", warning, "Finish the migration: the node cannot vote until then".into())
-        }
+        HashSlotProblem::Migrating => (
+            "migrating",
+            warning,
+            "Finish the hash slot migration: the node cannot vote until then".into(),
+        ),
         HashSlotProblem::NotACluster => {
             ("cluster-mode", unsafe_, format!("Use the URL {scheme}://{primary} for this server"))
         }
@@ -144,8 +146,8 @@ fn explain(
 /// same lock at once.
 fn same_shard_advice(slots: Option<&[u16]>) -> String {
     match slots {
-        None => "Move the hash slot to a primary that hosts no other lock node. Otherwise one \
-                 more failure stops locking. Do not change ?slots= in the URL"
+        None => "Move the hash slot to a primary that hosts no other configured slot. Otherwise \
+             one more failure stops locking. Do not change ?slots= in the URL"
             .to_owned(),
         Some([first, second, third, ..]) => {
             format!(
@@ -153,8 +155,8 @@ fn same_shard_advice(slots: Option<&[u16]>) -> String {
             )
         }
         Some(_) => {
-            "Each of the three lock nodes needs its own shard. Add shards, or end the URL with \
-                    ?slots=5000 to use a single node"
+            "Each of the three Redis nodes needs its own shard. Add shards, or end the URL with \
+             ?slots=5000 to use a single node"
                 .to_owned()
         }
     }
@@ -207,7 +209,10 @@ fn settings_findings(
         warn(
             "scan-cost",
             node,
-            format!("every scan must visit the primary's {} keys", placement.keys_per_scan),
+            format!(
+                "every scan for locks must visit the primary's {} keys",
+                placement.keys_per_scan
+            ),
             "Expect a slow recovery and a slow `redlockd list`, or use Redis or Valkey 8+".into(),
         );
     }

@@ -281,7 +281,9 @@ impl<'a> HoldStore<'a> {
             .await;
         if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
             return Err(NodeErrorKind::ServerError(
-                "a node did not delete a long hold that has moved to another group".into(),
+                "a node failed to delete its copy of a long hold whose lock has migrated to \
+                 another node group"
+                    .into(),
             ));
         }
         if let Some(hold) = hold {

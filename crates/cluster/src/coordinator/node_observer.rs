@@ -101,7 +101,9 @@ impl LinkObserver for NodeObserver {
                 "request timed out; the node is treated as unresponsive until it replies"
             ),
             Reachability::Down(why) => warn!(node, %why, "node is down"),
-            Reachability::Unfit(why) => error!(node, %why, "node is connected but unfit"),
+            Reachability::Unfit(why) => {
+                error!(node, %why, "node is connected but unfit to store locks")
+            }
             Reachability::Suspended => {
                 warn!(node, "requests to the node are suspended after several consecutive timeouts")
             }

@@ -42,7 +42,8 @@ impl NodeGroupRouter {
     ) -> Result<HoldChange, NoQuorum> {
         let is_migrating = || {
             routing_error(
-                "a hold cannot be changed while its prefix is migrating; retry afterwards"
+                "a hold cannot be changed while its prefix is migrating to another node group; \
+                 retry afterwards"
                     .to_owned(),
             )
         };
@@ -81,7 +82,11 @@ async fn write_next_version(
     let store = group.hold_store(group.key_prefix()).await?;
     let keys = store.keys(&[name.as_str()]);
     let readings = store.read(&keys).await?;
-    let too_few = || NodeErrorKind::ServerError("too few nodes confirm the hold".into());
+    let too_few = || {
+        NodeErrorKind::ServerError(
+            "too few nodes confirm the hold on this lock; see `redlockd nodes`".into(),
+        )
+    };
     let Some(hold) = readings[0].best_copy() else {
         return if readings[0].is_from_voters() { Ok(HoldChange::NoHold) } else { Err(too_few()) };
     };

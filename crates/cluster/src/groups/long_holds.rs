@@ -103,7 +103,8 @@ impl NodeGroupRouter {
                 match &outcome {
                     Ok(HoldReplicationTotals { writes: 0, .. }) => {}
                     Ok(HoldReplicationTotals { writes, .. }) => {
-                        info!(group = %group.name, writes, "repaired the copies of long holds")
+                        info!(group = %group.name, writes, "repaired missing or outdated copies \
+                             of long holds on the nodes")
                     }
                     Err(why) => {
                         debug!(group = %group.name, %why, "cannot repair the copies of long holds; \

@@ -180,7 +180,8 @@ impl NodeGroupRouter {
             prefix,
             from = &**lost,
             to,
-            "forcing a lock prefix out of a lost group; its locks are blocked until max_ttl passes"
+            "forcing a lock name prefix out of a node group that has no quorum; its locks are \
+             blocked until max_ttl passes"
         );
         self.routing.learn(&next);
         Ok(next)

@@ -144,7 +144,7 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_group_nodes",
         MetricKind::Gauge,
-        "Number of lock nodes in the stored node list, for each group of Redis nodes.",
+        "Number of Redis nodes in the stored node list, for each group.",
     ),
     (
         "redlock_tasks",
@@ -166,15 +166,14 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_fencing_blocks_total",
         MetricKind::Counter,
-        "Ranges of one million fencing tokens reserved for the dedicated token server. Expect one \
+        "Ranges of one million fencing tokens reserved for the counter server. Expect one \
          per million tokens issued, and one each time that server loses its data. A higher rate \
          suggests that its hostname resolves to two servers.",
     ),
     (
         "redlock_fencing_unavailable_total",
         MetricKind::Counter,
-        "Acquire attempts that got no fencing token because the fencing token counter in Redis did \
-         not respond.",
+        "Acquire attempts that got no fencing token because the counter server or a node failed.",
     ),
     (
         "redlock_node_request_duration_seconds",

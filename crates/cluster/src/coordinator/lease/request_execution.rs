@@ -205,7 +205,8 @@ impl RunningLeaseRequest {
             let remaining = remaining();
             if is_held == Ok(true) && remaining.is_none() && verdict.destination_ms == Some(0) {
                 return Err(coordinator.no_quorum_for(
-                    "the lock is migrating, and the destination group does not confirm the lease",
+                    "the lock is migrating to another node group, and that group does not \
+                     confirm the lease",
                 ));
             }
             return is_held.map(|_| status(remaining.is_some(), remaining));

@@ -177,8 +177,8 @@ impl CounterServerClient {
                     warn!(%node, %why, "the fencing counter is unavailable; retrying")
                 }
                 Some((why, false)) => {
-                    info!(%node, %why, "the fencing counter is waiting for a quorum of lock nodes \
-                        that can vote")
+                    info!(%node, %why, "the fencing counter is waiting for a quorum of Redis \
+                         nodes that can vote")
                 }
                 None => {}
             }
@@ -243,7 +243,9 @@ impl CounterServerClient {
             self.blocks.pause().await;
         }
         Err(NodeErrorKind::ServerError(
-            "the fencing counter repeatedly lost its reserved range of tokens".into(),
+            "cannot issue fencing tokens: the counter server repeatedly lost its reserved range \
+             of tokens"
+                .into(),
         ))
     }
 

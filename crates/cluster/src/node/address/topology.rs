@@ -288,7 +288,7 @@ fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
         let host = host(&url).map_err(|_| invalid("it is empty"))?;
         // Other clients' connection strings list options such as `password=..` beside the hosts.
         if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:".contains(c)) {
-            return Err(invalid("it is neither a hostname nor an IP address"));
+            return Err(invalid("the host is neither a hostname nor an IP address"));
         }
         Ok(HostPort { host, port: url.port().unwrap_or(default_port) })
     };

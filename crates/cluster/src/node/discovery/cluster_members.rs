@@ -206,7 +206,8 @@ impl ClusterMembers {
         if !is_seed && !self.is_same_cluster(&map) {
             return Err("the server has left the cluster".to_owned());
         }
-        let primary = map.primary(slot).cloned().ok_or("no server owns the slot")?;
+        let primary =
+            map.primary(slot).cloned().ok_or("no server owns the slot in the Redis Cluster")?;
         self.state.lock().map = map;
         Ok(primary)
     }

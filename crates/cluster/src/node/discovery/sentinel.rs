@@ -171,14 +171,14 @@ impl SentinelQueries {
     async fn run(self: Arc<Self>, index: usize) {
         let mut socket = None;
         loop {
-            let asked = self.elapsed();
-            let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, asked)).await;
+            let sent_at = self.elapsed();
+            let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, sent_at)).await;
             let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
             self.states.send_modify(|states| match answer {
                 Ok(state) => states[index] = state,
                 Err(error) => (socket, states[index].error) = (None, Some(error)),
             });
-            SystemEnv.sleep_until(self.epoch + asked + QUESTION_INTERVAL).await;
+            SystemEnv.sleep_until(self.epoch + sent_at + QUESTION_INTERVAL).await;
         }
     }
 
@@ -186,7 +186,7 @@ impl SentinelQueries {
         &self,
         index: usize,
         socket: &mut Option<RedisConnection>,
-        asked: Duration,
+        sent_at: Duration,
     ) -> Result<SentinelState, String> {
         let socket = match socket {
             Some(socket) => socket,
@@ -205,12 +205,13 @@ impl SentinelQueries {
         let mut next = || replies.next().unwrap_or(Ok(Vec::new()));
         let (id, address, details) = (next()?.concat(), next()?, next().unwrap_or_default());
         let [host, port] = &address[..] else {
-            return Err(format!("it monitors no service named {}", self.service));
+            return Err(format!("the Sentinel monitors no service named {}", self.service));
         };
-        let port = port.parse().map_err(|_| "it reports an invalid port")?;
+        let port =
+            port.parse().map_err(|_| "the Sentinel reports an invalid port for the primary")?;
         let peers = details.chunks_exact(2).find(|pair| pair[0] == "num-other-sentinels");
         Ok(SentinelState {
-            answer: Some(SentinelAnswer::new(id, HostPort { host: host.clone(), port }, asked)),
+            answer: Some(SentinelAnswer::new(id, HostPort { host: host.clone(), port }, sent_at)),
             peers: peers.and_then(|pair| pair[1].parse().ok()).unwrap_or_default(),
             error: None,
         })
@@ -235,10 +236,11 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
 /// Appends a suggested fix to an error message from a Sentinel.
 fn explain(error: &str) -> String {
     if error.starts_with("auth:") {
-        "it refused the login, so set nodes.sentinel_username and nodes.sentinel_password_file"
+        "the Sentinel refused the login; set nodes.sentinel_username and \
+         nodes.sentinel_password_file"
             .into()
     } else if error.contains("unknown command") {
-        "it is not a Sentinel".to_owned()
+        "the server is not a Sentinel".to_owned()
     } else {
         error.to_owned()
     }

@@ -118,7 +118,9 @@ impl PushReader {
             match read {
                 None => {
                     return Err(ConnectionError::Closed(
-                        "the node's command connection has ended".into(),
+                        "the subscription was closed because the main connection to the Redis \
+                         node has ended"
+                            .into(),
                     ));
                 }
                 Some(Ok(0)) => {

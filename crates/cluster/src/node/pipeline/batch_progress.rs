@@ -90,9 +90,9 @@ impl<'a> BatchProgress<'a> {
             acquire_transaction::write_end(out);
         }
         if let Some((steps, by)) = &self.round_trip.script {
-            let asked = self.asked(steps);
+            let operations = self.script_operations(steps);
             let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
-            let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &asked);
+            let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &operations);
             if !self.planner.is_lock_node
                 && let Some(replid) = self
                     .planner
@@ -103,7 +103,13 @@ impl<'a> BatchProgress<'a> {
             {
                 lua_scripts::bind_counter(&mut args, replid);
             }
-            write_script(out, &self.planner.scripts.batch, *by, lua_scripts::keys(&asked), &args);
+            write_script(
+                out,
+                &self.planner.scripts.batch,
+                *by,
+                lua_scripts::keys(&operations),
+                &args,
+            );
         }
         if self.round_trip.reads_state {
             let [record, block] = HEAD_KEYS;
@@ -122,13 +128,13 @@ impl<'a> BatchProgress<'a> {
         indexes.iter().map(|index| self.batch[*index]).collect()
     }
 
-    fn asked(&self, steps: &[LuaOperationIndex]) -> Vec<LuaScriptOperation<'_>> {
-        let asked = |step: &LuaOperationIndex| match step {
+    fn script_operations(&self, steps: &[LuaOperationIndex]) -> Vec<LuaScriptOperation<'_>> {
+        let operation = |step: &LuaOperationIndex| match step {
             LuaOperationIndex::Run(index) => LuaScriptOperation::Run(self.batch[*index]),
             LuaOperationIndex::PublishGrant(index) => LuaScriptOperation::Tell(self.batch[*index]),
             LuaOperationIndex::Raise(index) => LuaScriptOperation::Run(&self.raises[*index].1),
         };
-        steps.iter().map(asked).collect()
+        steps.iter().map(operation).collect()
     }
 
     /// Processes the responses of one round trip, and plans the next one if it is needed.
@@ -288,9 +294,10 @@ impl<'a> BatchProgress<'a> {
                     Some(LuaOperationIndex::Raise(self.raises.len() - 1)),
                 )
             }
-            (AcquireResult::BelowBase(_), _) => {
-                (server_error("the acquire has no fencing counter to raise".to_owned()), None)
-            }
+            (AcquireResult::BelowBase(_), _) => (
+                server_error("internal error: this operation has no fencing counter".to_owned()),
+                None,
+            ),
             (AcquireResult::NotSet, _) => return Some(LuaOperationIndex::Run(index)),
             (AcquireResult::Failed(error), _) => (server_error(error), None),
         };
@@ -310,7 +317,7 @@ impl<'a> BatchProgress<'a> {
         match answer {
             Ok(RespValue::List(entries)) => {
                 let BatchReplies { time, record, block, replies, .. } =
-                    script_replies::decode(&self.asked(&steps), entries)
+                    script_replies::decode(&self.script_operations(&steps), entries)
                         .map_err(ConnectionError::Server)?;
                 for (step, reply) in steps.into_iter().zip(replies) {
                     match (step, reply) {
