@@ -10,23 +10,25 @@ NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){r
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
 assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
-"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var NOT_ALLOWED_CODES=[7,16];var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
-unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(
-error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.
-exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");return Number(
-match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(3)}s\`;function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.
-isArray(value)?value:void 0}catch{return void 0}}function redact(message,secrets){let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(
-secret,"***");return text.split("\\n").map(sanitize).join("; ")}function decodeResponse({status,contentType,text},request,token){const body=parseObject(text);if(status===
-200&&body)return body;const isMethodRejected=REJECTION_STATUSES.includes(status)||body?.code==="unimplemented";if(typeof body?.code!=="string"){const kind=sanitize(
-contentType??"no content type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any \\
-load balancer\`);throw withFailureDetails(error2,{isMethodRejected})}const lockIds=[request,...request.renewals??[]].map(({lockId})=>lockId);const error=new(FINAL_ERRORS[body.
-code]??import_error_classes.Unavailable)(redact(body.message??body.code,[...lockIds,request.requestId,token]));const details=Array.isArray(body.details)?body.details:
-[];const detail=type=>details.find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequ\\
-est")?.fieldViolations?.[0]?.field;throw withFailureDetails(error,{isResponse:true,isMethodRejected,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,request,token){
-const{results}=decodeResponse(response,request,token);if(!Array.isArray(results)||results.length!==request.renewals.length){throw new import_error_classes.Unavailable(
-"the batch response does not have one result per renewal; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>{if(!result?.failed)
-return result??{};const{code,message}=result.failed;const text=redact(message||\`the renewal failed with gRPC status \${code}\`,[request.renewals[index].lockId,token]);
-return NOT_ALLOWED_CODES.includes(code)?new import_error_classes.NotAllowed(text):new import_error_classes.Unavailable(text)})}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
+"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var CODE_NAMES={3:"invalid_argument",7:"permission_denied",9:"failed_precondition",16:"unauthenticated"};var FINAL_ERRORS={
+invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};
+var failures=new WeakMap;var failureDetails=error=>failures.get(error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="\\
+0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that\\
+ the address is a redlockd proxy");return Number(match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(3)}s\`;function parseObject(text){try{const value=JSON.
+parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{return void 0}}function redact(message,requests,token){const secrets=[...requests.
+flatMap(({lockId,requestId})=>[lockId,requestId]),token];let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(secret,"***");return text.
+split("\\n").map(sanitize).join("; ")}function decodeResponse({status,contentType,text},requests,token){const body=parseObject(text);if(status===200&&body)return body;
+const isMethodRejected=REJECTION_STATUSES.includes(status)||body?.code==="unimplemented";if(typeof body?.code!=="string"){const kind=sanitize(contentType??"no c\\
+ontent type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any load balancer\`);throw withFailureDetails(
+error2,{isMethodRejected})}const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));const details=Array.
+isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;
+const field=detail("BadRequest")?.fieldViolations?.[0]?.field;throw withFailureDetails(error,{isResponse:true,isMethodRejected,field,retryAfter:delay?parseDuration(
+delay):void 0})}function decodeBatchResponse(response,requests,token){const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.
+length!==requests.length){throw new import_error_classes.Unavailable("the batch response does not have one result per call; check that the address is a redlockd\\
+ proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(result.failed,requests[index],token):result??{})}}function decodeFailure({code,
+message,field,retryAfter},request,token){const text=redact(message||\`the call failed with gRPC status \${code}\`,[request],token);const error=new(FINAL_ERRORS[CODE_NAMES[code]]??
+import_error_classes.Unavailable)(text);try{return withFailureDetails(error,{isResponse:true,field,retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){
+return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
 validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock2,notice,{page,index}){this.#clock=clock2;this.#notice=notice;this.#page=page;
 this.#index=index}static from(clock2,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock2,notice,cell)}get#value(){
 return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
@@ -35,15 +37,16 @@ if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
 const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
 max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back=[];constructor(permits){this.#free=permits}async run(work){if(this.#free>0)this.#free--;else
-await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{if(this.#front.length===0&&this.#back.length>0)this.#front=this.#back.splice(0).
-reverse();if(this.#front.length>0)this.#front.pop()?.();else this.#free++}}};var isFinal=error=>[import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].
-some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){
-this.#all=all;this.#clock=clock2}get size(){return this.#all.length}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===proxy)this.#index=
-(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;try{return await semaphore.
-run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;
-const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,
-describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(
-\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{this.addPermit()}}addPermit(){if(this.#front.length===0&&this.#back.length>0)this.#front=
+this.#back.splice(0).reverse();if(this.#free>=0&&this.#front.length>0)this.#front.pop()?.();else this.#free++}removePermit(){this.#free--}};var isFinal=error=>[
+import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(
+proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2}get size(){return this.#all.
+length}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,
+first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;try{return await semaphore.run(()=>{cancellation?.throwIfCancelled();proxy=first??
+this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);
+first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%
+this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time:\\
+ \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
 function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -85,10 +88,10 @@ credentials2),servername})}var closedEarlyError=()=>Object.assign(new Error("the
 this.#onIdle=onIdle;const callback=size=>{this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
 callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=
 true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(
-error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}send(request,onOutcome){
-const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,request,parser:new ResponseParser,onOutcome};if(this.#isConnected)
+error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}send(encode,onOutcome){
+const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)
 this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
-request)}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
+encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
 this.#closeTimer=setTimeout(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;
 try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(
 new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.
@@ -99,35 +102,38 @@ onsist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentia
 this.address=address;this.#route=route(address);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
 host: \${checkPrintable("host",this.#route.authority)}\\r
 content-type: application/json\\r
-\`}post(path,token,body,onOutcome){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
-\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}content-length: \${Buffer.byteLength(body)}\`;return this.#takeConnection().send(
-\`\${head}\\r
+\`}post(path,token,body,onOutcome,proxyTimeout){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
+\`;const timeout=proxyTimeout===void 0?"":\`connect-timeout-ms: \${proxyTimeout}\\r
+\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\`;return this.#takeConnection().send(()=>{const text=typeof body===
+"string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
-\${body}\`,onOutcome)}pace(){if(this.#route.isEncrypted&&this.#idle.length===0)return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
+\${text}\`},onOutcome)}pace(){if(this.#route.isEncrypted&&this.#idle.length===0)return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
 for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connection;return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.
 push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-
 IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.
-isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var BATCH_PATH="/redlock.v1.BatchService/RenewBatch";var LOCK_SERVICE_PATHS={
-Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
-/redlock.v1.LockService/Renew"};var decodeHealthResponse=(response,request)=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,request):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
+/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var LOCK_SERVICE_PATHS={Acquire:"/redlock.v1.LockService/Acqui\\
+re",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>GATEWAY_ERRORS.
+includes(response.status)?decodeResponse(response,[]):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
-LOCK_SERVICE_PATHS[method],message,decodeResponse,options)}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(BATCH_PATH,{renewals},decodeBatchResponse)}#send(path,message,decode,{
-timeout=CALL_TIMEOUT,isWaiting=false,cancellation,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
-path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=JSON.stringify(message);const sent=this.#clock.now();let isPending=true;const exchange=this.#pool.
-post(path,token,body,outcome=>{const wasPending=isPending;stopWaiting();try{if(outcome instanceof Error)throw outcome;resolve({sent,response:decode(outcome,message,
-token)})}catch(error){if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}});const stopWaiting=()=>{
-if(!isPending)return;isPending=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{
-if(!isPending)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise(
-(...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)
-cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=
-true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){
-for(const fail of waiting)fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){
-try{await this.#send(HEALTH_PATH,{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?
-this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2},{lockId,until,first,minHoldUntil=0}){const wasHeld=clock2.now()<until;let mayHaveReleased=false;
-const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();try{const{response}=await proxy.call("Release",keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId});
-if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.now()>=until);
-throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){mayHaveReleased=clock2.
-now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
+LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(
+RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,
+encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onUnanswered}={}){
+return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message===
+"function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;
+stopWaiting();try{if(outcome instanceof Error)throw outcome;resolve({sent,response:decode(outcome,token)})}catch(error){if(wasPending&&exchange.isSent&&!failureDetails(
+error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout);const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(
+timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);
+exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};
+const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)cancellation.onCancel=fail;if(!isWaiting)
+return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;while(this.#waiting.size>
+0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){for(const fail of waiting)fail(
+new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){try{await this.#send(HEALTH_PATH,
+{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2,batcher:batcher2},{lockId,until,first,minHoldUntil=0}){const wasHeld=clock2.now()<until;let mayHaveReleased=false;
+const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();try{const{response}=await batcher2.call(proxy,"Release",keep>0?{lockId,keepFor:formatDuration(keep)}:
+{lockId});if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.
+now()>=until);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){mayHaveReleased=
+clock2.now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
 var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
 randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait}async acquire(){try{return await this.#waitForGrant()}catch(error){
@@ -140,10 +146,11 @@ if(turn)await turn;const{sent,response}=await this.#send(proxy,false);if(respons
 const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.
 name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){
 for(;;){const now=this.#context.clock.now();const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),MAX_REQUEST_WAIT);const message=this.#message(
-now,wait,isAbandon);try{return await proxy.call("Acquire",message,{timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
-proxy,late)})}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
-slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"L\\
-OCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+
+now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
+proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,
+options)}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,
+notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MO\\
+DE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+
 1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
 ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
 const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
@@ -165,7 +172,30 @@ call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedErro
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
 const expiry=leaseExpiry(clock2,sent,response.renewed??{});if(expiry-spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired\\
 , or was about to, when the renewal arrived");return{name:held2.name,lockId,token:Number(held2.fencingToken),slot:0,sent,expiry,proxy}},{semaphore:semaphores2.calls,
-until:clock2.now()+RETRY_TIMEOUT,cancellation})}var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
+until:clock2.now()+RETRY_TIMEOUT,cancellation})}var MAX_BATCH_ITEMS=256;var MAX_BATCH_BYTES=6e4;var EMPTY_BATCH_BYTES=JSON.stringify({renewals:[]}).length;var BATCH_RETRY_INTERVAL=6e4;var Batch=class{#bytes;constructor(first,bytes){
+this.items=[first];this.#bytes=EMPTY_BATCH_BYTES+bytes}tryAdd(item,bytes){const total=this.#bytes+",".length+bytes;if(this.items.length===MAX_BATCH_ITEMS||total>
+MAX_BATCH_BYTES)return false;this.items.push(item);this.#bytes=total;return true}};var BatchRejections=class{#clock;#until=new Map;constructor(clock2){this.#clock=
+clock2}has(proxy){const until=this.#until.get(proxy);return until!==void 0&&this.#clock.now()<until}record(proxy,error){const{isMethodRejected=false}=failureDetails(
+error);if(isMethodRejected)this.#until.set(proxy,this.#clock.now()+BATCH_RETRY_INTERVAL);return isMethodRejected}};var MAX_LENT_PERMITS=1024;var isPending=call=>call.isPending;var CallBatcher=class{#permits;#cleanup;#rejections;#lentPermits=0;#open=new Map;constructor({clock:clock2,
+semaphores:semaphores2,cleanup:cleanup2}){this.#permits=semaphores2.calls;this.#cleanup=cleanup2;this.#rejections=new BatchRejections(clock2)}call(proxy,method,message,options={}){
+if(this.#rejections.has(proxy))return proxy.call(method,message,options);return new Promise((resolve,reject)=>{const{cancellation}=options;cancellation?.throwIfCancelled();
+const json=\`{"\${method==="Acquire"?"acquire":"release"}":\${JSON.stringify(message)}}\`;const call={method,message,options,json,isPending:true,isSent:false,hasLentPermit:false,
+resolve,reject};if(cancellation)cancellation.onCancel=error=>this.#interrupt(call,error);this.#enqueue(proxy,call)})}#enqueue(proxy,call){const bytes=Buffer.byteLength(
+call.json);if(!this.#open.get(proxy)?.tryAdd(call,bytes)){const batch=new Batch(call,bytes);this.#open.set(proxy,batch);this.#cleanup.add(new Promise(resolve=>setImmediate(
+()=>resolve(this.#flush(proxy,batch)))))}else if(this.#lentPermits<MAX_LENT_PERMITS){call.hasLentPermit=true;this.#lentPermits++;this.#permits.addPermit()}}#flush(proxy,batch){
+if(this.#open.get(proxy)===batch)this.#open.delete(proxy);const calls=batch.items.filter(isPending);if(calls.length>1)return this.#sendBatch(proxy,calls);if(calls.
+length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){if(!call.isPending)return;try{this.#settle(call,await proxy.call(call.method,call.message,
+call.options))}catch(error){this.#settle(call,error)}}async#sendBatch(proxy,calls){const encode=()=>{calls=calls.filter(isPending);for(const call of calls)call.
+isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(response,calls.map(({message})=>message),
+token);const deliver=({sent,response})=>calls.forEach((call,index)=>{const result=response.results[index];this.#settle(call,result instanceof Error?result:{sent,
+response:result[call.method==="Acquire"?"acquire":"release"]??{}})});const fail=error=>calls.forEach(call=>this.#settle(call,error));let late;try{deliver(await proxy.
+callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;if(error instanceof import_error_classes.Invalid||this.#rejections.
+record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)
+this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(
+proxy,call)};return call.hasLentPermit?this.#permits.run(send):send()}#interrupt(call,error){if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.
+options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){if(call.isPending&&call.options.cancellation)call.
+options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){this.#lentPermits--;this.#permits.removePermit()}call.isPending=false;if(outcome instanceof
+Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
 (this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises5=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
@@ -186,24 +216,22 @@ this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const ent
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
 2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
-child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_EARLY_FRACTION=1/12;var MAX_BATCH_RENEWALS=256;var MAX_BATCH_BYTES=6e4;var EMPTY_BATCH_BYTES=JSON.stringify({renewals:[]}).length;var BATCH_RETRY_INTERVAL=6e4;
-function splitIntoBatches(leases){const batches=[];let[count,bytes]=[Infinity,0];for(const lease of leases){const size=lease.renewalBytes+1;if(count>=MAX_BATCH_RENEWALS||
-bytes+size>MAX_BATCH_BYTES){batches.push([]);[count,bytes]=[0,EMPTY_BATCH_BYTES]}count=batches[batches.length-1].push(lease);bytes+=size}return batches}function waitAtMost(promise,timeout){
-return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve(void 0),timeout);promise.then(resolve,reject).finally(()=>clearTimeout(timer))})}var RenewalScheduler=class{#context;#scheduled=new Heap;#noBatchUntil=new Map;constructor(context2){
-this.#context=context2}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,
-{lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){return this.#context.timers.at(instant,()=>this.#renew(
-[lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();
-leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates,isRepeated=false){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;
-semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];
-const isBatch=leases.length>1;if(isBatch&&now<(this.#noBatchUntil.get(proxy)??0))return this.#renewSingly(leases);const timeout=Math.min(...leases.map(lease=>lease.
-startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(proxy,leases[0]),timeout);if(result==="rejected")return this.#renewSingly(
-leases);if(isBatch&&!isRepeated&&proxies2.size>1&&leases.every(lease=>lease.isActive&&!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}
-for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){try{const{
-sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){
-let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal))}catch(error){if(failureDetails(error).isMethodRejected){this.#noBatchUntil.set(proxy,
-this.#context.clock.now()+BATCH_RETRY_INTERVAL);return"rejected"}for(const lease of leases)lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.
-entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,reply.sent,result)}catch(error){lease.
-reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_EARLY_FRACTION=1/12;function splitIntoBatches(leases){const batches=[];for(const lease of leases){if(!batches.at(-1)?.tryAdd(lease,lease.renewalBytes))batches.
+push(new Batch(lease,lease.renewalBytes))}return batches.map(({items})=>items)}function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(
+()=>resolve(void 0),timeout);promise.then(resolve,reject).finally(()=>clearTimeout(timer))})}var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){
+this.#context=context2;this.#rejections=new BatchRejections(context2.clock)}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());
+const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,{lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){
+return this.#context.timers.at(instant,()=>this.#renew([lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){
+const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates,isRepeated=false){
+const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);
+if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];const isBatch=leases.length>1;if(isBatch&&this.#rejections.has(proxy))return this.#renewSingly(
+leases);const timeout=Math.min(...leases.map(lease=>lease.startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(
+proxy,leases[0]),timeout);if(result==="rejected")return this.#renewSingly(leases);if(isBatch&&!isRepeated&&proxies2.size>1&&leases.every(lease=>lease.isActive&&
+!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)
+this.#renew([lease])}async#sendSingle(proxy,lease){try{const{sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){
+lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal))}catch(error){if(this.#rejections.
+record(proxy,error))return"rejected";for(const lease of leases)lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.entries()){const result=reply.
+response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
 no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
 this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;const now=context2.clock.now();this.#maxHoldEnd=now+
 spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.
@@ -233,22 +261,22 @@ Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;var clock=new Clock(import_node_worker_threads.workerData.
 clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(
 address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});
-var context={clock,timers,proxies,semaphores,cleanup,scheduler};var pending2=new Map;var held=new Map;var deadlinePage;var outbox=[];var hasLoadedCredentials=false;
-function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}
-function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,
-page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,
-cancellation);pending2.set(id,{cancellation,result});let grant;try{grant=await result}finally{pending2.delete(id)}const renewer=new LeaseRenewer(context,spec,grant,
-{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(
-id,false));post({id,isReleased:true})}});held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.
-get(id);held.delete(id);return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending2.
-get(id);call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
-context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,
-failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the re\\
-lease yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);releaseLease(
-lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(
-takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.
-retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.
-store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}
-port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){
-post({id:message.id,error:serializeError(error)})}});
+var batcher=new CallBatcher({clock,semaphores,cleanup});var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};var pending2=new Map;var held=new Map;
+var deadlinePage;var outbox=[];var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
+startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
+outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;
+const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2.set(id,{cancellation,result});let grant;try{grant=await result}finally{pending2.delete(
+id)}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
+error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.
+slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(
+false);function cancel(id){const call=pending2.get(id);call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(
+message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,
+spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
+"no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.
+now()>=validUntil);releaseLease(lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),
+detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+
+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){
+await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","i\\
+t reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{post({id:message.
+id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}});
 `;

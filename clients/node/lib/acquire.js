@@ -11,7 +11,7 @@ import { release } from "./release.js";
 import { failureDetails, formatDuration, parseDuration } from "./response.js";
 
 /** @import { Cancellation } from "./cancellation.js" */
-/** @import { RedlockProxy, Reply } from "./proxy.js" */
+/** @import { CallOptions, RedlockProxy, Reply } from "./proxy.js" */
 /** @import { Context, Grant, LockSpec, Message } from "./types.js" */
 
 /** The longest wait of one request, which is below the default timeouts of load balancers. */
@@ -135,13 +135,16 @@ export class AcquireRequest {
       const now = this.#context.clock.now();
       const wait = isAbandon ? 0 : Math.min(Math.ceil(Math.max(this.#waitDeadline - now, 0)), MAX_REQUEST_WAIT);
       const message = this.#message(now, wait, isAbandon);
+      /** @type {CallOptions} */
+      const options = {
+        timeout: wait + CALL_TIMEOUT,
+        isWaiting: wait > 0,
+        cancellation: isAbandon ? undefined : this.#cancellation,
+        onUnanswered: (late) => this.#watchLateResponse(proxy, late),
+      };
       try {
-        return await proxy.call("Acquire", message, {
-          timeout: wait + CALL_TIMEOUT,
-          isWaiting: wait > 0,
-          cancellation: isAbandon ? undefined : this.#cancellation,
-          onUnanswered: (late) => this.#watchLateResponse(proxy, late),
-        });
+        if (isAbandon || this.#spec.wait > 0) return await proxy.call("Acquire", message, options);
+        return await this.#context.batcher.call(proxy, "Acquire", message, options);
       } catch (error) {
         this.#adaptOrThrow(/** @type {Error} */ (error), message);
       }

@@ -23,6 +23,7 @@ export function backoff(after = BACKOFF.initial) {
 
 /** Limits the number of concurrent operations. Further ones wait in FIFO order. */
 export class Semaphore {
+  /** The number of unused permits. It is negative after a permit in use was removed. */
   #free;
   /**
    * The waiting operations are `#front` in reverse, followed by `#back`. A single array would need
@@ -45,10 +46,18 @@ export class Semaphore {
     try {
       return await work();
     } finally {
-      if (this.#front.length === 0 && this.#back.length > 0) this.#front = this.#back.splice(0).reverse();
-      if (this.#front.length > 0) this.#front.pop()?.();
-      else this.#free++;
+      this.addPermit();
     }
+  }
+
+  addPermit() {
+    if (this.#front.length === 0 && this.#back.length > 0) this.#front = this.#back.splice(0).reverse();
+    if (this.#free >= 0 && this.#front.length > 0) this.#front.pop()?.();
+    else this.#free++;
+  }
+
+  removePermit() {
+    this.#free--;
   }
 }
 

@@ -54,7 +54,7 @@ export class HttpConnection {
   #onIdle;
   #isConnected = false;
   #isReused = false;
-  /** @type {{ exchange: Exchange, request: string, parser: ResponseParser, onOutcome: OnOutcome } | undefined} */
+  /** @type {{ exchange: Exchange, encode: () => string, parser: ResponseParser, onOutcome: OnOutcome } | undefined} */
   #current;
   /**
    * The timer that destroys a half-closed connection.
@@ -89,13 +89,13 @@ export class HttpConnection {
   get isOpen() { return !this.#socket.destroyed; }
 
   /**
-   * Sends a complete request in one write, as soon as the connection is established.
-   * @type {(request: string, onOutcome: OnOutcome) => Exchange}
+   * Sends the request that `encode` returns in one write, as soon as the connection is established.
+   * @type {(encode: () => string, onOutcome: OnOutcome) => Exchange}
    */
-  send(request, onOutcome) {
+  send(encode, onOutcome) {
     /** @type {Exchange} */
     const exchange = { isSent: false, close: (readFor) => this.#halfClose(exchange, readFor) };
-    this.#current = { exchange, request, parser: new ResponseParser(), onOutcome };
+    this.#current = { exchange, encode, parser: new ResponseParser(), onOutcome };
     if (this.#isConnected) this.#write();
     return exchange;
   }
@@ -107,7 +107,7 @@ export class HttpConnection {
   #write() {
     if (!this.#current) return;
     this.#current.exchange.isSent = true;
-    this.#socket.write(this.#current.request);
+    this.#socket.write(this.#current.encode());
   }
 
   /** @type {(exchange: Exchange, readFor: number) => void} */

@@ -55,12 +55,21 @@ export class HttpPool {
   /**
    * Sends a request on the most recently used idle connection, or on a new one. Throws, without
    * sending anything, if the path, the bearer token or a TLS file is invalid.
-   * @type {(path: string, token: string | undefined, body: string, onOutcome: OnOutcome) => Exchange}
+   * @param {string} path
+   * @param {string | undefined} token
+   * @param {string | (() => string)} body a function is called once the connection is established
+   * @param {OnOutcome} onOutcome
+   * @param {number} [proxyTimeout] the timeout that the proxy applies, in milliseconds
+   * @returns {Exchange}
    */
-  post(path, token, body, onOutcome) {
+  post(path, token, body, onOutcome, proxyTimeout) {
     const authorization = token === undefined ? "" : `authorization: Bearer ${checkPrintable("bearer token", token)}\r\n`;
-    const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}content-length: ${Buffer.byteLength(body)}`;
-    return this.#takeConnection().send(`${head}\r\n\r\n${body}`, onOutcome);
+    const timeout = proxyTimeout === undefined ? "" : `connect-timeout-ms: ${proxyTimeout}\r\n`;
+    const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}${timeout}`;
+    return this.#takeConnection().send(() => {
+      const text = typeof body === "string" ? body : body();
+      return `${head}content-length: ${Buffer.byteLength(text)}\r\n\r\n${text}`;
+    }, onOutcome);
   }
 
   /**

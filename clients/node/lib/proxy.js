@@ -9,6 +9,7 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
 
 /** @import { Cancellation } from "./cancellation.js" */
 /** @import { Clock } from "./clock.js" */
+/** @import { HttpResponse } from "./http-parser.js" */
 /** @import { Credentials, Message } from "./types.js" */
 
 /**
@@ -17,8 +18,14 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
  */
 
 /**
+ * A function that returns the message of a response, or throws an error without the bearer token.
+ * @typedef {(response: HttpResponse, token?: string) => Message} Decode
+ */
+
+/**
  * @typedef {object} CallOptions
  * @property {number} [timeout] in milliseconds
+ * @property {number} [proxyTimeout] the timeout that the proxy applies, in milliseconds
  * @property {boolean} [isWaiting] whether the call also fails when a health check fails
  * @property {Cancellation} [cancellation]
  * @property {(response: Promise<Reply>) => void} [onUnanswered] called if the call ends without a
@@ -30,10 +37,16 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
  * health checks while a call waits.
  */
 export const CALL_TIMEOUT = 2_000;
+/**
+ * The time after which a proxy fails the unfinished calls of a batch, in milliseconds. It leaves
+ * time for the other results to arrive within `CALL_TIMEOUT`.
+ */
+const BATCHED_CALL_TIMEOUT = CALL_TIMEOUT - 200;
 /** The statuses with which a load balancer reports that it cannot reach a proxy. */
 const GATEWAY_ERRORS = [502, 503, 504];
 const HEALTH_PATH = "/grpc.health.v1.Health/Check";
-const BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
+const RENEW_BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
+const CALL_BATCH_PATH = "/redlock.v1.CallBatchService/CallBatch";
 const LOCK_SERVICE_PATHS = {
   Acquire: "/redlock.v1.LockService/Acquire",
   Check: "/redlock.v1.LockService/Check",
@@ -44,9 +57,9 @@ const LOCK_SERVICE_PATHS = {
 
 /**
  * Accepts any response to a health check, except a gateway error.
- * @type {typeof decodeResponse}
+ * @type {Decode}
  */
-const decodeHealthResponse = (response, request) => (GATEWAY_ERRORS.includes(response.status) ? decodeResponse(response, request) : {});
+const decodeHealthResponse = (response) => (GATEWAY_ERRORS.includes(response.status) ? decodeResponse(response, []) : {});
 
 export class RedlockProxy {
   #clock;
@@ -76,7 +89,7 @@ export class RedlockProxy {
    * @type {(method: keyof typeof LOCK_SERVICE_PATHS, message: Message, options?: CallOptions) => Promise<Reply>}
    */
   call(method, message, options) {
-    return this.#send(LOCK_SERVICE_PATHS[method], message, decodeResponse, options);
+    return this.#send(LOCK_SERVICE_PATHS[method], message, (response, token) => decodeResponse(response, [message], token), options);
   }
 
   /** Delays a request that is part of a burst. See `HttpPool.pace`. */
@@ -89,15 +102,23 @@ export class RedlockProxy {
    * @param {Message[]} renewals
    */
   renewBatch(renewals) {
-    return this.#send(BATCH_PATH, { renewals }, decodeBatchResponse);
+    return this.#send(RENEW_BATCH_PATH, { renewals }, (response, token) => decodeBatchResponse(response, renewals, token));
   }
 
-  /** @type {(path: string, message: Message, decode: typeof decodeResponse, options?: CallOptions) => Promise<Reply>} */
-  #send(path, message, decode, { timeout = CALL_TIMEOUT, isWaiting = false, cancellation, onUnanswered } = {}) {
+  /**
+   * Sends several acquires and releases. `encode` returns the body just before it is written.
+   * @type {(encode: () => string, decode: Decode, onUnanswered: CallOptions["onUnanswered"]) => Promise<Reply>}
+   */
+  callBatch(encode, decode, onUnanswered) {
+    return this.#send(CALL_BATCH_PATH, encode, decode, { proxyTimeout: BATCHED_CALL_TIMEOUT, onUnanswered });
+  }
+
+  /** @type {(path: string, message: Message | (() => string), decode: Decode, options?: CallOptions) => Promise<Reply>} */
+  #send(path, message, decode, { timeout = CALL_TIMEOUT, proxyTimeout, isWaiting = false, cancellation, onUnanswered } = {}) {
     return new Promise((resolve, reject) => {
       cancellation?.throwIfCancelled();
       const token = this.#tokenFile && path !== HEALTH_PATH ? readToken(this.#tokenFile) : undefined;
-      const body = JSON.stringify(message);
+      const body = typeof message === "function" ? /** @type {() => string} */ (message) : JSON.stringify(message);
       const sent = this.#clock.now();
       let isPending = true;
       const exchange = this.#pool.post(path, token, body, (outcome) => {
@@ -105,12 +126,12 @@ export class RedlockProxy {
         stopWaiting();
         try {
           if (outcome instanceof Error) throw outcome;
-          resolve({ sent, response: decode(outcome, message, token) });
+          resolve({ sent, response: decode(outcome, token) });
         } catch (error) {
           if (wasPending && exchange.isSent && !failureDetails(error).isResponse) onUnanswered?.(Promise.reject(error));
           reject(error);
         }
-      });
+      }, proxyTimeout);
       const stopWaiting = () => {
         if (!isPending) return;
         isPending = false;

@@ -14,14 +14,14 @@ import { formatDuration } from "./response.js";
  * @param {Context} context
  * @param {{ lockId: string, until: number, first?: RedlockProxy, minHoldUntil?: number }} lease
  */
-export function release({ proxies, clock, semaphores }, { lockId, until, first, minHoldUntil = 0 }) {
+export function release({ proxies, clock, semaphores, batcher }, { lockId, until, first, minHoldUntil = 0 }) {
   const wasHeld = clock.now() < until;
   // An attempt whose response was lost may have succeeded, in which case the retry finds no lease.
   let mayHaveReleased = false;
   const attempt = async (/** @type {RedlockProxy} */ proxy) => {
     const keep = minHoldUntil - clock.now();
     try {
-      const { response } = await proxy.call("Release", keep > 0 ? { lockId, keepFor: formatDuration(keep) } : { lockId });
+      const { response } = await batcher.call(proxy, "Release", keep > 0 ? { lockId, keepFor: formatDuration(keep) } : { lockId });
       if (response.outcome === "RELEASE_OUTCOME_RELEASED") return true;
       // The lease may also have expired during the release, after the work had finished.
       if (response.outcome === "RELEASE_OUTCOME_NOT_HELD") return wasHeld && (mayHaveReleased || clock.now() >= until);

@@ -1,8 +1,8 @@
 // Decides when and how leases are renewed: regular renewals share ticks and batch calls. A batch
 // that renews nothing is repeated once at the next proxy. All other retries are single calls.
 
+import { Batch, BatchRejections } from "./batch.js";
 import { Heap } from "./heap.js";
-import { failureDetails } from "./response.js";
 
 /** @import { RedlockProxy } from "./proxy.js" */
 /** @import { LeaseRenewer } from "./renewer.js" */
@@ -10,32 +10,18 @@ import { failureDetails } from "./response.js";
 
 /** The fraction of its TTL by which a lease may be renewed early, to join another lease's tick. */
 const MAX_EARLY_FRACTION = 1 / 12;
-const MAX_BATCH_RENEWALS = 256;
-/** The size limit for the body of a batch request. The proxy accepts 64 KiB. */
-const MAX_BATCH_BYTES = 60_000;
-const EMPTY_BATCH_BYTES = JSON.stringify({ renewals: [] }).length;
-/** How long a proxy that rejected the batch method receives only single calls, in milliseconds. */
-const BATCH_RETRY_INTERVAL = 60_000;
 
 /**
  * Splits leases into batches within the size limits. An oversized lease gets its own batch.
  * @param {LeaseRenewer[]} leases
  */
 function splitIntoBatches(leases) {
-  /** @type {LeaseRenewer[][]} */
+  /** @type {Batch<LeaseRenewer>[]} */
   const batches = [];
-  let [count, bytes] = [Infinity, 0];
   for (const lease of leases) {
-    // Each renewal also needs a comma.
-    const size = lease.renewalBytes + 1;
-    if (count >= MAX_BATCH_RENEWALS || bytes + size > MAX_BATCH_BYTES) {
-      batches.push([]);
-      [count, bytes] = [0, EMPTY_BATCH_BYTES];
-    }
-    count = batches[batches.length - 1].push(lease);
-    bytes += size;
+    if (!batches.at(-1)?.tryAdd(lease, lease.renewalBytes)) batches.push(new Batch(lease, lease.renewalBytes));
   }
-  return batches;
+  return batches.map(({ items }) => items);
 }
 
 /**
@@ -56,15 +42,12 @@ export class RenewalScheduler {
    * @type {Heap<{ lease: LeaseRenewer, cancelTimer: () => void }>}
    */
   #scheduled = new Heap();
-  /**
-   * The time until which a proxy receives no batch.
-   * @type {Map<RedlockProxy, number>}
-   */
-  #noBatchUntil = new Map();
+  #rejections;
 
   /** @param {Pick<Context, "clock" | "timers" | "proxies" | "semaphores">} context */
   constructor(context) {
     this.#context = context;
+    this.#rejections = new BatchRejections(context.clock);
   }
 
   /**
@@ -112,7 +95,7 @@ export class RenewalScheduler {
       if (leases.length === 0) return;
       const [proxy, now] = [proxies.current, clock.now()];
       const isBatch = leases.length > 1;
-      if (isBatch && now < (this.#noBatchUntil.get(proxy) ?? 0)) return this.#renewSingly(leases);
+      if (isBatch && this.#rejections.has(proxy)) return this.#renewSingly(leases);
       const timeout = Math.min(...leases.map((lease) => lease.startAttempt(now)));
       // A response that arrives after the timeout is still applied.
       const result = await waitAtMost(isBatch ? this.#sendBatch(proxy, leases) : this.#sendSingle(proxy, leases[0]), timeout);
@@ -150,10 +133,7 @@ export class RenewalScheduler {
     try {
       reply = await proxy.renewBatch(leases.map((lease) => lease.renewal));
     } catch (error) {
-      if (failureDetails(error).isMethodRejected) {
-        this.#noBatchUntil.set(proxy, this.#context.clock.now() + BATCH_RETRY_INTERVAL);
-        return "rejected";
-      }
+      if (this.#rejections.record(proxy, error)) return "rejected";
       for (const lease of leases) lease.reportFailure(proxy, /** @type {Error} */ (error));
       return;
     }

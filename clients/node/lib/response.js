@@ -17,8 +17,11 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
 
 /** The statuses with which an older proxy or a gateway rejects a method. */
 const REJECTION_STATUSES = [400, 403, 404, 405, 413, 501];
-/** The gRPC status codes PERMISSION_DENIED and UNAUTHENTICATED. */
-const NOT_ALLOWED_CODES = [7, 16];
+/**
+ * The names of the gRPC status codes in `FINAL_ERRORS`. A batch result has only the number.
+ * @type {Record<number, string>}
+ */
+const CODE_NAMES = { 3: "invalid_argument", 7: "permission_denied", 9: "failed_precondition", 16: "unauthenticated" };
 
 /**
  * Error codes that every proxy would return again, so they are not retried.
@@ -62,9 +65,10 @@ function parseObject(text) {
 
 /**
  * Returns a server's error message as one printable line, without the secrets that it echoes.
- * @type {(message: unknown, secrets: (string | undefined)[]) => string}
+ * @type {(message: unknown, requests: Message[], token?: string) => string}
  */
-function redact(message, secrets) {
+function redact(message, requests, token) {
+  const secrets = [...requests.flatMap(({ lockId, requestId }) => [lockId, requestId]), token];
   let text = String(message);
   for (const secret of secrets) if (secret) text = text.replaceAll(secret, "***");
   return text.split("\n").map(sanitize).join("; ");
@@ -72,10 +76,10 @@ function redact(message, secrets) {
 
 /**
  * Returns the JSON message of a response, or throws the error that it represents. The error contains
- * neither the secrets of the request nor the bearer token.
- * @type {(response: HttpResponse, request: Message, token?: string) => Message}
+ * neither the bearer token nor the secrets of `requests`, which are the call or the items of a batch.
+ * @type {(response: HttpResponse, requests: Message[], token?: string) => Message}
  */
-export function decodeResponse({ status, contentType, text }, request, token) {
+export function decodeResponse({ status, contentType, text }, requests, token) {
   const body = parseObject(text);
   if (status === 200 && body) return body;
   const isMethodRejected = REJECTION_STATUSES.includes(status) || body?.code === "unimplemented";
@@ -84,8 +88,7 @@ export function decodeResponse({ status, contentType, text }, request, token) {
     const error = new Unavailable(`not a redlockd response (HTTP ${status}, ${kind}); check the address and any load balancer`);
     throw withFailureDetails(error, { isMethodRejected });
   }
-  const lockIds = [request, ...request.renewals ?? []].map(({ lockId }) => lockId);
-  const error = new (FINAL_ERRORS[body.code] ?? Unavailable)(redact(body.message ?? body.code, [...lockIds, request.requestId, token]));
+  const error = new (FINAL_ERRORS[body.code] ?? Unavailable)(redact(body.message ?? body.code, requests, token));
   /** @type {Message[]} */
   const details = Array.isArray(body.details) ? body.details : [];
   const detail = (/** @type {string} */ type) => details.find((detail) => detail?.type === `google.rpc.${type}`)?.debug;
@@ -95,21 +98,28 @@ export function decodeResponse({ status, contentType, text }, request, token) {
 }
 
 /**
- * Decodes a RenewBatch response like `decodeResponse`. The returned `results` have one element per
- * renewal, which is an error if that renewal failed.
+ * Decodes a batch response like `decodeResponse`. The returned `results` have one element per
+ * request, which is an error if that request failed.
  * @type {typeof decodeResponse}
  */
-export function decodeBatchResponse(response, request, token) {
-  const { results } = decodeResponse(response, request, token);
-  if (!Array.isArray(results) || results.length !== request.renewals.length) {
-    throw new Unavailable("the batch response does not have one result per renewal; check that the address is a redlockd proxy");
+export function decodeBatchResponse(response, requests, token) {
+  const { results } = decodeResponse(response, requests, token);
+  if (!Array.isArray(results) || results.length !== requests.length) {
+    throw new Unavailable("the batch response does not have one result per call; check that the address is a redlockd proxy");
   }
-  return {
-    results: results.map((result, index) => {
-      if (!result?.failed) return result ?? {};
-      const { code, message } = result.failed;
-      const text = redact(message || `the renewal failed with gRPC status ${code}`, [request.renewals[index].lockId, token]);
-      return NOT_ALLOWED_CODES.includes(code) ? new NotAllowed(text) : new Unavailable(text);
-    }),
-  };
+  return { results: results.map((result, index) => (result?.failed ? decodeFailure(result.failed, requests[index], token) : result ?? {})) };
+}
+
+/**
+ * Returns the error that one request of a batch would have thrown as a single call.
+ * @type {(failed: Message, request: Message, token?: string) => Error}
+ */
+function decodeFailure({ code, message, field, retryAfter }, request, token) {
+  const text = redact(message || `the call failed with gRPC status ${code}`, [request], token);
+  const error = new (FINAL_ERRORS[CODE_NAMES[code]] ?? Unavailable)(text);
+  try {
+    return withFailureDetails(error, { isResponse: true, field, retryAfter: retryAfter ? parseDuration(retryAfter) : undefined });
+  } catch (malformed) {
+    return /** @type {Error} */ (malformed);
+  }
 }

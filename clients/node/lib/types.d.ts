@@ -1,6 +1,7 @@
 // Internal types that several modules share. The public API is in `../index.d.cts`.
 
 import type { ClientOptions } from "../index.cjs";
+import type { CallBatcher } from "./call-batcher.js";
 import type { CleanupTasks } from "./cleanup.js";
 import type { Clock } from "./clock.js";
 import type { Deadline } from "./deadline.js";
@@ -41,6 +42,7 @@ export interface Context {
   timers: Timers;
   proxies: ProxyPool;
   cleanup: CleanupTasks;
+  batcher: CallBatcher;
   scheduler: RenewalScheduler;
   semaphores: Record<"calls" | "renewals" | "waits", Semaphore>;
 }

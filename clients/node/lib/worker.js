@@ -7,6 +7,7 @@ import { parentPort, workerData } from "node:worker_threads";
 
 import { AcquireRequest } from "./acquire.js";
 import { attachLease } from "./attach.js";
+import { CallBatcher } from "./call-batcher.js";
 import { Cancellation } from "./cancellation.js";
 import { CleanupTasks } from "./cleanup.js";
 import { Clock } from "./clock.js";
@@ -25,14 +26,15 @@ const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPor
 /** @type {{ servers: string[], credentials: Credentials, reportsRenewalErrors: boolean }} */
 const { servers, credentials, reportsRenewalErrors } = workerData;
 const clock = new Clock(workerData.clock);
-/** Limits on concurrent calls, each of which uses a connection. Renewals have their own limit. */
+/** Limits on concurrent requests, each of which uses a connection. Renewals have their own limit. */
 const semaphores = { calls: new Semaphore(64), renewals: new Semaphore(64), waits: new Semaphore(1_000) };
 const proxies = new ProxyPool(servers.map((address) => new RedlockProxy(address, credentials, clock)), clock);
 const cleanup = new CleanupTasks();
 const timers = new Timers(clock);
 const scheduler = new RenewalScheduler({ clock, timers, proxies, semaphores });
+const batcher = new CallBatcher({ clock, semaphores, cleanup });
 /** @type {Context} */
-const context = { clock, timers, proxies, semaphores, cleanup, scheduler };
+const context = { clock, timers, proxies, semaphores, cleanup, batcher, scheduler };
 
 /** @type {Map<number, { cancellation: Cancellation, result: Promise<unknown> }>} */
 const pending = new Map();

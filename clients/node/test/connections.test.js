@@ -10,9 +10,17 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, Invalid, Unavailable } from "../index.js";
+import { CallBatcher } from "../lib/call-batcher.js";
+import { Cancellation } from "../lib/cancellation.js";
+import { CleanupTasks } from "../lib/cleanup.js";
+import { Clock } from "../lib/clock.js";
 import { tlsContext } from "../lib/credentials.js";
+import { Semaphore } from "../lib/failover.js";
+import { RedlockProxy } from "../lib/proxy.js";
 import { HANG, granted, refused } from "./mock.js";
 import { Program, client, failure, folder, mock, script, until } from "./support.js";
+
+const unimplemented = () => refused(404, "unimplemented");
 
 /** Creates a self-signed certificate for `name`. */
 function certificate(file, name) {
@@ -127,10 +135,10 @@ for (const [how, ending] of [["runs out of work", "cancel.abort()"], ["calls `pr
   });
 }
 
-test("hundreds of concurrent leases use few connections", async (t) => {
+test("hundreds of concurrent leases use few connections to a proxy without batch methods", async (t) => {
   let connections = 0;
   const acquire = ({ name }) => granted({ lockId: name, validity: "90s" });
-  const proxy = await mock(t, { Acquire: acquire, Renew: () => ({ renewed: { validity: "90s" } }), RenewBatch: () => refused(404, "unimplemented") });
+  const proxy = await mock(t, { Acquire: acquire, Renew: () => ({ renewed: { validity: "90s" } }), RenewBatch: unimplemented, CallBatch: unimplemented });
   proxy.server.on("connection", () => { connections++; });
   const one = client([proxy]);
   const leases = await Promise.all(Array.from({ length: 500 }, (_, number) => one.lock(`a${number}`, { ttl: 9_000 })));
@@ -175,7 +183,7 @@ test("a token file may appear after the first call, and vanish while it is rotat
 });
 
 test("a lease is renewed while a backlog of acquires occupies every connection for calls", async (t) => {
-  const proxy = await mock(t, { Acquire: ({ name }) => (name === "held" ? granted({ validity: "60s" }) : HANG) });
+  const proxy = await mock(t, { Acquire: ({ name }) => (name === "held" ? granted({ validity: "60s" }) : HANG), CallBatch: unimplemented });
   const one = client([proxy]);
   await one.lock("held", { ttl: 600 });
   const backlog = Array.from({ length: 2_000 }, (_, index) => failure(one.lock(`queued/${index}`)));
@@ -194,3 +202,41 @@ test("TLS files are parsed again only when they have changed", (t) => {
   certificate(file, "worker");
   assert.notEqual(tlsContext(credentials), first);
 });
+
+test("a batch has a timeout header below the client's timeout, and its errors omit the token", async (t) => {
+  const tokenFile = folder(t)("token");
+  fs.writeFileSync(tokenFile, "rlt_token");
+  const proxy = await mock(t, { Acquire: (_, { headers }) => refused(400, "invalid_argument", headers.authorization) });
+  const one = client([proxy], { tokenFile });
+  await until("a batch", async () => {
+    for (const error of await Promise.all([..."abcdefgh"].map((name) => failure(one.lock(name))))) assert.equal(error.message, "Bearer ***");
+    return proxy.callsTo("CallBatch").length > 0;
+  });
+  assert.equal(proxy.callsTo("CallBatch")[0].headers["connect-timeout-ms"], "1800");
+});
+
+test("a call that is cancelled while its batch waits for a connection is not sent", async (t) => {
+  const server = certificate(folder(t), "locks.test");
+  const proxy = await mock(t, {}, https.createServer({ cert: fs.readFileSync(server.certFile), key: fs.readFileSync(server.keyFile) }));
+  const clock = new Clock();
+  const batcher = new CallBatcher({ clock, semaphores: { calls: new Semaphore(1) }, cleanup: new CleanupTasks() });
+  const target = new RedlockProxy(`https://127.0.0.1:${proxy.port}`, { caFile: server.certFile, serverName: "locks.test" }, clock);
+  const cancellation = new Cancellation();
+  proxy.server.on("connection", () => cancellation.cancel());
+  const cancelled = failure(batcher.call(target, "Acquire", { name: "a" }, { cancellation, onUnanswered: assert.fail }));
+  await Promise.all([cancelled, batcher.call(target, "Acquire", { name: "b" })]);
+  assert.deepEqual(proxy.callsTo("Acquire").map(({ message }) => message.name), ["b"]);
+});
+
+for (const [kind, count] of [["a lone release", 1], ["batched releases", 20]]) {
+  test(`a process that calls \`process.exit\` first sends ${kind}`, async (t) => {
+    const proxy = await mock(t, { Acquire: ({ name }) => granted({ lockId: name, validity: "60s" }) });
+    const program = script(t, proxy, `
+      const leases = await Promise.all(Array.from({ length: ${count} }, (_, number) => redlockd.lock("a" + number, { wait: 60_000 })));
+      for (const lease of leases) lease.release();
+      process.exit();
+    `);
+    assert.equal(await program.ended, 0);
+    await until("the releases", () => proxy.countDistinct("Release", "lockId") === count);
+  });
+}

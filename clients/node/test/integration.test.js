@@ -13,6 +13,12 @@ test("with three nodes and two proxies", async (t) => {
   const program = () => new Conformance(t, proxies);
   const [one, other] = [program(), program()];
   const lock = (id, name, more) => ({ do: "lock", id, name, ttl: 2_000, ...more });
+  /** Sends a request to the first proxy, and returns its response in the form of a mock handler. */
+  const post = async (path, message) => {
+    const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(message) };
+    const response = await fetch(proxies[0].url + path, request);
+    return { http: response.status, json: await response.json() };
+  };
 
   await t.test("a program written for commit 04e3ea4 still works", async () => {
     const file = new URL("compatibility/commit-04e3ea4.js", import.meta.url).pathname;
@@ -36,11 +42,9 @@ test("with three nodes and two proxies", async (t) => {
   await t.test("many leases are renewed in batches", async (t) => {
     const renewed = new Set();
     const forward = async (message, { path }) => {
-      const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(message) };
-      const response = await fetch(proxies[0].url + path, request);
-      const json = await response.json();
-      json.results?.forEach((result, index) => result.renewed && renewed.add(message.renewals[index].lockId));
-      return { http: response.status, json };
+      const response = await post(path, message);
+      response.json.results?.forEach((result, index) => result.renewed && renewed.add(message.renewals[index].lockId));
+      return response;
     };
     const holder = client([await mock(t, { Acquire: forward, Renew: forward, RenewBatch: forward, Release: forward })]);
     const leases = [];
@@ -49,6 +53,49 @@ test("with three nodes and two proxies", async (t) => {
     const firstExpiry = performance.now() + 9_000;
     await until("batch renewals past the first expiry", () => renewed.size >= 30 && performance.now() > firstExpiry);
     for (const lease of leases) assert(lease.isValid && await lease.release());
+  });
+
+  await t.test("many concurrent callers on few names never overlap", async () => {
+    const clients = [client(proxies), client(proxies.toReversed())];
+    const locks = Array.from({ length: 4 }, (_, index) => ({ name: `few/${index}`, holders: 0, token: 0, grants: 0 }));
+    await Promise.all(Array.from({ length: 96 }, async (_, caller) => {
+      const state = locks[caller % locks.length];
+      while (state.grants < 15) {
+        const lease = await clients[caller % 3 % 2].tryLock(state.name, { ttl: 60_000 });
+        if (!lease) continue;
+        assert(++state.holders === 1 && lease.token > state.token, `${state.name} has two holders`);
+        state.token = lease.token;
+        state.grants++;
+        await sleep(2);
+        state.holders--;
+        assert.equal(await lease.release(), true);
+      }
+    }));
+  });
+
+  await t.test("each call in a batch gets its own result", async (t) => {
+    const statuses = [];
+    const forward = async (message, { path }) => {
+      const response = await post(path, message);
+      if (path.endsWith("/CallBatch")) statuses.push(response.http);
+      return response;
+    };
+    const holder = client([await mock(t, { Acquire: forward, Release: forward, CallBatch: forward })]);
+    t.after(() => holder.close());
+    await client(proxies).lock("own/held", { ttl: 120_000 });
+    let round = 0;
+    const outcomes = (...requests) => Promise.all(requests.map(([name, options]) =>
+      holder.lock(name, { ttl: 60_000, ...options }).then(() => "granted", (error) => error.name)));
+    // The threads decide which calls share a batch, so repeat until each kind of batch has occurred.
+    await until("a batch with a malformed call", async () => {
+      assert.deepEqual(await outcomes([`own/${++round}`], ["\ud800"], [`own/${++round}`]), ["granted", "Invalid", "granted"]);
+      return statuses.includes(400);
+    });
+    await until("a later batch", async () => {
+      const requests = [["own/held"], ["redlockd:x"], [`own/${++round}`, { atMostEvery: 86_400_000 }], [`own/${++round}`, { and: [`own/${++round}`] }]];
+      assert.deepEqual(await outcomes(...requests), ["Contended", "Invalid", "granted", "granted"]);
+      return statuses.at(-1) === 200;
+    });
   });
 
   await t.test("slots limit the number of holders", async () => {

@@ -24,7 +24,25 @@ export const refused = (status, code, message = code, details = []) => ({ http: 
 export const invalidField = (field, problem = "the field is unknown") =>
   refused(400, "invalid_argument", `${field}: ${problem}`, [{ type: "google.rpc.BadRequest", debug: { fieldViolations: [{ field }] } }]);
 
+const STATUS_CODES = { invalid_argument: 3, deadline_exceeded: 4, permission_denied: 7, resource_exhausted: 8, failed_precondition: 9, unavailable: 14 };
+
+/**
+ * Returns the response to a `CallBatch` request. `run` takes the method and message of one call and
+ * returns its response. Tests that count calls are thus independent of how calls are batched.
+ */
+export async function runCallBatch({ calls }, run) {
+  const results = calls.map(async (call) => {
+    const [[kind, message]] = Object.entries(call);
+    const response = await run(kind === "acquire" ? "Acquire" : "Release", message);
+    if (!response.http) return { [kind]: response };
+    const { code, message: text, details } = response.json;
+    return { failed: { code: STATUS_CODES[code], message: text, field: details[0]?.debug.fieldViolations[0].field } };
+  });
+  return { results: await Promise.all(results) };
+}
+
 export class Mock {
+  /** The received calls. Each call in a `CallBatch` follows that request as an entry of its own. */
   calls = [];
   handlers;
   server;
@@ -37,7 +55,8 @@ export class Mock {
    */
   static async start(handlers = {}, server = http.createServer()) {
     const mock = new Mock();
-    mock.handlers = { ...DEFAULT_HANDLERS, ...handlers };
+    const CallBatch = (batch, call) => runCallBatch(batch, (method, message) => mock.#run({ ...call, method, message }));
+    mock.handlers = { ...DEFAULT_HANDLERS, CallBatch, ...handlers };
     mock.server = server.on("request", (request, response) => mock.#serve(request, response));
     // Keep responding after a half-close, like a proxy that has not noticed it yet.
     mock.server.httpAllowHalfOpen = true;
@@ -51,14 +70,18 @@ export class Mock {
   async #serve(request, response) {
     const at = performance.now();
     let body = "";
+    request.setEncoding("utf8");
     for await (const chunk of request) body += chunk;
     const method = request.url.split("/").at(-1);
     const { socket, headers } = request;
-    const call = { method, path: request.url, at, message: JSON.parse(body), headers, socket };
-    this.calls.push(call);
-    const result = await this.handlers[method](call.message, call);
+    const result = await this.#run({ method, path: request.url, at, message: JSON.parse(body), headers, socket });
     const { http: status = 200, json = result, text = JSON.stringify(json), type = "application/json" } = result;
     response.writeHead(status, { "content-type": type }).end(text);
+  }
+
+  #run(call) {
+    this.calls.push(call);
+    return this.handlers[call.method](call.message, call);
   }
 
   callsTo(method) {

@@ -9,9 +9,9 @@ import threads from "node:worker_threads";
 import { Client } from "../lib/client.js";
 import { Clock } from "../lib/clock.js";
 import { HttpPool } from "../lib/http-pool.js";
-import { DEFAULT_HANDLERS } from "./mock.js";
+import { DEFAULT_HANDLERS, runCallBatch } from "./mock.js";
 
-/** @typedef {Record<string, (message: any) => any>} Handlers Responses by method, as in mock.js. */
+/** @typedef {Record<string, (message: any) => any>} Handlers Responses as in mock.js, or connection errors. */
 /** @typedef {{ proxy: number, path: string, at: number, message: any }} Call */
 /** @typedef {{ at: number, callback: () => void }} Timer */
 
@@ -39,7 +39,10 @@ export class Simulation {
    * @returns {Promise<Client>}
    */
   async start(...handlers) {
-    const proxies = handlers.map((overrides) => ({ ...DEFAULT_HANDLERS, ...overrides }));
+    const proxies = handlers.map((overrides) => {
+      const all = { ...DEFAULT_HANDLERS, ...overrides };
+      return { CallBatch: (batch) => runCallBatch(batch, (method, message) => all[method](message)), ...all };
+    });
     const servers = proxies.map((_, index) => `http://127.0.0.1:${index + 1}`);
     const [worker, parentPort] = [new EventEmitter(), new EventEmitter()];
     for (const [from, to] of [[worker, parentPort], [parentPort, worker]]) {
@@ -59,12 +62,15 @@ export class Simulation {
     this.#replace(Clock.prototype, { now: () => this.now });
     const request = this.#request.bind(this, proxies);
     this.#replace(HttpPool.prototype, {
-      post(path, _token, body, onOutcome) { return request(servers.indexOf(this.address), path, body, onOutcome); },
+      post(path, _token, body, onOutcome) {
+        return request(servers.indexOf(this.address), path, typeof body === "string" ? body : body(), onOutcome);
+      },
     });
     this.#replace(timers, { setTimeout: (delay, _, more) => this.sleep(delay, more?.signal) });
     this.#replace(globalThis, {
       setTimeout: (callback, delay) => this.#schedule(callback, delay),
-      setImmediate: (callback) => process.nextTick(callback),
+      // A tick that a microtask schedules runs after all microtasks, as an immediate does.
+      setImmediate: (callback) => queueMicrotask(() => process.nextTick(callback)),
       clearTimeout: (timer) => this.#timers.delete(timer),
     });
     syncBuiltinESMExports();
@@ -148,6 +154,7 @@ export class Simulation {
     const message = JSON.parse(body);
     this.#calls.push({ proxy, path, at: this.now, message });
     Promise.resolve(message).then(proxies[proxy][path.split("/").at(-1)]).then((result) => {
+      if (result instanceof Error) return settle(result);
       const { http: status = 200, json = result, text = JSON.stringify(json) } = result;
       settle({ status, text });
     });
