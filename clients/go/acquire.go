@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -75,6 +76,9 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 		sent := now()
 		request := a.nextRequest(waitDeadline-sent, sent-started)
 		grant, err := a.try(ctx, proxy, request, atMost(callTimeout, deadline-sent))
+		if err == errMustQueue {
+			continue
+		}
 		if err == nil {
 			if err = c.checkGrant(ctx, grant, a.options.Notice); err == nil {
 				return grant, nil
@@ -138,6 +142,13 @@ func (a *acquisition) nextRequest(remaining, elapsed time.Duration) acquireReque
 	return request
 }
 
+// isBatchable reports whether the request may be sent in a call batch. Only a first attempt may, which
+// excludes abandon requests. A proxy never grants a waiting path or multi-key request in a batch.
+func (r *acquireRequest) isBatchable() bool {
+	isSimple := len(r.MoreNames) == 0 && !r.Subtree && !strings.HasPrefix(r.Name, "//")
+	return r.Attempt == 1 && (r.Wait == 0 || isSimple)
+}
+
 // omit clears an optional field, given its JSON name, and reports whether the field was set. A field
 // is optional if older proxies reject it and a waiting request also works without it.
 func (r *acquireRequest) omit(field string) (wasSet bool) {
@@ -195,9 +206,14 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 	}
 	var response acquireResponse
 	sent := now()
-	if _, err := p.send(ctx, connections, lockService+"Acquire", request, &response); err != nil {
+	if err := p.send(ctx, connections, lockService+"Acquire", request, &response); err != nil {
 		return nil, err
 	}
+	return p.toGrant(response, sent)
+}
+
+// toGrant converts the response to an acquire that was sent no earlier than sent.
+func (p *proxy) toGrant(response acquireResponse, sent time.Duration) (*grant, error) {
 	switch granted, contended := response.Granted, response.Contended; {
 	case granted != nil && granted.LockID != "" && granted.Token > 0:
 		return &grant{granted: granted, from: p, sent: sent, end: granted.end(sent, now())}, nil

@@ -30,7 +30,7 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 	c.run(func() {
 		defer close(current.done)
 		defer current.cancel()
-		current.grant, current.err = proxy.acquire(sending, request)
+		current.grant, current.err = c.sendAttempt(sending, proxy, request, &current.halfCloser)
 	})
 	err := c.await(ctx, current, proxy, time.Duration(request.Wait), margin)
 	if err == nil {
@@ -51,6 +51,26 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 		c.discard(current.grant)
 	})
 	return nil, err
+}
+
+// sendAttempt sends an attempt, in a call batch if possible. The error is errMustQueue if the next
+// attempt must follow at once.
+func (c *Client) sendAttempt(ctx context.Context, proxy *proxy, request acquireRequest, closer *halfCloser) (*grant, error) {
+	if !request.isBatchable() {
+		return proxy.acquire(ctx, request)
+	}
+	defer proxy.batcher.trackCall()()
+	sent := now()
+	switch result, err := proxy.callInBatch(c.calls, callRequest{Acquire: &request}, closer); {
+	case err == errNotBatched:
+		return proxy.acquire(ctx, request)
+	case err != nil:
+		return nil, err
+	case result.MustQueue != nil:
+		return nil, errMustQueue
+	default:
+		return proxy.toGrant(result.Acquire, sent)
+	}
 }
 
 // await returns nil when the attempt has ended, or the reason to stop waiting for it.

@@ -6,20 +6,20 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"strings"
+	"path"
 	"time"
 )
 
 const (
 	renewBatchMethod = "redlock.v1.BatchService/RenewBatch"
-	// maxBatchRenewals and maxBatchSize, in bytes, limit one RenewBatch request.
-	maxBatchRenewals = 256
-	maxBatchSize     = 60000
-	// batchRetryInterval is how long a proxy that has rejected a batch gets only single renewals.
+	// maxBatchLength and maxBatchSize, in bytes, limit one RenewBatch or CallBatch request.
+	maxBatchLength = 256
+	maxBatchSize   = 60000
+	// batchRetryInterval is how long a proxy that has rejected a batch gets no batch of that kind.
 	batchRetryInterval = time.Minute
 )
 
-var errBatchRejected = errors.New("the proxy or a gateway does not accept RenewBatch")
+var errBatchRejected = errors.New("the proxy or a gateway does not accept the batch")
 
 // startRenewals starts a renewal attempt of several leases at one proxy, in as few requests as
 // possible. It requires c.mu to be held.
@@ -49,12 +49,15 @@ func batchLength(leases []*heldLock) int {
 			h.batchSize = len(encoded) + len(",")
 		}
 		size += h.batchSize
-		if count == maxBatchRenewals || count > 0 && size > maxBatchSize {
+		if count > 0 && !fitsInBatch(count+1, size) {
 			return count
 		}
 	}
 	return len(leases)
 }
+
+// fitsInBatch reports whether a batch with this number of entries and bytes is within the limits.
+func fitsInBatch(length, size int) bool { return length <= maxBatchLength && size <= maxBatchSize }
 
 // renewBatch makes one renewal attempt for several leases. The scheduler retries the leases whose
 // attempt fails.
@@ -91,33 +94,43 @@ type batchOutcome struct {
 // renewBatch sends one RenewBatch request and returns one outcome per renewal. The error is
 // errBatchRejected if the renewals must be sent singly instead.
 func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batchOutcome, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	// The token is read only to redact it. If it is unreadable, send reports that.
-	bearer, _ := p.credentials.bearer()
+	// A renewBatchRequest always encodes.
+	body, _ := json.Marshal(renewBatchRequest{renewals})
 	var response renewBatchResponse
 	sent := now()
-	status, err := p.send(ctx, p.renewals, renewBatchMethod, renewBatchRequest{renewals}, &response)
+	secrets, err := p.sendBatch(ctx, p.renewals, renewBatchMethod, body, &response)
 	received := now()
-	switch {
-	case isBatchRejection(status, err):
-		return nil, errBatchRejected
-	case err != nil:
+	if err != nil {
 		return nil, err
-	case len(response.Results) != len(renewals):
-		const format = "the RenewBatch response has %d results for %d renewals"
-		return nil, p.unavailable(fmt.Sprintf(format, len(response.Results), len(renewals)))
+	}
+	if len(response.Results) != len(renewals) {
+		return nil, p.resultCountError(renewBatchMethod, len(response.Results), len(renewals), "renewals")
 	}
 	outcomes := make([]batchOutcome, len(renewals))
 	for i, result := range response.Results {
 		if result.Failed != nil {
-			secrets := []string{renewals[i].LockID, strings.TrimPrefix(bearer, "Bearer ")}
-			outcomes[i].err = p.toError(result.Failed.toErrorResponse(), secrets)
+			outcomes[i].err = p.toError(result.Failed.toErrorResponse(), secrets())
 		} else {
 			outcomes[i].renewal, outcomes[i].err = p.toRenewal(result.renewResponse, sent, received)
 		}
 	}
 	return outcomes, nil
+}
+
+// sendBatch sends an encoded batch. It returns the secrets to redact from the errors in the results.
+// The error is errBatchRejected if the entries must be sent singly instead.
+func (p *proxy) sendBatch(ctx context.Context, pool *http.Transport, method string, body []byte, response interface{}) (secrets func() []string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	status, secrets, err := p.post(ctx, pool, method, body, response)
+	if isBatchRejection(status, err) {
+		err = errBatchRejected
+	}
+	return secrets, err
+}
+
+func (p *proxy) resultCountError(method string, got, want int, entries string) error {
+	return p.unavailable(fmt.Sprintf("the %s response has %d results for %d %s", path.Base(method), got, want, entries))
 }
 
 // isBatchRejection reports whether a response comes from an older proxy, or from a gateway that does

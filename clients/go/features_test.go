@@ -233,3 +233,20 @@ func TestDoubleSimulatesContentionLossAndOutages(t *testing.T) {
 	service.SetUnavailable(false)
 	p.expectFree("a", options{}, true)
 }
+
+func TestDoubleServesConcurrentCallers(t *testing.T) {
+	t.Parallel()
+	client := redlockdtest.New(t).Client()
+	const callers = 64
+	errs := make(chan error, callers)
+	for i := 0; i < callers; i++ {
+		go func() {
+			errs <- client.Do(context.Background(), "a", options{Wait: time.Minute}, func(context.Context, *redlockd.Lease) error { return nil })
+		}()
+	}
+	for i := 0; i < callers; i++ {
+		if err := <-errs; err != nil {
+			t.Error(err)
+		}
+	}
+}

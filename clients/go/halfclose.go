@@ -19,6 +19,9 @@ type halfCloser struct {
 	connection    net.Conn
 	hasResponse   bool
 	isInterrupted bool
+	// isInBatch is set if the request was sent in a call batch. Other calls share that connection, so
+	// an interruption leaves it open.
+	isInBatch bool
 }
 
 // trace returns the context for the request. The context records which connection the request uses.
@@ -45,11 +48,27 @@ func (h *halfCloser) gotResponse() {
 	h.hasResponse = true
 }
 
+// enterBatch records that the request is being sent in a call batch. It returns false if the request
+// was interrupted and must not be sent.
+func (h *halfCloser) enterBatch() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.isInBatch = !h.isInterrupted
+	return h.isInBatch
+}
+
+// leaveBatch records that the call batch was rejected, so that the request counts as unsent again.
+func (h *halfCloser) leaveBatch() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.isInBatch = false
+}
+
 // wasSent reports whether the proxy may have received the request.
 func (h *halfCloser) wasSent() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.connection != nil
+	return h.connection != nil || h.isInBatch
 }
 
 // interrupt half-closes the connection, or prevents the request from being sent if it has none yet.

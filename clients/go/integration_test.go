@@ -252,26 +252,33 @@ func TestMalformedResponsesAreDescribed(t *testing.T) {
 	}
 }
 
-func TestManyLeasesAreRenewedInBatches(t *testing.T) {
-	t.Parallel()
+// connectThroughGateway returns a client of a new cluster, and calls onResponse for each response.
+func connectThroughGateway(t *testing.T, onResponse func(method string, status int)) *Client {
 	target, err := url.Parse(testcluster.Start(t, "--nodes-timeout", "2s", "--fencing-timeout", "2s").URL)
 	if err != nil {
 		t.Fatal(err)
 	}
-	var batches, singles atomic.Int32
 	forwarder := httputil.NewSingleHostReverseProxy(target)
 	forwarder.ModifyResponse = func(response *http.Response) error {
-		switch method := path.Base(response.Request.URL.Path); {
-		case method == "RenewBatch" && response.StatusCode == http.StatusOK:
-			batches.Add(1)
-		case method == "Renew":
-			singles.Add(1)
-		}
+		onResponse(path.Base(response.Request.URL.Path), response.StatusCode)
 		return nil
 	}
 	gateway := httptest.NewServer(forwarder)
 	t.Cleanup(gateway.Close)
-	client := connect(t, gateway.URL)
+	return connect(t, gateway.URL)
+}
+
+func TestManyLeasesAreRenewedInBatches(t *testing.T) {
+	t.Parallel()
+	var batches, singles atomic.Int32
+	client := connectThroughGateway(t, func(method string, status int) {
+		switch {
+		case method == "RenewBatch" && status == http.StatusOK:
+			batches.Add(1)
+		case method == "Renew":
+			singles.Add(1)
+		}
+	})
 	firstExpiry := make(map[*Lease]time.Duration)
 	for i := 0; i < 300; i++ {
 		_, lease, err := client.Lock(context.Background(), fmt.Sprint(i), Options{TTL: 15 * time.Second, Wait: time.Minute})
@@ -291,4 +298,77 @@ func TestManyLeasesAreRenewedInBatches(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+}
+
+// connectWithCallBatches returns a client of a new cluster whose concurrent calls are likely to share
+// a batch, and a function that reports whether the proxy has accepted one.
+func connectWithCallBatches(t *testing.T) (client *Client, hasBatched func() bool) {
+	var accepted atomic.Bool
+	client = connectThroughGateway(t, func(method string, status int) {
+		if method == "CallBatch" && status == http.StatusOK {
+			accepted.Store(true)
+		} else if method == "CallBatch" && isBatchRejection(status, nil) {
+			t.Errorf("the proxy rejected a call batch with HTTP %d", status)
+		}
+	})
+	widenCallBatches(client)
+	return client, func() bool { return accepted.Load() || t.Failed() }
+}
+
+func TestBatchedCallersNeverOverlapAndWaitsAreGranted(t *testing.T) {
+	t.Parallel()
+	client, hasBatched := connectWithCallBatches(t)
+	var holders [3]atomic.Int32
+	var tokens [len(holders)]atomic.Uint64
+	cycle := func(caller int) {
+		lock, wait := caller%len(holders), time.Duration(caller%2)*time.Minute
+		err := client.Do(context.Background(), fmt.Sprint(lock), Options{TTL: time.Minute, Wait: wait}, func(_ context.Context, lease *Lease) error {
+			defer holders[lock].Add(-1)
+			if holders[lock].Add(1) > 1 || tokens[lock].Swap(lease.Token()) >= lease.Token() {
+				t.Errorf("lock %d has two holders, or token %d is not the highest", lock, lease.Token())
+			}
+			time.Sleep(time.Millisecond)
+			return nil
+		})
+		if err != nil && (wait > 0 || !errors.Is(err, ErrContended)) {
+			t.Error(err)
+		}
+	}
+	testcluster.Until(t, "a call batch", func() bool {
+		concurrently(24, func(caller int) {
+			for round := 0; round < 4; round++ {
+				cycle(caller)
+			}
+		})
+		return hasBatched()
+	})
+}
+
+func TestInvalidAndCanceledCallsInABatchAffectNoOthersAndLeakNoLease(t *testing.T) {
+	t.Parallel()
+	client, hasBatched := connectWithCallBatches(t)
+	// The TTL outlasts the test, so a leaked lease would block the final acquire.
+	cycle := func(ctx context.Context, caller int, owner string) error {
+		options := Options{TTL: 5 * time.Minute, Wait: 30 * time.Second, Owner: owner}
+		return client.Do(ctx, fmt.Sprint(caller), options, func(context.Context, *Lease) error { return nil })
+	}
+	testcluster.Until(t, "a call batch", func() bool {
+		concurrently(24, func(caller int) {
+			switch caller % 3 {
+			case 0:
+				var invalid *Invalid
+				if err := cycle(context.Background(), caller, "a;b"); !errors.As(err, &invalid) || invalid.field != "owner" {
+					t.Errorf("an invalid owner: %#v", err)
+				}
+			case 1:
+				ctx, cancel := context.WithTimeout(context.Background(), time.Duration(caller)*300*time.Microsecond)
+				defer cancel()
+				_ = cycle(ctx, caller, "")
+			}
+			if err := cycle(context.Background(), caller, ""); err != nil {
+				t.Error(err)
+			}
+		})
+		return hasBatched()
+	})
 }

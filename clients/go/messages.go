@@ -115,14 +115,32 @@ type renewBatchResponse struct {
 
 type renewResult struct {
 	renewResponse
-	Failed *renewFailed `json:"failed"`
+	Failed *batchFailure `json:"failed"`
 }
 
-// renewFailed is the error of one renewal in a batch. Its retry hint is not decoded, because the
-// lease's remaining validity determines when a renewal is retried.
-type renewFailed struct {
-	Code    uint32 `json:"code"`
-	Message string `json:"message"`
+// callRequest is one entry of a CallBatch request. Exactly one field is set.
+type callRequest struct {
+	Acquire *acquireRequest `json:"acquire,omitempty"`
+	Release *releaseRequest `json:"release,omitempty"`
+}
+
+type callBatchResponse struct {
+	Results []callResult `json:"results"`
+}
+
+type callResult struct {
+	Acquire   acquireResponse `json:"acquire"`
+	Release   releaseResponse `json:"release"`
+	Failed    *batchFailure   `json:"failed"`
+	MustQueue *struct{}       `json:"mustQueue"`
+}
+
+// batchFailure is the error of one entry in a batch: a RenewFailed or CallFailed message.
+type batchFailure struct {
+	Code       uint32       `json:"code"`
+	Message    string       `json:"message"`
+	RetryAfter jsonDuration `json:"retryAfter"`
+	Field      string       `json:"field"`
 }
 
 // codeNames has the Connect protocol's name for each gRPC status code.
@@ -132,13 +150,13 @@ var codeNames = [...]string{
 	"unimplemented", "internal", "unavailable", "data_loss", "unauthenticated",
 }
 
-// toErrorResponse returns the error in the form in which a Renew request would have received it.
-func (f *renewFailed) toErrorResponse() errorResponse {
+// toErrorResponse returns the error in the form in which a single request would have received it.
+func (f *batchFailure) toErrorResponse() errorResponse {
 	code := "unknown"
 	if f.Code < uint32(len(codeNames)) {
 		code = codeNames[f.Code]
 	}
-	return errorResponse{Code: code, Message: f.Message}
+	return errorResponse{Code: code, Message: f.Message, retryDelay: time.Duration(f.RetryAfter), field: f.Field}
 }
 
 type lost struct {
@@ -208,6 +226,10 @@ type errorResponse struct {
 		Type  string          `json:"type"`
 		Debug json.RawMessage `json:"debug"`
 	} `json:"details"`
+
+	// retryDelay and field replace Details in an error from a batch.
+	retryDelay time.Duration
+	field      string
 }
 
 // retryAfter returns the retry delay that the proxy suggested, or 0 if there is none.
@@ -220,12 +242,15 @@ func (r *errorResponse) retryAfter() time.Duration {
 			return time.Duration(info.RetryDelay)
 		}
 	}
-	return 0
+	return r.retryDelay
 }
 
 // invalidField returns the request field that the proxy rejected. Without a BadRequest detail, it
 // returns the first word of the message, where proxies also name the field.
 func (r *errorResponse) invalidField() string {
+	if r.field != "" {
+		return r.field
+	}
 	for _, detail := range r.Details {
 		var info struct{ FieldViolations []struct{ Field string } }
 		if detail.Type == "google.rpc.BadRequest" && json.Unmarshal(detail.Debug, &info) == nil && len(info.FieldViolations) > 0 {

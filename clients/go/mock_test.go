@@ -93,6 +93,9 @@ func (m *mock) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		respondOK(fmt.Sprintf(`{"renewed": {"validity": %q}}`, ttl))(w, r)
 	case "RenewBatch":
 		renewsBatch(nil)(w, r)
+	case "CallBatch":
+		// The client then sends each call singly, so request counts do not depend on scheduling.
+		http.NotFound(w, r)
 	case "Release":
 		respondOK(`{"outcome": "RELEASE_OUTCOME_RELEASED"}`)(w, r)
 	default:
@@ -151,4 +154,25 @@ func connect(t testing.TB, servers ...string) *Client {
 	}
 	t.Cleanup(client.Close)
 	return client
+}
+
+// widenCallBatches makes every call to the client's first proxy wait 1 ms for other calls. On a
+// virtual clock, all calls that start together then share a batch.
+func widenCallBatches(client *Client) {
+	batcher := &client.first.Load().batcher
+	batcher.trackCall()
+	batcher.yield = func() { time.Sleep(time.Millisecond) }
+}
+
+// concurrently runs call in count goroutines and waits for them.
+func concurrently(count int, call func(i int)) {
+	var running sync.WaitGroup
+	for i := 0; i < count; i++ {
+		running.Add(1)
+		go func(i int) {
+			defer running.Done()
+			call(i)
+		}(i)
+	}
+	running.Wait()
 }

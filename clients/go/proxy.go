@@ -9,6 +9,8 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -36,8 +38,11 @@ type proxy struct {
 	credentials *credentials
 	// waits is the pool for requests that wait for a lock, and occupy a connection meanwhile.
 	// renewals is the pool for scheduled renewals and health checks, which must not queue behind the
-	// program's calls. calls is the pool for all other requests.
-	calls, waits, renewals *http.Transport
+	// program's calls. waitBatches is the pool for call batches that contain an acquire with a wait.
+	// It is as large as waits, but its releases do not queue behind waiters. calls is the pool for all
+	// other requests.
+	calls, waits, renewals, waitBatches *http.Transport
+	batcher                             callBatcher
 	// noBatchUntil is the time until which renewals are sent singly because the proxy rejected a
 	// batch. The client's mutex guards it.
 	noBatchUntil time.Duration
@@ -56,6 +61,8 @@ func newProxyRing(addresses []address, credentials *credentials) *proxy {
 		proxy := &proxy{address: at, credentials: credentials}
 		proxy.calls, proxy.waits = transport(at, credentials, maxCallConns), transport(at, credentials, maxWaitConns)
 		proxy.renewals = transport(at, credentials, maxRenewalConns)
+		proxy.waitBatches = transport(at, credentials, maxWaitConns)
+		proxy.batcher.yield = runtime.Gosched
 		if first == nil {
 			first, last = proxy, proxy
 		}
@@ -82,7 +89,9 @@ func transport(at address, credentials *credentials, connections int) *http.Tran
 	return transport
 }
 
-func (p *proxy) pools() []*http.Transport { return []*http.Transport{p.calls, p.waits, p.renewals} }
+func (p *proxy) pools() []*http.Transport {
+	return []*http.Transport{p.calls, p.waits, p.renewals, p.waitBatches}
+}
 
 func (p *proxy) closeIdle() {
 	for _, pool := range p.pools() {
@@ -95,56 +104,76 @@ func (p *proxy) closeIdle() {
 func (p *proxy) call(ctx context.Context, pool *http.Transport, method string, request, response interface{}) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	_, err := p.send(ctx, pool, method, request, response)
+	return p.send(ctx, pool, method, request, response)
+}
+
+// send encodes a request and sends it on a connection from a pool.
+func (p *proxy) send(ctx context.Context, pool *http.Transport, method string, request, response interface{}) error {
+	body, err := json.Marshal(request)
+	if err != nil {
+		return &Invalid{Detail: sanitize(err.Error())}
+	}
+	_, _, err = p.post(ctx, pool, method, body, response)
 	return err
 }
 
-// send sends a request on a connection from a pool. The status is the HTTP status of the response, or
-// 0 if no complete response arrived.
-func (p *proxy) send(ctx context.Context, pool *http.Transport, method string, request, response interface{}) (status int, err error) {
-	body, err := json.Marshal(request)
-	if err != nil {
-		return 0, &Invalid{Detail: sanitize(err.Error())}
-	}
+// post sends an encoded request. It returns the HTTP status of the response and the request's
+// secrets, or 0 and nil if no complete response arrived.
+func (p *proxy) post(ctx context.Context, pool *http.Transport, method string, body []byte, response interface{}) (status int, secrets func() []string, err error) {
 	post, err := http.NewRequestWithContext(ctx, http.MethodPost, p.base+"/"+method, bytes.NewReader(body))
 	if err != nil {
-		return 0, &Invalid{Detail: sanitize(err.Error())}
+		return 0, nil, &Invalid{Detail: sanitize(err.Error())}
 	}
 	post.Header.Set("Content-Type", "application/json")
-	if method != lockService+"Acquire" && method != lockService+"Release" {
+	switch method {
+	case lockService + "Acquire", lockService + "Release":
+	case callBatchMethod:
+		post.Header.Set("Connect-Timeout-Ms", strconv.FormatInt(batchedCallTimeout.Milliseconds(), 10))
+	default:
 		// This entry sends no header. It makes the transport repeat the request if a load balancer
-		// has closed the pooled connection. Acquire and Release must count their own retries.
+		// has closed the pooled connection. Acquires and releases must count their own retries.
 		post.Header["Idempotency-Key"] = nil
 	}
 	bearer, err := p.credentials.bearer()
 	if err != nil {
-		return 0, p.unavailable(err.Error())
+		return 0, nil, p.unavailable(err.Error())
 	}
 	if bearer != "" {
 		post.Header.Set("Authorization", bearer)
 	}
 	reply, err := pool.RoundTrip(post)
 	if err != nil {
-		return 0, p.transportError(err)
+		return 0, nil, p.transportError(err)
 	}
 	defer reply.Body.Close()
 	text, err := io.ReadAll(io.LimitReader(reply.Body, maxResponseSize+1))
 	if err != nil {
-		return 0, p.transportError(err)
+		return 0, nil, p.transportError(err)
 	}
-	return reply.StatusCode, p.decode(reply, text, response, secretsOf(body, bearer))
+	secrets = secretsOf(body, bearer)
+	return reply.StatusCode, secrets, p.decode(reply, text, response, secrets)
 }
 
-// secretsOf returns the lock IDs, request ID and bearer token of a request, where present.
+// secretsOf returns a function that lists the lock IDs, request IDs and bearer token of a request,
+// where present. The function parses the body on its first call.
 func secretsOf(body []byte, bearer string) func() []string {
+	var secrets []string
 	return func() []string {
-		var ids struct {
-			LockID, RequestID string
-			Renewals          []struct{ LockID string }
+		if secrets != nil {
+			return secrets
 		}
-		// The body is the output of json.Marshal, so it is valid.
+		type requestIDs struct{ LockID, RequestID string }
+		var ids struct {
+			requestIDs
+			Renewals []requestIDs
+			Calls    []struct{ Acquire, Release requestIDs }
+		}
+		// The client has encoded the body, so it is valid.
 		_ = json.Unmarshal(body, &ids)
-		secrets := []string{ids.LockID, ids.RequestID, strings.TrimPrefix(bearer, "Bearer ")}
+		secrets = []string{ids.LockID, ids.RequestID, strings.TrimPrefix(bearer, "Bearer ")}
+		for _, call := range ids.Calls {
+			secrets = append(secrets, call.Acquire.RequestID, call.Release.LockID)
+		}
 		for _, renewal := range ids.Renewals {
 			secrets = append(secrets, renewal.LockID)
 		}

@@ -19,9 +19,8 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 	var errs proxyErrors
 	mayHaveReleased := false
 	for proxy := first; ; proxy = c.passOver(proxy) {
-		var response releaseResponse
 		request := releaseRequest{LockID: lockID, KeepFor: jsonDuration(atLeast(0, minHoldUntil-now()))}
-		err := proxy.call(ctx, proxy.calls, lockService+"Release", request, &response)
+		response, err := c.sendRelease(ctx, proxy, request)
 		switch {
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil
@@ -46,4 +45,17 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 		}
 		sleep(ctx, delay)
 	}
+}
+
+// sendRelease makes one release attempt, in a call batch if possible.
+func (c *Client) sendRelease(ctx context.Context, proxy *proxy, request releaseRequest) (response releaseResponse, err error) {
+	// Close cancels batches, so a release that outlasts Close is sent singly.
+	if ctx == c.calls {
+		defer proxy.batcher.trackCall()()
+		if result, err := proxy.callInBatch(ctx, callRequest{Release: &request}, nil); err != errNotBatched {
+			return result.Release, err
+		}
+	}
+	err = proxy.call(ctx, proxy.calls, lockService+"Release", request, &response)
+	return response, err
 }

@@ -10,6 +10,8 @@ func init() {
 	testhook.Connect = func(client any, transport http.RoundTripper) func(string) {
 		c := client.(*Client)
 		c.skipsRetries = true
+		// The test double has no CallBatch, and no connections to save.
+		c.first.Load().batcher.disabledUntil = never
 		for _, pool := range c.first.Load().pools() {
 			pool.RegisterProtocol("http", transport)
 		}
