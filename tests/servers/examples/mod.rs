@@ -20,6 +20,15 @@ fn folder() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(|| {
         let mut cargo = Command::new(env!("CARGO"));
+        // Cargo sets these variables for a test. The build script of `ring` watches them, so passing
+        // them on would rebuild most of the workspace, now and at the next `cargo test`.
+        for (name, _) in std::env::vars_os() {
+            let text = name.to_string_lossy();
+            if ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"].iter().any(|own| text.starts_with(own))
+            {
+                cargo.env_remove(&name);
+            }
+        }
         cargo.current_dir(root()).args([
             "build",
             "--quiet",
