@@ -198,6 +198,9 @@ async fn serve_every_type(
             apply(change, changing, world.grant(granting, &mut lock).await).await;
         let renewal = renew(&mut client, &lock_id, seconds(RENEWED_TTL)).await;
         assert!(matches!(renewal, Renewed::Renewed(_)), "{case}: {renewal:?}");
+        // A renewal returns after a quorum. A check that reaches the third node before the renewal
+        // does reports that node's shorter validity.
+        world.settle().await;
         for proxy in [serving, granting] {
             let checked = check(&mut proxy.client().await, &lock_id).await;
             let is_extended = matches!(&checked, Checked::Held(held) if std_duration(held.validity).as_secs() > TTL);
