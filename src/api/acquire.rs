@@ -1,6 +1,7 @@
 //! The `Acquire` handler.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, Grant};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
@@ -12,6 +13,19 @@ use super::{acquire_options, convert, node_groups};
 use crate::admission::LimitedResource;
 use crate::proto;
 
+/// Whether an acquire with `wait` may join the wait queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queueing {
+    Allowed,
+    /// The acquire makes one attempt, unless that would pass a waiter. If it makes none, its response
+    /// has no outcome.
+    Forbidden,
+}
+
+pub(super) fn has_wait(message: &proto::AcquireRequest) -> bool {
+    message.wait.is_some_and(|wait| wait.seconds > 0 || wait.nanos > 0)
+}
+
 impl Api {
     /// Handles `Acquire`: takes a lock, waiting for it if the request allows that.
     ///
@@ -22,15 +36,26 @@ impl Api {
         message: proto::AcquireRequest,
         context: RequestContext,
     ) -> Result<(proto::AcquireResponse, Option<Grant>), ApiError> {
-        let waits = message.wait.is_some_and(|wait| wait.seconds > 0 || wait.nanos > 0);
+        self.acquire_with(message, &context, Queueing::Allowed).await
+    }
+
+    pub(super) async fn acquire_with(
+        &self,
+        message: proto::AcquireRequest,
+        context: &RequestContext,
+        queueing: Queueing,
+    ) -> Result<(proto::AcquireResponse, Option<Grant>), ApiError> {
+        let waits = queueing == Queueing::Allowed && has_wait(&message);
         let pool = if waits { LimitedResource::Waiters } else { LimitedResource::Requests };
-        self.serve(Rpc::Acquire, pool, &context, pin!(self.try_acquire(message, &context))).await
+        let work = pin!(self.try_acquire(message, context, queueing));
+        self.serve(Rpc::Acquire, pool, context, work).await
     }
 
     async fn try_acquire(
         &self,
         message: proto::AcquireRequest,
         &RequestContext { received, deadline, ref authorizer, ref trace }: &RequestContext,
+        queueing: Queueing,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
         let caller_info = acquire_options::caller_info(&message, &self.caller_info, authorizer)?;
         let options =
@@ -45,6 +70,16 @@ impl Api {
         authorizer.may_all(Permission::Lock, spec.names())?;
         if spec.bundle.is_some() {
             node_groups::check_same_group(&self.coordinator, spec.names())?;
+        }
+        if queueing == Queueing::Forbidden && !spec.wait.is_zero() {
+            // A multi-key request has a queue per key, and a takeover waits for the revoked lease.
+            if spec.bundle.is_some()
+                || spec.about.takes_over
+                || self.coordinator.waiters(&spec.name) > 0
+            {
+                return Ok(((proto::AcquireResponse::default(), None), RequestOutcome::Contended));
+            }
+            spec.wait = Duration::ZERO;
         }
         spec.trace.clone_from(trace);
         spec.request.iter_mut().for_each(|(request_id, _)| authorizer.scope_request_id(request_id));

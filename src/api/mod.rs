@@ -12,6 +12,7 @@
 
 mod acquire;
 mod acquire_options;
+mod call_batch;
 mod confirm_primary_stopped;
 pub mod convert;
 pub mod error;

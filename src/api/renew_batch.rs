@@ -5,13 +5,10 @@
 use futures::future::join_all;
 
 use super::error::ApiError;
-use super::field_error::invalid_field;
+use super::field_error::check_batch_length;
 use super::handle::{Api, RequestContext};
 use crate::proto::renew_result::Outcome;
 use crate::proto::{self, proto_duration, renew_response};
-
-/// The maximum number of renewals in one request.
-const MAX_RENEWALS: usize = 256;
 
 impl Api {
     /// Handles `RenewBatch`: runs each renewal as a separate `Renew` request, with a context from
@@ -24,14 +21,7 @@ impl Api {
         new_context: impl Fn() -> RequestContext,
     ) -> Result<proto::RenewBatchResponse, ApiError> {
         new_context().authorizer.authenticate()?;
-        if renewals.len() > MAX_RENEWALS {
-            let problem = format!(
-                "the batch has {} renewals, but the maximum is {MAX_RENEWALS}; split it into \
-                 several calls",
-                renewals.len()
-            );
-            return Err(invalid_field("renewals", problem).into());
-        }
+        check_batch_length("renewals", renewals.len())?;
         let responses =
             join_all(renewals.into_iter().map(|renewal| self.renew(renewal, new_context()))).await;
         Ok(proto::RenewBatchResponse { results: responses.into_iter().map(to_result).collect() })

@@ -23,7 +23,6 @@ use tracing::{info, warn};
 use crate::admission::AdmissionControl;
 use crate::api::Api;
 use crate::config::{Config, ExtraConfig, FrontEndConfig, OtelSampler, ServerTlsFiles, Tracing};
-use crate::proto::batch_service_server::BatchServiceServer;
 use crate::proto::hold_service_server::HoldServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
@@ -205,7 +204,7 @@ fn status_pages(
     StatusPages::new(api.clone(), coordinator.env().clone(), names, is_encrypted)
 }
 
-/// Returns the routes of all gRPC services other than `LockService`.
+/// Returns the routes of the gRPC services that `GrpcRouter` does not serve itself.
 fn other_services(
     service: &GrpcService,
     health_service: HealthServer<impl Health>,
@@ -219,7 +218,6 @@ fn other_services(
         .add_service(SettingsServiceServer::new(service.clone()))
         .add_service(RecoveryServiceServer::new(service.clone()))
         .add_service(HoldServiceServer::new(service.clone()))
-        .add_service(BatchServiceServer::new(service.clone()))
         .add_service(health_service)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?))

@@ -346,6 +346,91 @@ pub struct RenewFailed {
     #[prost(message, optional, tag = "3")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
 }
+/// Request to run several acquires and releases.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallBatchRequest {
+    /// At most 256 calls. Like every request, the message must also fit in 64 KiB.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<Call>,
+}
+/// One call in a batch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Call {
+    /// Exactly one field must be set.
+    #[prost(oneof = "call::Request", tags = "1, 2")]
+    pub request: ::core::option::Option<call::Request>,
+}
+/// Nested message and enum types in `Call`.
+pub mod call {
+    /// Exactly one field must be set.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Request {
+        /// See `LockService.Acquire`.
+        #[prost(message, tag = "1")]
+        Acquire(super::AcquireRequest),
+        /// See `LockService.Release`.
+        #[prost(message, tag = "2")]
+        Release(super::ReleaseRequest),
+    }
+}
+/// Results of a CallBatch call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallBatchResponse {
+    /// One result per call, in the order of the request.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<CallResult>,
+}
+/// Result of one call in a batch. `t_send` is the time read just before sending the batch, and
+/// `served_for` ends when this call finished.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallResult {
+    /// Exactly one field is set.
+    #[prost(oneof = "call_result::Outcome", tags = "1, 2, 3, 4")]
+    pub outcome: ::core::option::Option<call_result::Outcome>,
+}
+/// Nested message and enum types in `CallResult`.
+pub mod call_result {
+    /// Exactly one field is set.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Outcome {
+        /// The response to `Call.acquire`.
+        #[prost(message, tag = "1")]
+        Acquire(super::AcquireResponse),
+        /// The response to `Call.release`.
+        #[prost(message, tag = "2")]
+        Release(super::ReleaseResponse),
+        /// The error that the call would have returned on its own.
+        #[prost(message, tag = "3")]
+        Failed(super::CallFailed),
+        /// An acquire with `wait` was not granted at once. Send it to `LockService.Acquire`, with a higher
+        /// `attempt` if it has a `request_id`.
+        #[prost(message, tag = "4")]
+        MustQueue(super::MustQueue),
+    }
+}
+/// Marker for an acquire that has to wait outside a batch. It holds no lock and no queue position.
+///
+/// An acquire with `wait` gets this result if the lock is held or has waiters at this proxy, or if
+/// the attempt fails with UNAVAILABLE. It always gets it for a path name, `more_names` or
+/// `take_over`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MustQueue {}
+/// Error of one call in a batch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallFailed {
+    /// gRPC status code, with the meaning described at the top of `lock.proto`.
+    #[prost(uint32, tag = "1")]
+    pub code: u32,
+    /// Human-readable error message, with one line per node where relevant.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    /// Suggested delay before retrying. Absent if the error has no such hint.
+    #[prost(message, optional, tag = "3")]
+    pub retry_after: ::core::option::Option<::prost_types::Duration>,
+    /// Name of the invalid request field, as in `google.rpc.BadRequest`. Empty for other errors.
+    #[prost(string, tag = "4")]
+    pub field: ::prost::alloc::string::String,
+}
 /// Request to check whether a lease is still held.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckRequest {
@@ -2603,6 +2688,328 @@ pub mod batch_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "redlock.v1.BatchService";
     impl<T> tonic::server::NamedService for BatchServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod call_batch_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Runs unrelated acquires and releases in one call. Proxies without this service return
+    /// UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct CallBatchServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl CallBatchServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> CallBatchServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> CallBatchServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            CallBatchServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Runs up to 256 calls concurrently and in no particular order.
+        ///
+        /// Each call is equivalent to the `LockService` call with the same credentials and deadline. It has
+        /// its own permission check and its own result, so one failure does not affect the others. The
+        /// batch as a whole fails if the caller is not authenticated or the request is too large.
+        ///
+        /// The response is sent when the slowest call has finished, so no call waits for a lock: see
+        /// `CallResult.must_queue`. Cancelling the batch cancels each of its acquires. Retry each call by
+        /// the rules of its own method.
+        pub async fn call_batch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CallBatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CallBatchResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.CallBatchService/CallBatch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("redlock.v1.CallBatchService", "CallBatch"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "server")]
+pub mod call_batch_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with CallBatchServiceServer.
+    #[async_trait]
+    pub trait CallBatchService: std::marker::Send + std::marker::Sync + 'static {
+        /// Runs up to 256 calls concurrently and in no particular order.
+        ///
+        /// Each call is equivalent to the `LockService` call with the same credentials and deadline. It has
+        /// its own permission check and its own result, so one failure does not affect the others. The
+        /// batch as a whole fails if the caller is not authenticated or the request is too large.
+        ///
+        /// The response is sent when the slowest call has finished, so no call waits for a lock: see
+        /// `CallResult.must_queue`. Cancelling the batch cancels each of its acquires. Retry each call by
+        /// the rules of its own method.
+        async fn call_batch(
+            &self,
+            request: tonic::Request<super::CallBatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CallBatchResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Runs unrelated acquires and releases in one call. Proxies without this service return
+    /// UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct CallBatchServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> CallBatchServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for CallBatchServiceServer<T>
+    where
+        T: CallBatchService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/redlock.v1.CallBatchService/CallBatch" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallBatchSvc<T: CallBatchService>(pub Arc<T>);
+                    impl<
+                        T: CallBatchService,
+                    > tonic::server::UnaryService<super::CallBatchRequest>
+                    for CallBatchSvc<T> {
+                        type Response = super::CallBatchResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CallBatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as CallBatchService>::call_batch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallBatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for CallBatchServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "redlock.v1.CallBatchService";
+    impl<T> tonic::server::NamedService for CallBatchServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

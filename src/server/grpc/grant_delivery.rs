@@ -17,20 +17,25 @@ use redlockd_cluster::coordinator::acquire::attempt::Grant;
 use super::memory_budget::MemoryReservation;
 use crate::admission::Permit;
 
-/// A granted lock whose response has not been sent to the client yet.
+/// The granted locks of a response that has not been sent to the client yet.
 ///
-/// The wrapper lets the grant be stored in response extensions, which require `Clone`.
+/// The wrapper lets the grants be stored in response extensions, which require `Clone`.
 #[derive(Clone)]
-pub struct PendingGrant(Arc<Mutex<Option<Grant>>>);
+pub struct PendingGrant(Arc<Mutex<Vec<Grant>>>);
 
 impl PendingGrant {
     /// Wraps `grant` for insertion into a response's extensions.
     pub fn new(grant: Grant) -> Self {
-        Self(Arc::new(Mutex::new(Some(grant))))
+        Self::all(vec![grant])
     }
 
-    fn take(&self) -> Option<Grant> {
-        self.0.lock().take()
+    /// Wraps all grants of a batch.
+    pub(super) fn all(grants: Vec<Grant>) -> Self {
+        Self(Arc::new(Mutex::new(grants)))
+    }
+
+    fn take(&self) -> Vec<Grant> {
+        std::mem::take(&mut self.0.lock())
     }
 }
 
@@ -43,16 +48,16 @@ pub fn track_delivery<B>(
     reservation: MemoryReservation,
     permit: Option<Permit>,
 ) -> http::Response<GrantTrackingBody<B>> {
-    let grant =
-        response.extensions_mut().remove::<PendingGrant>().and_then(|delivery| delivery.take());
-    response.map(|body| GrantTrackingBody { body, grant, _resources: (reservation, permit) })
+    let pending = response.extensions_mut().remove::<PendingGrant>();
+    let grants = pending.map(|pending| pending.take()).unwrap_or_default();
+    response.map(|body| GrantTrackingBody { body, grants, _resources: (reservation, permit) })
 }
 
-/// A response body that can carry a newly granted lock. If the body is dropped before it is fully
-/// sent, the lock is released.
+/// A response body that can carry newly granted locks. If the body is dropped before it is fully
+/// sent, the locks are released.
 pub struct GrantTrackingBody<B> {
     body: B,
-    grant: Option<Grant>,
+    grants: Vec<Grant>,
     _resources: (MemoryReservation, Option<Permit>),
 }
 
@@ -71,8 +76,8 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for GrantTrackingBody<B> {
             Some(Ok(frame)) => frame.is_trailers(),
             Some(Err(_)) => false,
         };
-        if last && let Some(grant) = self.grant.take() {
-            grant.delivered();
+        if last {
+            self.grants.drain(..).for_each(Grant::delivered);
         }
         Poll::Ready(frame)
     }
@@ -82,10 +87,10 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for GrantTrackingBody<B> {
     /// Returning `false` until then makes hyper poll the body to its end. Otherwise hyper would
     /// drop the body, and the grant, early. `size_hint` hides the length for the same reason.
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream() && self.grant.is_none()
+        self.body.is_end_stream() && self.grants.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        if self.grant.is_some() { SizeHint::default() } else { self.body.size_hint() }
+        if self.grants.is_empty() { self.body.size_hint() } else { SizeHint::default() }
     }
 }

@@ -1,7 +1,7 @@
 //! Dispatches HTTP requests to the gRPC services.
 //!
-//! Calls to the lock service bypass tonic's router to avoid its overhead. All other services use
-//! tonic's router.
+//! Calls to the lock service and the batch services bypass tonic's router. That avoids its overhead,
+//! and counts each call against the limits of its own client. All other services use tonic's router.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -36,8 +36,13 @@ use crate::access::PeerCredentials;
 use crate::access::authorization::Credentials;
 use crate::admission::{LimitedResource, Peer, Permit};
 use crate::api::error::ApiError;
+use crate::proto::batch_service_server::{BatchService, BatchServiceServer};
+use crate::proto::call_batch_service_server::{CallBatchService, CallBatchServiceServer};
 use crate::proto::lock_service_server::{LockService, LockServiceServer};
 use crate::server::transport::ClientStream;
+
+const RENEW_BATCH_PATH: &str = "/redlock.v1.BatchService/RenewBatch";
+const CALL_BATCH_PATH: &str = "/redlock.v1.CallBatchService/CallBatch";
 
 /// The hyper service that dispatches one connection's requests to the proxy's gRPC services.
 #[derive(Clone)]
@@ -155,7 +160,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 's
 enum RequestAdmission {
     /// The request is rejected with this response.
     Refused(Response<ResponseBody>),
-    /// The request is passed to the lock service, which applies its own request limits.
+    /// The request is passed to the lock service or a batch service, which limits each call.
     LockService,
     /// The request is passed to another gRPC service, such as health or reflection.
     ///
@@ -178,7 +183,8 @@ impl GrpcRouterState {
         if let Err(refused) = self.budget.check() {
             return RequestAdmission::Refused(refused.into_http());
         }
-        if lock_method(request.uri().path()).is_some() {
+        let path = request.uri().path();
+        if lock_method(path).is_some() || matches!(path, RENEW_BATCH_PATH | CALL_BATCH_PATH) {
             return RequestAdmission::LockService;
         }
         let is_known =
@@ -308,7 +314,13 @@ impl GrpcRouterState {
             Some("Session") => {
                 self.serve_with_tonic(half_close::detect_half_close(request.map(Body::new))).await
             }
-            _ => self.serve_with_tonic(limit_unary(request, &self.budget).map(Body::new)).await,
+            Some(_) => {
+                self.serve_with_tonic(limit_unary(request, &self.budget).map(Body::new)).await
+            }
+            None if request.uri().path() == CALL_BATCH_PATH => {
+                self.serve_unary(request, |request| service.call_batch(request)).await
+            }
+            None => self.serve_unary(request, |request| service.renew_batch(request)).await,
         }
     }
 
@@ -341,9 +353,14 @@ impl GrpcRouterState {
     }
 
     async fn serve_with_tonic(&self, request: Request<Body>) -> Response<ResponseBody> {
-        let call = match self.decompress(request) {
-            Ok(request) => self.locks.clone().call(request),
+        let request = match self.decompress(request) {
+            Ok(request) => request,
             Err(unsupported) => return unsupported.into_http(),
+        };
+        let call = match request.uri().path() {
+            RENEW_BATCH_PATH => BatchServiceServer::new(self.service.clone()).call(request),
+            CALL_BATCH_PATH => CallBatchServiceServer::new(self.service.clone()).call(request),
+            _ => self.locks.clone().call(request),
         };
         from_tonic(call.await)
     }

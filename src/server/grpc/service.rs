@@ -10,6 +10,7 @@ use crate::api::session::{ResponseStream, SessionStreamInput};
 use crate::api::{Api, RequestContext};
 use crate::proto;
 use crate::proto::batch_service_server::BatchService;
+use crate::proto::call_batch_service_server::CallBatchService;
 use crate::proto::hold_service_server::HoldService;
 use crate::proto::lock_service_server::LockService;
 use crate::proto::operator_service_server::OperatorService;
@@ -66,6 +67,14 @@ impl GrpcService {
         let headers = request.metadata().as_ref();
         let context = self.0.request_context(headers, timeout(headers), credentials);
         (request.into_inner(), context)
+    }
+
+    /// Returns the message of a batch, and a function that creates the context for each of its calls.
+    fn split_batch<M>(&self, request: Request<M>) -> (M, impl Fn() -> RequestContext) {
+        let (metadata, mut extensions, message) = request.into_parts();
+        let (headers, credentials) = (metadata.into_headers(), extensions.remove::<Credentials>());
+        let timeout = timeout(&headers);
+        (message, move || self.0.request_context(&headers, timeout, credentials.clone()))
     }
 }
 
@@ -168,11 +177,22 @@ impl BatchService for GrpcService {
         &self,
         request: Request<proto::RenewBatchRequest>,
     ) -> Result<Response<proto::RenewBatchResponse>, Status> {
-        let (metadata, extensions, message) = request.into_parts();
-        let (headers, credentials) = (metadata.as_ref(), extensions.get::<Credentials>());
-        let timeout = timeout(headers);
-        let new_context = || self.0.request_context(headers, timeout, credentials.cloned());
+        let (message, new_context) = self.split_batch(request);
         Ok(Response::new(self.0.renew_batch(message, new_context).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl CallBatchService for GrpcService {
+    async fn call_batch(
+        &self,
+        request: Request<proto::CallBatchRequest>,
+    ) -> Result<Response<proto::CallBatchResponse>, Status> {
+        let (message, new_context) = self.split_batch(request);
+        let (results, grants) = self.0.call_batch(message, new_context).await?;
+        let mut response = Response::new(results);
+        response.extensions_mut().insert(PendingGrant::all(grants));
+        Ok(response)
     }
 }
 

@@ -34,11 +34,12 @@ enum RequiredAccess {
     Operate,
 }
 
-const RPC_REQUIREMENTS: [(&str, RequiredAccess); 20] = [
+const RPC_REQUIREMENTS: [(&str, RequiredAccess); 21] = [
     ("Acquire", RequiredAccess::Lock),
     ("Release", RequiredAccess::Identity),
     ("Renew", RequiredAccess::Lock),
     ("RenewBatch", RequiredAccess::Lock),
+    ("CallBatch", RequiredAccess::Lock),
     ("Check", RequiredAccess::Identity),
     ("Get", RequiredAccess::See),
     ("List", RequiredAccess::See),
@@ -191,6 +192,12 @@ pub fn calls(channel: &Channel, caller: &'static str) -> TokenChannel {
 
 const NAME: &str = "orders/1";
 
+/// Converts the error of one call in a batch to a status.
+fn batch_error(code: u32, message: String) -> Status {
+    assert_ne!(code, Code::Unauthenticated as u32, "an unknown caller fails the whole batch");
+    Status::new((code as i32).into(), message)
+}
+
 async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), Status> {
     let (name, lock_id) = (NAME.to_owned(), lock_id.to_owned());
     if method == "RenewBatch" {
@@ -201,12 +208,27 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             .await?;
         return match response.into_inner().results.remove(0).outcome {
             Some(proto::renew_result::Outcome::Failed(failed)) => {
-                assert_ne!(
-                    failed.code,
-                    Code::Unauthenticated as u32,
-                    "an unknown caller fails the whole call"
-                );
-                Err(Status::new((failed.code as i32).into(), failed.message))
+                Err(batch_error(failed.code, failed.message))
+            }
+            _ => Ok(()),
+        };
+    }
+    if method == "CallBatch" {
+        // A request for several names gets `must_queue` without an attempt, but not before its
+        // permissions are checked.
+        let acquire = proto::AcquireRequest {
+            more_names: vec!["orders/2".to_owned()],
+            mode: proto::LockMode::All.into(),
+            wait: seconds(60),
+            ..request_for(&name)
+        };
+        let call = proto::Call { request: Some(proto::call::Request::Acquire(acquire)) };
+        let response = proto::call_batch_service_client::CallBatchServiceClient::new(calls)
+            .call_batch(proto::CallBatchRequest { calls: vec![call] })
+            .await?;
+        return match response.into_inner().results.remove(0).outcome {
+            Some(proto::call_result::Outcome::Failed(failed)) => {
+                Err(batch_error(failed.code, failed.message))
             }
             _ => Ok(()),
         };

@@ -1,5 +1,6 @@
 //! Tests the gRPC API against real Redis servers.
 mod bad_input;
+mod call_batch;
 mod connections;
 mod framing;
 mod leases;

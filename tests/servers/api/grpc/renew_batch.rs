@@ -1,10 +1,12 @@
 //! Tests the `RenewBatch` RPC.
 
+use prost::Message;
 use redlockd::proto::batch_service_client::BatchServiceClient;
 use redlockd::proto::renew_result::Outcome;
-use redlockd::proto::{RenewBatchRequest, RenewRequest};
+use redlockd::proto::{RenewBatchRequest, RenewBatchResponse, RenewRequest};
 use tonic::{Code, Status};
 
+use super::resource_limits::{body_or_status, call, connect};
 use crate::support::*;
 
 async fn renew_batch(proxy: &Proxy, lock_ids: &[&str]) -> Result<Vec<Outcome>, Status> {
@@ -82,4 +84,41 @@ async fn a_batch_has_at_most_256_renewals() {
     );
     let results = renew_batch(&proxy, &[&*held; 256]).await.unwrap();
     assert_eq!(results.iter().filter(|result| matches!(result, Outcome::Renewed(_))).count(), 256);
+}
+
+#[tokio::test]
+async fn one_client_cannot_use_the_capacity_that_is_reserved_for_others() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-inflight", "3"]).await;
+    let held = lock(&proxy, "held").await;
+    let other = connect(proxy.grpc, "127.0.0.2", 65_535).await;
+    // An admitted renewal of this lock ID fails at once with INVALID_ARGUMENT.
+    let invalid = RenewBatchRequest { renewals: vec![RenewRequest::default()] };
+    let code_for_other = || async {
+        let response = call(&other, "redlock.v1.BatchService/RenewBatch", &invalid).await;
+        let framed = body_or_status(response).await.unwrap().data().await.unwrap().unwrap();
+        failure_code(RenewBatchResponse::decode(&framed[5..]).unwrap().results[0].outcome.as_ref())
+    };
+    let is_full = || async {
+        failure_code(renew_batch(&proxy, &[""]).await.unwrap().first()) == Code::ResourceExhausted
+    };
+    cluster.nodes.iter().for_each(Redis::pause);
+    let greedy = async {
+        loop {
+            renew_batch(&proxy, &[&*held; 3]).await.unwrap();
+        }
+    };
+    let checks = until("the first client to use all its capacity", || async {
+        let (before, code, after) = (is_full().await, code_for_other().await, is_full().await);
+        (before && after).then_some(code)
+    });
+    tokio::select! {
+        code = checks => assert_eq!(code, Code::InvalidArgument),
+        () = greedy => {}
+    }
+}
+
+fn failure_code(outcome: Option<&Outcome>) -> Code {
+    let Some(Outcome::Failed(failed)) = outcome else { panic!("{outcome:?}") };
+    (failed.code as i32).into()
 }

@@ -55,7 +55,7 @@ pub async fn try_start_request(
     requests.clone().ready().await?.send_request(head, false)
 }
 
-async fn call(
+pub async fn call(
     requests: &SendRequest<Bytes>,
     method: &str,
     message: &impl Message,
@@ -70,7 +70,7 @@ async fn call(
 }
 
 /// Returns the response body, or the status code as `Err` if the response is trailers-only.
-async fn body_or_status(response: ResponseFuture) -> Result<RecvStream, Code> {
+pub async fn body_or_status(response: ResponseFuture) -> Result<RecvStream, Code> {
     let response = tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer").unwrap();
     match response.headers().get("grpc-status") {
         Some(status) => Err(Code::from_bytes(status.as_bytes())),

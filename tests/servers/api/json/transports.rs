@@ -98,13 +98,7 @@ async fn every_unary_rpc_is_served_and_streaming_rpcs_need_another_content_type(
             answer.status == 200 || answer.body["code"] == "invalid_argument",
             "{name}: {answer:?}"
         );
-        let counted = if ["SettingsService", "RecoveryService", "HoldService", "BatchService"]
-            .contains(&service)
-        {
-            0.0
-        } else {
-            1.0
-        };
+        let counted = if matches!(service, "LockService" | "OperatorService") { 1.0 } else { 0.0 };
         assert_eq!(
             proxy.metric_sum("redlock_requests_total", &format!("rpc=\"{name}\"")).await,
             counted,
