@@ -247,13 +247,16 @@ install:
 	$(CARGO) install --locked --profile dist --path .
 	$(CARGO) install --locked --profile dist --path bench
 
-# The binaries for packages and benchmarks. PGO=no skips profile-guided optimization, which needs
+# The binaries for packages. PGO=no skips profile-guided optimization, which needs
 # llvm-profdata and two more builds.
 PGO ?= yes
 DIST := $(TARGET)/$(if $(filter no,$(PGO)),dist,pgo)
 
-dist:
+.PHONY: dist-build
+dist-build:
 	$(CARGO) build --profile dist --locked --package redlockd --package redlockd-bench
+
+dist: dist-build
 ifneq ($(PGO),no)
 	$(MAKE) --no-print-directory $(DIST)/redlockd
 endif
@@ -304,11 +307,12 @@ advisories: $(DENY)
 	@$(DENY) fetch db || { echo "advisories: cannot fetch the advisory database; this needs git and network access" >&2; exit 1; }
 	$(DENY) check advisories
 
-# Benchmarks use the same build as releases.
-BENCH := $(DIST)/redlockd-bench
+# Benchmarks use the build of `make install` and the Docker image, without profile-guided optimization.
+MEASURED := $(TARGET)/dist
+BENCH := $(MEASURED)/redlockd-bench
 
 .PHONY: bench-build
-bench-build: dist
+bench-build: dist-build
 	@tools/need etcd=etcd-server redis-server=redis-server valgrind=valgrind
 
 # The released proxy against which the cost of holding leases is measured.
@@ -316,10 +320,10 @@ BASELINE := target/baseline/04e3ea4/output/dist/redlockd
 $(BASELINE):
 	CARGO="$(CARGO)" tools/cargo-at 04e3ea4 target/baseline/04e3ea4 build --profile dist --locked --bin redlockd
 
-bench-clients: dist $(BASELINE)
+bench-clients: dist-build $(BASELINE)
 	@$(NEED_CLIENTS) redis-server=redis-server
 	@mkdir -p target/bench
-	REDLOCKD=$(abspath $(DIST))/redlockd REDLOCKD_BASELINE=$(abspath $(BASELINE)) RUST_HOLDER="$(abspath $(BENCH)) holder" \
+	REDLOCKD=$(abspath $(MEASURED))/redlockd REDLOCKD_BASELINE=$(abspath $(BASELINE)) RUST_HOLDER="$(abspath $(BENCH)) holder" \
 	  bench/clients/run --json target/bench/clients.json $(ARGS)
 
 bench-chart:

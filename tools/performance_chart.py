@@ -13,10 +13,18 @@ from typing import Any, NamedTuple
 WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 44, 26
 #: The ratios on the logarithmic axis.
 TICKS = (0.25, 0.5, 1, 2, 4, 8, 16)
-#: The comparisons with etcd, each as a label and the description of its performance goal.
-ETCD_ROWS = (
+#: The comparisons that are performance goals, each as a label and the goal's description.
+GOAL_ROWS = (
     ("Session vs. etcd, 64 clients", "throughput ratio, stream vs. etcd, 64 clients"),
     ("Unary calls vs. etcd, 64 clients", "throughput ratio, unary vs. etcd, 64 clients"),
+    (
+        "Session vs. rslock, 64 clients, quorum counter",
+        "throughput ratio, stream vs. rslock, 64 clients, quorum counter",
+    ),
+    (
+        "Unary calls vs. rslock, 1 client, quorum counter",
+        "throughput ratio, unary vs. rslock, 1 client, quorum counter",
+    ),
 )
 #: The comparisons with rslock, each as a label, a target and the number of clients.
 RSLOCK_ROWS = (
@@ -41,7 +49,7 @@ def suite_bars(results: dict[str, Any]) -> list[Bar]:
     goals = {goal["what"]: goal["measured"] for goal in results["aims"] if goal["measured"]}
     compared = (row for row in results["rows"] if row["ratio_to_rslock"])
     ratios = {(row["target"], row["clients"]): row["ratio_to_rslock"] for row in compared}
-    bars = [Bar(label, goals[goal]) for label, goal in ETCD_ROWS]
+    bars = [Bar(label, goals[goal]) for label, goal in GOAL_ROWS]
     return bars + [Bar(label, ratios[target, clients]) for label, target, clients in RSLOCK_ROWS]
 
 

@@ -61,7 +61,7 @@ def running(command: list[str], stdin: int | None = None, stdout: int | None = N
 
 def find_proxy() -> str:
     """Returns the path of the proxy binary under test."""
-    binary = os.environ.get("REDLOCKD", str(ROOT / "target/pgo/redlockd"))
+    binary = os.environ.get("REDLOCKD", str(ROOT / "target/dist/redlockd"))
     if not os.access(binary, os.X_OK):
         raise BenchmarkError(f"{binary} is not executable; set REDLOCKD to an optimized build of the proxy")
     return binary

@@ -43,6 +43,10 @@ pub enum GoalId {
     RoundTripsDesignated,
     RoundTripsQuorum,
     QuorumCounterInstructions,
+    QuorumUnaryRslock1,
+    QuorumStreamRslock64,
+    QuorumCommands,
+    QuorumBytes,
 }
 
 use GoalDirection::{Higher, Lower};
@@ -51,7 +55,7 @@ use GoalId::*;
 /// A goal's ID, description, unit, preferred direction, required value and stricter goal value.
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
-const GOALS: [GoalDefinition; 37] = [
+const GOALS: [GoalDefinition; 41] = [
     (
         StreamBare64,
         "throughput ratio, stream vs. bare Redis commands, 64 clients",
@@ -333,6 +337,38 @@ const GOALS: [GoalDefinition; 37] = [
         Lower,
         Some(35_000.0),
         Some(28_000.0),
+    ),
+    (
+        QuorumUnaryRslock1,
+        "throughput ratio, unary vs. rslock, 1 client, quorum counter",
+        "",
+        Higher,
+        Some(0.65),
+        Some(0.8),
+    ),
+    (
+        QuorumStreamRslock64,
+        "throughput ratio, stream vs. rslock, 64 clients, quorum counter",
+        "",
+        Higher,
+        Some(1.4),
+        Some(2.0),
+    ),
+    (
+        QuorumCommands,
+        "Redis commands per cycle on five nodes, 1 client, quorum counter",
+        "",
+        Lower,
+        Some(45.0),
+        Some(30.0),
+    ),
+    (
+        QuorumBytes,
+        "Redis traffic per cycle on five nodes, 1 client, quorum counter",
+        "bytes",
+        Lower,
+        Some(4_000.0),
+        Some(2_500.0),
     ),
 ];
 

@@ -1,8 +1,8 @@
 //! The `redlockd-bench suite` command, which measures redlockd against the project's performance
 //! goals.
 //!
-//! - [`compare`], [`hung`], [`rates`], [`threads`], [`feature_overhead`], [`distant`] and
-//!   [`redis_instructions`] make up the default suite, which takes about ten minutes.
+//! - [`compare`], [`hung`], [`rates`], [`quorum_counter`], [`threads`], [`feature_overhead`],
+//!   [`distant`] and [`redis_instructions`] make up the default suite, which takes about ten minutes.
 //! - [`held`], [`leases`], [`sessions`], [`nodes`], [`proxies`] and a longer run of [`hung`] make
 //!   up the `--long` suite.
 //! - [`goals`] defines the goals. [`long_ttl`], [`memory`] and [`session_close`] are shared.
@@ -18,6 +18,7 @@ mod long_ttl;
 mod memory;
 mod nodes;
 mod proxies;
+mod quorum_counter;
 mod rates;
 mod redis_instructions;
 mod session_close;
@@ -55,6 +56,8 @@ enum SuiteBenchmark {
     Hung,
     /// Measure latency at a fixed request rate, find the saturation rate and test overload
     Rates,
+    /// Compare redlockd with rslock using the quorum counter, and count the Redis work per cycle
+    Quorum,
     /// Compare the CPU use of a two-threaded and a single-threaded proxy
     Threads,
     /// Measure the overhead of access control, lease auditing and tracing on a session
@@ -86,7 +89,7 @@ enum SuiteBenchmark {
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
     /// Run the long benchmarks (held, leases, sessions, nodes, proxies, long-hung) instead of the
-    /// standard ones (compare, hung, rates, threads, all-on, distant, instructions)
+    /// standard ones (compare, hung, rates, quorum, threads, all-on, distant, instructions)
     #[arg(long)]
     long: bool,
     /// Run only these benchmarks
@@ -168,6 +171,7 @@ impl SuiteArgs {
                 SuiteBenchmark::Compare,
                 SuiteBenchmark::Hung,
                 SuiteBenchmark::Rates,
+                SuiteBenchmark::Quorum,
                 SuiteBenchmark::Threads,
                 SuiteBenchmark::AllOn,
                 SuiteBenchmark::Distant,
@@ -229,6 +233,9 @@ impl SuiteRunner<'_> {
         ];
         if parts.iter().any(|part| standard.contains(part)) {
             self.run_on_default_cluster(parts).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Quorum) {
+            quorum_counter::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Threads) {
             threads::compare_thread_counts(self).await?;
