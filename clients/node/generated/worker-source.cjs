@@ -258,25 +258,26 @@ this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching i
 return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
-now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;var clock=new Clock(import_node_worker_threads.workerData.
-clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(
-address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});
-var batcher=new CallBatcher({clock,semaphores,cleanup});var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};var pending2=new Map;var held=new Map;
-var deadlinePage;var outbox=[];var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
-startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
-outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;
-const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2.set(id,{cancellation,result});let grant;try{grant=await result}finally{pending2.delete(
-id)}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
-error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.
-slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(
-false);function cancel(id){const call=pending2.get(id);call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(
-message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,
-spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
+now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=256;var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;
+var clock=new Clock(import_node_worker_threads.workerData.clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(
+servers.map(address=>new RedlockProxy(address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler(
+{clock,timers,proxies,semaphores});var batcher=new CallBatcher({clock,semaphores,cleanup});var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};
+var pending2={};var held={};var deadlinePage;var outbox=[];var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(
+credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(
+()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();
+const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2[id]={cancellation,result};let grant;try{grant=
+await result}finally{delete pending2[id]}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&
+post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,
+token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(
+failed)??Promise.resolve(false);function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={
+lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(
+context,spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
 "no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.
-now()>=validUntil);releaseLease(lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),
+now()>=validUntil);releaseLease(lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),
 detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+
 RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){
 await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","i\\
-t reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{post({id:message.
-id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}});
+t reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(message.cancel);try{post({id:message.id,
+response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,
+next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
 `;

@@ -3,7 +3,7 @@
 //
 // The client runs the copy of this module in `../generated`. Run `../check --write` after a change.
 
-import { parentPort, workerData } from "node:worker_threads";
+import { parentPort, receiveMessageOnPort, workerData } from "node:worker_threads";
 
 import { AcquireRequest } from "./acquire.js";
 import { attachLease } from "./attach.js";
@@ -22,6 +22,9 @@ import { Timers } from "./timers.js";
 
 /** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
 
+/** The number of queued messages that one `message` event also handles. */
+const MAX_MESSAGES_PER_EVENT = 256;
+
 const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPort);
 /** @type {{ servers: string[], credentials: Credentials, reportsRenewalErrors: boolean }} */
 const { servers, credentials, reportsRenewalErrors } = workerData;
@@ -36,13 +39,15 @@ const batcher = new CallBatcher({ clock, semaphores, cleanup });
 /** @type {Context} */
 const context = { clock, timers, proxies, semaphores, cleanup, batcher, scheduler };
 
-/** @type {Map<number, { cancellation: Cancellation, result: Promise<unknown> }>} */
-const pending = new Map();
+// These two tables are not `Map`s. A `Map` links each outgrown hash table to the next one, so its
+// deleted entries would survive every minor garbage collection.
+/** @type {Record<number, { cancellation: Cancellation, result: Promise<unknown> } | undefined>} */
+const pending = {};
 /**
  * The held leases, by the ID of the call that acquired them.
- * @type {Map<number, LeaseRenewer>}
+ * @type {Record<number, LeaseRenewer | undefined>}
  */
-const held = new Map();
+const held = {};
 /**
  * The page of the latest deadline cell. The main thread sends each page only with its first cell.
  * @type {BigInt64Array}
@@ -81,12 +86,12 @@ async function startLease({ id, spec: packed, page = deadlinePage, index }, obta
   const cancellation = new Cancellation();
   const spec = unpackSpec(packed);
   const result = obtain(spec, cancellation);
-  pending.set(id, { cancellation, result });
+  pending[id] = { cancellation, result };
   let grant;
   try {
     grant = await result;
   } finally {
-    pending.delete(id);
+    delete pending[id];
   }
   const renewer = new LeaseRenewer(context, spec, grant, { page, index }, {
     onLost: (reason) => post({ id, lost: reason }),
@@ -96,7 +101,7 @@ async function startLease({ id, spec: packed, page = deadlinePage, index }, obta
       post({ id, isReleased: true });
     },
   });
-  held.set(id, renewer);
+  held[id] = renewer;
   return { name: grant.name, token: grant.token, slot: grant.slot };
 }
 
@@ -105,8 +110,8 @@ async function startLease({ id, spec: packed, page = deadlinePage, index }, obta
  * @param {number} id
  */
 function takeLease(id) {
-  const renewer = held.get(id);
-  held.delete(id);
+  const renewer = held[id];
+  delete held[id];
   return renewer;
 }
 
@@ -115,7 +120,7 @@ const releaseLease = (id, failed) => takeLease(id)?.release(failed) ?? Promise.r
 
 /** @param {number} id */
 function cancel(id) {
-  const call = pending.get(id);
+  const call = pending[id];
   call?.cancellation.cancel();
   // Without a pending call, the grant crossed the cancellation, and the caller never receives it.
   cleanup.add(call?.result ?? releaseLease(id, true));
@@ -140,7 +145,7 @@ const tasks = {
     });
   },
 
-  downgrade: async ({ lease }) => requireLease(held.get(lease)).downgrade(),
+  downgrade: async ({ lease }) => requireLease(held[lease]).downgrade(),
 
   detach: async ({ lease }) => requireLease(takeLease(lease)).detach(),
 
@@ -166,11 +171,18 @@ function requireLease(renewer) {
   return renewer;
 }
 
-port.on("message", async (/** @type {Message} */ message) => {
+/** @param {Message} message */
+async function handle(message) {
   if (message.cancel) return cancel(message.cancel);
   try {
     post({ id: message.id, response: await tasks[message.task](message) });
   } catch (error) {
     post({ id: message.id, error: serializeError(/** @type {Error} */ (error)) });
   }
+}
+
+port.on("message", (/** @type {Message} */ first) => {
+  handle(first);
+  // Reading the queued messages here is cheaper than one event for each.
+  for (let count = 0, next; count < MAX_MESSAGES_PER_EVENT && (next = receiveMessageOnPort(port)); count++) handle(next.message);
 });

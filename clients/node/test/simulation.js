@@ -56,6 +56,7 @@ export class Simulation {
     this.#cleanups.push(terminate);
     this.#replace(threads, {
       parentPort,
+      receiveMessageOnPort: () => undefined,
       workerData: { servers, credentials: {}, reportsRenewalErrors: true },
       Worker: function () { return Object.assign(worker, { ref() {}, unref() {}, terminate }); },
     });
