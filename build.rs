@@ -1,6 +1,6 @@
 //! Sets `COMMIT_LOG` to the path of a file that identifies the commit being built.
 //!
-//! `src/commit.rs` includes that file itself. Reading it here would rerun this script after every
+//! `src/git_commit.rs` includes that file itself. Reading it here would rerun this script after every
 //! commit, which would rebuild the library and all tests.
 
 use std::path::{Path, PathBuf};

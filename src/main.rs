@@ -11,14 +11,15 @@ use redlockd::commands::{self, USAGE};
 use redlockd_cli::CliError;
 use redlockd_cli::output;
 
-mod commit;
+mod git_commit;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let parsed =
-        ignore_empty_variables(command_line()).long_version(commit::version()).try_get_matches();
+    let parsed = ignore_empty_variables(command_line())
+        .long_version(git_commit::version())
+        .try_get_matches();
     let ran = parsed.and_then(|matches| {
         match matches.subcommand_name().is_some_and(AddedCommand::has_subcommand) {
             true => AddedCommand::from_arg_matches(&matches)

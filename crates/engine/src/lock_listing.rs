@@ -131,7 +131,7 @@ impl NodeLockPage {
         })
     }
 
-    /// Adds a scanned key to the page if it is a lock that belongs there.
+    /// Adds a scanned key to the page if it is a held lock that matches the page's range and filter.
     ///
     /// `asked_ms` is when the key was read, in milliseconds after the listing began.
     pub fn put(&mut self, name: &str, stored: StoredLock, asked_ms: u64) {

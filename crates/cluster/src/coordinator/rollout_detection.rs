@@ -1,6 +1,6 @@
-//! Detects when no running proxy is configured with the stored node list or `max_ttl`.
+//! Detects the end of a rollout that changes the node list or `max_ttl` (protocol section 6).
 //!
-//! That marks the end of a rollout that changes the setting (protocol section 6).
+//! The rollout has ended once no running proxy is configured with the value that the nodes store.
 //!
 //! Each proxy that is configured with the stored value announces this in an expiring Redis key.
 //! Another proxy replaces the stored value with its own only after those announcements have
@@ -59,7 +59,7 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether no running proxy uses a stored setting.
+/// Returns whether every proxy has stopped using the stored setting that `key` stands for.
 ///
 /// Proxies keep the Redis key `key` alive while they use the setting, so this checks that a quorum
 /// of voting nodes lacks the key.

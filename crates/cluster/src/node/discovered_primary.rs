@@ -50,7 +50,7 @@ pub enum HashSlotProblem {
     /// Another configured hash slot is on the same server, and each server has only one vote.
     #[error("the slot has the same primary as slot {voting_slot}; each server has only one vote")]
     SharedPrimary {
-        /// The other hash slot, which keeps the server's vote.
+        /// The configured hash slot on that server whose vote is counted instead.
         voting_slot: u16,
     },
     /// The URL is a cluster URL, but the server does not run in cluster mode.

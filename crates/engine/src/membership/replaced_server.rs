@@ -71,7 +71,7 @@ impl MembershipView {
         self.record(node)?.joining.as_ref()
     }
 
-    /// Returns when a node that begins to recover starts waiting for its lost leases to expire.
+    /// Returns the time from which a newly recovering node waits for its lost leases to expire.
     ///
     /// The result is in Unix milliseconds on the node's clock. `id` is the node's new incarnation
     /// ID. If the node's previous recovery is unfinished, its delay carries over to the new one.

@@ -372,8 +372,8 @@ impl MembershipView {
         self.lists.is_committed || is_first_list() || mutant!("any-list-is-accepted")
     }
 
-    /// Returns whether this proxy has the addresses of a quorum of the current or the previous
-    /// list.
+    /// Returns whether this proxy has enough node addresses to reach a quorum, in the current node
+    /// list or the previous one.
     pub(super) fn has_enough_addresses(&self) -> bool {
         self.list_quorum().reached(self.members().count()) || self.lists.previous.is_some()
     }

@@ -26,7 +26,7 @@ use crate::coordinator::Coordinator;
 /// making an attempt that would also fail.
 #[derive(Clone, Debug)]
 pub(crate) struct LastAcquireFailure {
-    /// The failure that a new attempt would be expected to get.
+    /// The last attempt's failure, which predicts the result of the next attempt.
     pub failure: AcquireFailure,
     /// The number of semaphore slots in the refused request. A request with more slots might still
     /// succeed.
@@ -271,8 +271,8 @@ impl LocalWaitQueues {
         self.wake_heads(name, |head| head.on_remote_release(release, from_first_node));
     }
 
-    /// Wakes the first waiter for `name` and, if `name` could be a semaphore slot, for that
-    /// semaphore.
+    /// Wakes the first waiter for `name`. If `name` could be a semaphore slot, also wakes the first
+    /// waiter for that semaphore.
     fn wake_heads(&self, name: &LockName, wake: impl Fn(&Waiter) -> bool) {
         self.wake_head(name, |head| {
             head.note_freed_slot(0);
