@@ -96,7 +96,8 @@ impl Op {
     /// Decodes this `Op` into a typed [`Operation`].
     ///
     /// The scans built by [`Op::read_keys`] and [`Op::scan_prefix`] stay [`Operation::Plain`].
-    #[inline]
+    // Inlined, this costs a plain acquire or release one comparison.
+    #[inline(always)]
     pub(super) fn view(&self) -> Operation<'_> {
         match self {
             Self::Note { key, text, ms, list } => match (&**key, &**list) {
