@@ -6,7 +6,7 @@ use super::*;
 type DependencyRules = &'static [(&'static str, &'static [&'static str])];
 
 const SERVER_RULES: DependencyRules = &[
-    ("commit", &[]),
+    ("git_commit", &[]),
     ("dev", &[]),
     ("test_env", &[]),
     ("telemetry", &[]),
