@@ -58,34 +58,70 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
             ));
         }
     };
-    for (name, value) in fields {
+    let Some((path, problem)) = find_invalid_field(descriptor, fields) else {
+        return Status::invalid_argument(
+            "the request sets several mutually exclusive fields; set only one of them; nothing \
+             was done",
+        );
+    };
+    // Programs match the detail against the request's own fields, so only the text has the path.
+    let details = ErrorDetails::with_bad_request_violation(&path.field, &problem);
+    let message = format!("{}{}: {problem}", path.field, path.rest);
+    Status::with_error_details(Code::InvalidArgument, message, details)
+}
+
+/// The location of a value in a message, such as `calls[1].acquire.ttl`.
+struct FieldPath {
+    /// The name of the message's own field.
+    field: String,
+    /// The path inside that field's value. Empty for the value itself.
+    rest: String,
+}
+
+/// Returns the location and the problem of the first field that is invalid on its own.
+fn find_invalid_field(
+    descriptor: &MessageDescriptor,
+    fields: Map<String, Value>,
+) -> Option<(FieldPath, String)> {
+    fields.into_iter().find_map(|(name, value)| {
         let Some(field) = descriptor
             .get_field_by_json_name(&name)
             .or_else(|| descriptor.get_field_by_name(&name))
         else {
-            return invalid_field(
-                &abbreviate(&name),
-                &format!(
-                    "the field is unknown; the fields of {} are: {}",
-                    descriptor.name(),
-                    field_names(descriptor)
-                ),
+            let problem = format!(
+                "the field is unknown; the fields of {} are: {}",
+                descriptor.name(),
+                field_names(descriptor)
             );
+            return Some((FieldPath { field: abbreviate(&name), rest: String::new() }, problem));
         };
-        let single_field = Value::Object(Map::from_iter([(name, value)]));
-        if DynamicMessage::deserialize(descriptor.clone(), single_field).is_err() {
-            return invalid_field(field.name(), &format!("the value must be {}", expected(&field)));
-        }
-    }
-    Status::invalid_argument(
-        "the request sets several mutually exclusive fields; set only one of them; nothing was \
-         done",
-    )
+        let single_field = Value::Object(Map::from_iter([(name, value.clone())]));
+        DynamicMessage::deserialize(descriptor.clone(), single_field).err()?;
+        let (rest, problem) = explain_nested(&field, value)
+            .unwrap_or_else(|| (String::new(), format!("the value must be {}", expected(&field))));
+        Some((FieldPath { field: field.name().to_owned(), rest }, problem))
+    })
 }
 
-fn invalid_field(field: &str, problem: &str) -> Status {
-    let details = ErrorDetails::with_bad_request_violation(field, problem);
-    Status::with_error_details(Code::InvalidArgument, format!("{field}: {problem}"), details)
+/// Returns the path and the problem inside an invalid value. Returns `None` unless the field and the
+/// value are both an object, or both a list of objects.
+fn explain_nested(field: &FieldDescriptor, value: Value) -> Option<(String, String)> {
+    let kind = field.kind();
+    let descriptor = kind.as_message().filter(|it| it.package_name() != "google.protobuf")?;
+    let is_invalid = |item: &Value| DynamicMessage::deserialize(descriptor.clone(), item).is_err();
+    let (index, value) = match (value, field.is_list()) {
+        (Value::Array(items), true) => {
+            let (index, item) = items.into_iter().enumerate().find(|(_, item)| is_invalid(item))?;
+            (format!("[{index}]"), item)
+        }
+        (value, false) => (String::new(), value),
+        _ => return None,
+    };
+    let Value::Object(fields) = value else { return None };
+    Some(match find_invalid_field(descriptor, fields) {
+        Some((path, problem)) => (format!("{index}.{}{}", path.field, path.rest), problem),
+        None => (index, "the object sets several mutually exclusive fields; set only one".into()),
+    })
 }
 
 fn field_names(descriptor: &MessageDescriptor) -> String {
@@ -217,15 +253,24 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_list_entry_is_explained_without_its_values() {
-        let descriptor = method("/redlock.v1.BatchService/RenewBatch").unwrap().input();
-        let status =
-            parse(descriptor, br#"{"renewals":[{"lockId":"rl1_secret","ttl":"x"}]}"#).unwrap_err();
-        assert!(
-            status.message().contains("ttl (a string of seconds")
-                && !status.message().contains("secret"),
-            "{status:?}"
-        );
+    fn a_nested_mistake_is_located_without_printing_values() {
+        let descriptor = method("/redlock.v1.CallBatchService/CallBatch").unwrap().input();
+        for (call, start) in [
+            (r#"{"acquire":{"ttl":"secret"}}"#, "calls[1].acquire.ttl: the value must be a string"),
+            (r#"{"acquire":{"ttl":{"secret":1}}}"#, "calls[1].acquire.ttl: the value must be"),
+            (r#"{"release":{"id":"secret"}}"#, "calls[1].release.id: the field is unknown"),
+            (r#"{"aquire":{"name":"secret"}}"#, "calls[1].aquire: the field is unknown"),
+            (r#"{"release":"secret"}"#, "calls[1].release: the value must be an object"),
+            (r#"{"acquire":{},"release":{}}"#, "calls[1]: the object sets several"),
+            (r#""secret""#, "calls: the value must be a list of objects"),
+        ] {
+            let body = format!(r#"{{"calls":[{{"release":{{"lockId":"secret"}}}},{call}]}}"#);
+            let status = parse(descriptor.clone(), body.as_bytes()).unwrap_err();
+            assert!(status.message().starts_with(start), "{status:?}");
+            assert!(!status.message().contains("secret"), "{status:?}");
+            let violations = status.get_details_bad_request().unwrap().field_violations;
+            assert_eq!(violations[0].field, "calls");
+        }
     }
 
     #[test]
