@@ -2788,7 +2788,8 @@ pub mod call_batch_service_client {
         ///
         /// Each call is equivalent to the `LockService` call with the same credentials and deadline. It has
         /// its own permission check and its own result, so one failure does not affect the others. The
-        /// batch as a whole fails if the caller is not authenticated or the request is too large.
+        /// batch as a whole fails if it is too large or cannot be decoded, or if the caller is not
+        /// authenticated.
         ///
         /// The response is sent when the slowest call has finished, so no call waits for a lock: see
         /// `CallResult.must_queue`. Cancelling the batch cancels each of its acquires. Retry each call by
@@ -2837,7 +2838,8 @@ pub mod call_batch_service_server {
         ///
         /// Each call is equivalent to the `LockService` call with the same credentials and deadline. It has
         /// its own permission check and its own result, so one failure does not affect the others. The
-        /// batch as a whole fails if the caller is not authenticated or the request is too large.
+        /// batch as a whole fails if it is too large or cannot be decoded, or if the caller is not
+        /// authenticated.
         ///
         /// The response is sent when the slowest call has finished, so no call waits for a lock: see
         /// `CallResult.must_queue`. Cancelling the batch cancels each of its acquires. Retry each call by
