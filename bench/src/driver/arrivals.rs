@@ -2,12 +2,13 @@
 //! depend on when earlier cycles finish.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rand_distr::{Distribution, Exp1};
+use tokio::time::Instant;
 
 /// The distribution of the intervals between requests in an open-loop test.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

@@ -2,9 +2,10 @@
 //! and repeats until the window ends.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::driver::checker::SafetyChecker;
@@ -77,7 +78,7 @@ impl<C: LockClient> LockContenders<C> {
             tasks.spawn(run_client(client, self.name.clone(), number, self.checker.clone(), end));
         }
         let timeout = WAIT_TIMEOUT + COMPLETION_GRACE_PERIOD;
-        let all = tokio::time::timeout_at((end + timeout).into(), async {
+        let all = tokio::time::timeout_at(end + timeout, async {
             let mut done = Vec::new();
             while let Some(client) = tasks.join_next().await {
                 done.push(client?);
@@ -193,7 +194,7 @@ mod tests {
         LockContenders::new("x", (0..clients).map(client).collect())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn every_wait_is_kept_and_grants_count_within_the_time() {
         let mut contenders = fair(4, 1);
         let stats = contenders.run(Duration::from_millis(100)).await.unwrap();
@@ -209,15 +210,11 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn safety_violation_counts_as_a_failure() {
         // The token counter wraps, so the second token is 0.
         let mut contenders = fair(1, u64::MAX);
-        let mut failures = Vec::new();
-        while contenders.checker().grants() < 2 {
-            failures
-                .extend(contenders.run(Duration::from_millis(20)).await.unwrap().failure_examples);
-        }
+        let failures = contenders.run(Duration::from_millis(20)).await.unwrap().failure_examples;
         assert_eq!(
             failures[0],
             format!("fencing token 0 is NOT GREATER than the previous token {}", u64::MAX)

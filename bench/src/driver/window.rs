@@ -2,10 +2,10 @@
 //! collects the latencies and resource use.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::unistd::Pid;
-use tokio::time::{MissedTickBehavior, interval_at, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::Error;
 use crate::driver::arrivals::{ArrivalProcess, ArrivalSchedule, RateRamp};
@@ -202,7 +202,7 @@ impl<'a> WindowProgress<'a> {
         spec: &WindowSpec,
     ) -> Result<(), Error> {
         let deadline = self.started + spec.length + spec.wait_and_hold + COMPLETION_GRACE_PERIOD;
-        let mut ticks = interval_at((self.started + spec.interval).into(), spec.interval);
+        let mut ticks = interval_at(self.started + spec.interval, spec.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             let change = self.next_fault_transition();
@@ -212,11 +212,11 @@ impl<'a> WindowProgress<'a> {
                     ended?;
                     break;
                 }
-                () = sleep_until(change.unwrap_or(deadline).into()), if change.is_some() => {
+                () = sleep_until(change.unwrap_or(deadline)), if change.is_some() => {
                     self.toggle_fault(driver)?;
                 }
                 _ = ticks.tick() => self.sample(driver, spec).await,
-                () = sleep_until(deadline.into()) => {
+                () = sleep_until(deadline) => {
                     let overrun = spec.wait_and_hold + COMPLETION_GRACE_PERIOD;
                     let message = format!(
                         "an acquire/release cycle was still running {overrun:?} after the \

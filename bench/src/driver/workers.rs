@@ -6,12 +6,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::driver::arrivals::ArrivalSchedule;
@@ -163,7 +164,7 @@ impl<C: LockClient> Worker<C> {
         from: Instant,
     ) -> Self {
         if from > Instant::now() {
-            tokio::time::sleep_until(from.into()).await;
+            tokio::time::sleep_until(from).await;
         }
         match &schedule.mode {
             LoadMode::Closed => {
@@ -176,7 +177,7 @@ impl<C: LockClient> Worker<C> {
             LoadMode::Open(arrivals) => {
                 while let Some(due) = arrivals.next(Instant::now()) {
                     if due > Instant::now() {
-                        tokio::time::sleep_until(due.into()).await;
+                        tokio::time::sleep_until(due).await;
                     }
                     self.run_cycle(&shared, due).await;
                 }
@@ -222,7 +223,7 @@ impl<C: LockClient> Worker<C> {
             (Instant::now() + shared.hold, (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL));
         loop {
             let now = Instant::now();
-            tokio::time::sleep_until(release_at.min(now + poll_interval).into()).await;
+            tokio::time::sleep_until(release_at.min(now + poll_interval)).await;
             if now + poll_interval >= release_at {
                 return;
             }
@@ -359,22 +360,22 @@ mod tests {
         pool.recorder().drain()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn correct_history_is_counted_without_violations() {
-        let mut crew = pool(3, NameDistribution::Distinct, Duration::ZERO, true, true);
-        let tally = work(&mut crew, LoadMode::Closed, Duration::from_millis(100)).await;
-        let calls: u64 = crew.workers.iter().map(|worker| worker.client.calls).sum();
+        let mut pool = pool(3, NameDistribution::Distinct, Duration::ZERO, true, true);
+        let stats = work(&mut pool, LoadMode::Closed, Duration::from_millis(100)).await;
+        let calls: u64 = pool.workers.iter().map(|worker| worker.client.calls).sum();
         assert_eq!(
-            (tally.completed_cycles() + tally.errors.count(), tally.acquire.count()),
-            (calls, tally.completed_cycles())
+            (stats.completed_cycles() + stats.errors.count(), stats.acquire.count()),
+            (calls, stats.completed_cycles())
         );
-        assert!(tally.errors.count() > 0 && tally.completed_cycles() > 3, "{tally:?}");
-        assert_eq!(crew.take_cycle_counts().iter().sum::<u64>(), tally.completed_cycles());
-        assert_eq!(crew.take_cycle_counts(), [0, 0, 0]);
-        let checks = crew.monitor().checks();
+        assert!(stats.errors.count() > 0 && stats.completed_cycles() > 3, "{stats:?}");
+        assert_eq!(pool.take_cycle_counts().iter().sum::<u64>(), stats.completed_cycles());
+        assert_eq!(pool.take_cycle_counts(), [0, 0, 0]);
+        let checks = pool.monitor().checks();
         assert_eq!(
             (checks.violation_count(), checks.grants, checks.names),
-            (0, tally.completed_cycles(), 3)
+            (0, stats.completed_cycles(), 3)
         );
         assert_eq!(
             checks.tokens,
@@ -383,18 +384,17 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn detects_two_holders_of_one_lock() {
-        let mut crew = pool(2, NameDistribution::One, Duration::from_millis(5), true, false);
-        work(&mut crew, LoadMode::Closed, Duration::from_millis(50)).await;
-        let checks = crew.monitor().checks();
+        let mut pool = pool(2, NameDistribution::One, Duration::from_millis(5), true, false);
+        work(&mut pool, LoadMode::Closed, Duration::from_millis(50)).await;
+        let checks = pool.monitor().checks();
         assert!(checks.overlaps > 0 && checks.lies[0].contains("TWO HOLDERS"), "{checks:?}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn detects_overlap_with_a_renewed_lease() {
-        /// A fake client that grants 1-second leases and always reports them as renewed. One second
-        /// is long enough for a busy test machine.
+        /// A fake client that grants 1-second leases and always reports them as renewed.
         struct RenewingClient(Arc<AtomicU64>);
 
         impl LockClient for RenewingClient {
@@ -429,19 +429,19 @@ mod tests {
         assert_eq!(pool.monitor().checks().overlaps, 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn detects_tokens_that_do_not_increase() {
-        let mut crew = pool(1, NameDistribution::One, Duration::ZERO, false, false);
-        let tally = work(&mut crew, LoadMode::Closed, Duration::from_millis(50)).await;
-        let checks = crew.monitor().checks();
-        assert_eq!((checks.overlaps, checks.tokens_not_rising), (0, tally.completed_cycles() - 1));
+        let mut pool = pool(1, NameDistribution::One, Duration::ZERO, false, false);
+        let stats = work(&mut pool, LoadMode::Closed, Duration::from_millis(50)).await;
+        let checks = pool.monitor().checks();
+        assert_eq!((checks.overlaps, checks.tokens_not_rising), (0, stats.completed_cycles() - 1));
         assert!(checks.lies.len() <= MAX_VIOLATION_EXAMPLES && checks.violation_count() > 0);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn open_loop_latency_includes_waiting_for_a_client() {
-        let mut crew = pool(1, NameDistribution::Distinct, Duration::ZERO, true, false);
-        crew.workers[0].client.slow.store(true, Ordering::Relaxed);
+        let mut pool = pool(1, NameDistribution::Distinct, Duration::ZERO, true, false);
+        pool.workers[0].client.slow.store(true, Ordering::Relaxed);
         let (started, length) = (Instant::now(), Duration::from_millis(400));
         let arrivals = Arc::new(ArrivalSchedule::new(
             RateRamp::constant(100.0),
@@ -450,21 +450,12 @@ mod tests {
             started,
             length,
         ));
-        let tally = work(&mut crew, LoadMode::Open(arrivals.clone()), length).await;
+        let stats = work(&mut pool, LoadMode::Open(arrivals.clone()), length).await;
         // A cycle takes 50 ms but one is scheduled every 10 ms, so each waits 40 ms longer than the
         // previous one.
-        assert_eq!(tally.completed_cycles(), arrivals.taken());
-        assert!(
-            tally.completed_cycles() >= 2 && tally.completed_cycles() <= 8,
-            "{}",
-            tally.completed_cycles()
-        );
-        let longest = tally.cycle.percentile_ms(100.0).unwrap();
-        assert!(
-            longest >= 50.0 + 40.0 * (tally.completed_cycles() - 1) as f64 - 11.0,
-            "maximum latency was {longest} ms after {} cycles",
-            tally.completed_cycles()
-        );
-        assert_eq!(arrivals.drain_unstarted().len() as u64, 39 - arrivals.taken());
+        assert_eq!((stats.completed_cycles(), arrivals.taken()), (8, 8));
+        let longest = stats.cycle.percentile_ms(100.0).unwrap();
+        assert!((longest - (50.0 + 7.0 * 40.0)).abs() < 5.0, "maximum latency was {longest} ms");
+        assert_eq!(arrivals.drain_unstarted().len(), 39 - 8);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
@@ -17,6 +17,7 @@ use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::reply::Reply;
 use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::servers::BenchServers;

@@ -3,7 +3,7 @@
 //! It uses the same protocol, fencing tokens and Redis connections as a proxy, but no gRPC.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Parser;
 use redlockd::commands::args::{Cli, Command};
@@ -17,6 +17,7 @@ use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
@@ -170,7 +171,7 @@ impl LockClient for DirectClient {
 fn spec(
     name: &str,
     options: LockOptions,
-    received: tokio::time::Instant,
+    received: Instant,
 ) -> Result<AcquireSpec, OperationError> {
     let invalid_argument = |what: String| OperationError::new("acquire: invalid argument", what);
     let name = LockName::new(name).map_err(|error| invalid_argument(error.to_string()))?;

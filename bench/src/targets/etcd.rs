@@ -1,7 +1,9 @@
 //! The `etcd` benchmark target, which uses unary gRPC calls to etcd's lock service. etcd queues the
 //! waiters on the server.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::unary::connect_clients;
 use crate::Error;

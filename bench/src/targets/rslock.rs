@@ -1,9 +1,10 @@
 //! The `rslock` benchmark target: a client-side Redlock library without fencing tokens.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redis::Client as Node;
 use rslock::{Lock, LockManager};
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};

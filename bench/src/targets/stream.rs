@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::session_granted::Fencing;
@@ -14,6 +14,7 @@ use redlockd::proto::{
     SessionRenewed, SessionRequest, SessionResponse,
 };
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 

@@ -1,6 +1,6 @@
 //! The benchmark client for redlockd's unary API. Every grant includes a fencing token.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::granted::Fencing;
@@ -8,6 +8,7 @@ use redlockd::proto::{
     AcquireRequest, AcquireResponse, Granted, ReleaseOutcome, ReleaseRequest, ReleaseResponse,
     proto_duration,
 };
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::rpc_client::{H2Client, RpcClient};

@@ -1,6 +1,8 @@
 //! Measures how soon a waiter gets a lock after the lease of a crashed holder expires.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};

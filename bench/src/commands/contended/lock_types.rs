@@ -3,11 +3,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest, proto_duration};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::ContentionRunner;

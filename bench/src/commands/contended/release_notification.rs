@@ -1,7 +1,9 @@
 //! Measures how soon a waiter gets a lock that is released through another proxy, with and without
 //! pub/sub notifications.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::ContentionRunner;
 use super::report::{GoalMetric, GoalThreshold, ResultTable, number};

@@ -4,7 +4,7 @@
 //! excludes the server's startup and the first use of each counter bucket.
 
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlockd::dev::child_process::ChildGuard;
 use redlockd_cluster::node::address::RedisAddress;
@@ -13,6 +13,7 @@ use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{BatchRoundTripLimit, Connection, Key, Node, Op, ReleaseNotification};
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::reply::Reply;
+use tokio::time::Instant;
 
 use super::SuiteRunner;
 use super::goals::GoalId;

@@ -1,9 +1,10 @@
 //! Measures how much an unrelated client slows down while closing sessions release many leases at
 //! once.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::SuiteRunner;
 use crate::Error;

@@ -5,7 +5,9 @@ mod connect;
 mod fault;
 mod open_loop;
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
 
 use crate::Error;
 use crate::driver::aggregate::RowBuilder;

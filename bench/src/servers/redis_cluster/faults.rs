@@ -1,9 +1,10 @@
 //! Fails over, kills or reshards the shards of a temporary Redis Cluster, one at a time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlockd::dev::DevError;
 use redlockd::dev::redis_cluster::RedisCluster;
+use tokio::time::Instant;
 
 use super::BenchCluster;
 use super::local::LocalCluster;
@@ -37,7 +38,7 @@ impl BenchCluster {
         let first = context.window_started + plan.when.at;
         let now_s = || context.run_started.elapsed().as_secs_f64();
         for (number, &slot) in (0..plan.repeats()).zip(self.url.lock_slots.iter().cycle()) {
-            tokio::time::sleep_until((first + plan.every * number).into()).await;
+            tokio::time::sleep_until(first + plan.every * number).await;
             if number > 0 && first.elapsed() >= plan.when.lasts {
                 (context.log)("skipping the remaining faults, because the recovery took too long");
                 break;
@@ -116,7 +117,7 @@ impl BenchCluster {
             let kill_at = Instant::now() + lag;
             tokio::time::sleep(lag.saturating_sub(LAST_SAMPLE_LEAD)).await;
             self.sample().await?;
-            tokio::time::sleep_until(kill_at.into()).await;
+            tokio::time::sleep_until(kill_at).await;
         }
         let kill = move |cluster: &mut RedisCluster| {
             cluster.kill(primary);
