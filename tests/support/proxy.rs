@@ -247,9 +247,9 @@ impl Proxy {
     /// Returns the sum of all series of metric `name` whose line contains `label`.
     pub async fn metric_sum(&self, name: &str, label: &str) -> f64 {
         let (_, text) = self.http_get("/metrics").await;
-        let series = text
-            .lines()
-            .filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
+        let series = text.lines().filter(|line| {
+            line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
+        });
         series
             .filter(|line| line.contains(label))
             .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
