@@ -293,6 +293,15 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
     command.args(set);
     let done = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     assert!(done.status.success(), "{done:?}");
+    let remedy = format!(
+        "To add the standby nodes, run `redlockd nodes set {}`",
+        addresses(&cluster).join(",")
+    );
+    until("the remedy for the standby node", || async {
+        let listed = run(&proxies[0], &["nodes"]);
+        (listed.stdout + &listed.stderr).contains(&remedy).then_some(())
+    })
+    .await;
     let _removed = cluster.nodes.pop();
     file.write(&cluster.urls(), &[]);
     wait_for_servers(&proxies[1], &cluster, 2).await;
