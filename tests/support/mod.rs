@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, dead_code, missing_docs, unsafe_code)]
 
 pub mod background_load;
+pub mod batches;
 mod calls;
 pub mod certificates;
 pub mod clock;

@@ -4,15 +4,15 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlockd::proto::call_batch_service_client::CallBatchServiceClient;
 use redlockd::proto::call_result::Outcome;
 use redlockd::proto::{
-    AcquireRequest, AcquireResponse, Call, CallBatchRequest, Granted, LockMode, ReleaseOutcome,
-    ReleaseRequest, acquire_response, call,
+    AcquireRequest, AcquireResponse, Call, CallBatchRequest, LockMode, ReleaseOutcome,
+    acquire_response,
 };
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 
 use super::resource_limits::{body_or_status, call as raw_call, connect};
+use crate::support::batches::*;
 use crate::support::*;
 
 fn long_lease(name: &str) -> AcquireRequest {
@@ -21,33 +21,6 @@ fn long_lease(name: &str) -> AcquireRequest {
 
 fn waiting(name: &str) -> AcquireRequest {
     AcquireRequest { wait: seconds(250), ..long_lease(name) }
-}
-
-fn acquire_call(request: AcquireRequest) -> Call {
-    Call { request: Some(call::Request::Acquire(request)) }
-}
-
-fn release_call(lock_id: &str) -> Call {
-    let request = ReleaseRequest { lock_id: lock_id.to_owned(), keep_for: None };
-    Call { request: Some(call::Request::Release(request)) }
-}
-
-async fn send(proxy: &Proxy, request: Request<CallBatchRequest>) -> Result<Vec<Outcome>, Status> {
-    let response = CallBatchServiceClient::new(proxy.channel().await).call_batch(request).await?;
-    Ok(response.into_inner().results.into_iter().map(|result| result.outcome.unwrap()).collect())
-}
-
-async fn call_batch(proxy: &Proxy, calls: Vec<Call>) -> Result<Vec<Outcome>, Status> {
-    send(proxy, Request::new(CallBatchRequest { calls })).await
-}
-
-fn grant_of(outcome: &Outcome) -> Option<&Granted> {
-    match outcome {
-        Outcome::Acquire(AcquireResponse {
-            outcome: Some(acquire_response::Outcome::Granted(granted)),
-        }) => Some(granted),
-        _ => None,
-    }
 }
 
 #[tokio::test]
@@ -175,7 +148,7 @@ async fn a_call_that_misses_the_deadline_fails_alone() {
         let calls = vec![acquire_call(long_lease("slow")), release_call("nonsense")];
         let mut request = Request::new(CallBatchRequest { calls });
         request.set_timeout(Duration::from_millis(300));
-        send(&proxy, request).await.ok()
+        send_batch(&proxy, request).await.ok()
     })
     .await;
     let [Outcome::Failed(slow), Outcome::Failed(invalid)] = &results[..] else {

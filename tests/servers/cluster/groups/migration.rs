@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::support::batches::{acquire_call, call_batch, grant_of};
 
 impl TwoGroups {
     async fn start_migration(&self, proxy: &Proxy, to: &str) {
@@ -106,6 +107,30 @@ async fn waiters_watches_and_multi_key_leases_survive_a_migration() {
     waiter.await.unwrap();
     while ![Kind::Granted, Kind::HandedOver].contains(&next().await.kind()) {}
     holder.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_batched_acquire_does_not_pass_a_waiter_during_a_migration() {
+    let world = TwoGroups::with_default_group(Cluster::start(3), "");
+    let proxy = world.proxy(&[]).await;
+    world.start_migration(&proxy, "eu").await;
+    let request =
+        |slots| proto::AcquireRequest { slots, ttl: seconds(280), ..waiting_request("eu/1") };
+    let mut client = proxy.client().await;
+    granted(&mut client, request(1)).await;
+    // The waiter accepts only slot 0, so slot 1 stays free while the queue is not empty.
+    let waiter = tokio::spawn(async move { granted(&mut client, request(1)).await });
+    until("the waiter to queue", || async {
+        (proxy.metric_sum("redlock_waiters", "").await == 1.0).then_some(())
+    })
+    .await;
+    let results = call_batch(&proxy, vec![acquire_call(request(2))]).await.unwrap();
+    assert!(matches!(results[..], [proto::call_result::Outcome::MustQueue(_)]), "{results:?}");
+    let without_wait = proto::AcquireRequest { wait: None, ..request(2) };
+    let results = call_batch(&proxy, vec![acquire_call(without_wait)]).await.unwrap();
+    assert!(grant_of(&results[0]).is_some(), "{results:?}");
+    assert!(!is_migrated_to(&proxy, "eu").await);
+    waiter.abort();
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Tests resync on real servers, and reads while nodes are recovering.
 
 use super::*;
+use crate::support::batches::{acquire_call, call_batch, grant_of, release_call};
 
 #[tokio::test]
 async fn a_partly_adopted_lease_still_excludes_others_after_a_restart() {
@@ -57,6 +58,38 @@ async fn resync_removes_released_leases_and_keeps_application_data() {
     cluster.nodes[0].restart();
     wait_for_rejoin(&cluster.nodes[0]).await;
     assert_eq!(cluster.nodes[0].keys(), ["lock:account:17"]);
+}
+
+#[tokio::test]
+async fn batched_calls_that_miss_a_minority_keep_their_effect_after_a_restart() {
+    for size in [3, 5] {
+        let mut cluster = Cluster::start(size);
+        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let finished = hold_on_first(size, &cluster, &proxy, "finished").await;
+        let minority = &cluster.nodes[size / 2 + 1..];
+        // The release finds no key on the minority, and the acquire finds the name taken.
+        for node in minority {
+            node.cli(&["RENAME", "lock:finished", "lock:running"]);
+        }
+        let calls = vec![acquire_call(long_lease("running")), release_call(&finished.lock_id)];
+        let results = call_batch(&proxy, calls).await.unwrap();
+        let running = grant_of(&results[0]).expect("a grant");
+        proxy.idle().await;
+        for node in minority {
+            assert_eq!(node.cli(&["RENAME", "lock:running", "lock:finished"]).trim(), "OK");
+        }
+
+        cluster.nodes[0].restart_empty();
+        wait_for_rejoin(&cluster.nodes[0]).await;
+        let other = Proxy::start_all_voting(&cluster, &[]).await;
+        let mut client = other.client().await;
+        assert!(is_held(&mut client, &running.lock_id).await, "{size} nodes");
+        assert!(!is_held(&mut client, &finished.lock_id).await, "{size} nodes");
+        let calls = ["running", "finished"].map(long_lease).map(acquire_call).into();
+        let results = call_batch(&other, calls).await.unwrap();
+        assert_eq!(grant_of(&results[0]), None, "{size} nodes");
+        assert!(token(grant_of(&results[1]).expect("a grant")) > token(&finished));
+    }
 }
 
 /// A minority of the nodes keeps the released leases. Without their tombstones, the resync of one
