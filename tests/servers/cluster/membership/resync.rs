@@ -196,15 +196,14 @@ async fn reads_do_not_trust_nodes_restored_from_a_snapshot() {
 #[tokio::test]
 async fn a_full_tombstone_set_drops_all_that_expire_first_and_records_the_overflow() {
     let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let fill = "local now = redis.call('TIME')[1] * 1000 \
         for number = 1, 100000 do redis.call('ZADD', KEYS[1], now + 400000 + math.floor(number / 10), 'old' .. number) end";
     cluster.nodes[0].cli(&["EVAL", fill, "1", "redlockd:ended"]);
-    let mut client = proxy.client().await;
-    let lease = granted(&mut client, request_for("a")).await;
-    proxy.idle().await;
-    cluster.nodes[2].cli(&["DEL", "lock:a"]);
-    release(&mut client, &lease.lock_id).await;
+    // The script can block the node for so long that a running proxy would grant without it.
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let lease = hold_on_first(2, &cluster, &proxy, "a").await;
+    let outcome = release(&mut proxy.client().await, &lease.lock_id).await;
+    assert_eq!(outcome, proto::ReleaseOutcome::Released);
     let score =
         |member| cluster.nodes[0].cli(&["ZSCORE", "redlockd:ended", member]).trim().to_owned();
     until("the overflow marker", || async { (!score("overflow").is_empty()).then_some(()) }).await;
