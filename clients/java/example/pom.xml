@@ -25,7 +25,7 @@
     <dependency>
       <groupId>redlockd</groupId>
       <artifactId>redlockd-shedlock</artifactId>
-      <version>0.1.3</version>
+      <version>0.1.4</version>
     </dependency>
   </dependencies>
 
