@@ -17,6 +17,7 @@ mod process;
 mod proxy;
 pub mod recorder;
 mod redis;
+mod redis_cli;
 mod wait;
 
 pub use calls::*;

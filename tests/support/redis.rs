@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::ports::MAX_START_ATTEMPTS;
-use super::{Process, TEST_TIMEOUT, free_port, until};
+use super::{Process, TEST_TIMEOUT, free_port, redis_cli, until};
 
 /// A Redis server running as a child process, with its own temporary data directory.
 pub struct Redis {
@@ -105,6 +105,9 @@ impl Redis {
     }
 
     fn try_cli(&self, args: &[&str]) -> Option<String> {
+        if self.client.is_empty() && !args[0].starts_with('-') {
+            return Some(redis_cli::run(self.port, args).ok()?.trim_end().to_owned());
+        }
         let output = Command::new("redis-cli")
             .args(["-h", "127.0.0.1", "-p", &self.port.to_string(), "--no-auth-warning"])
             .args(&self.client)
@@ -117,7 +120,7 @@ impl Redis {
             .then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
     }
 
-    /// Runs a command with `redis-cli` and returns its output.
+    /// Returns the output of `redis-cli` for `args`: a command, after any options.
     pub fn cli(&self, args: &[&str]) -> String {
         self.try_cli(args)
             .unwrap_or_else(|| panic!("redis-cli {args:?} failed on port {}", self.port))

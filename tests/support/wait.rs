@@ -6,6 +6,9 @@ use std::time::{Duration, Instant};
 /// failures.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Polls `condition` until it returns `Some`. Panics after `TEST_TIMEOUT`, naming `what`.
 pub async fn until<T, F: Future<Output = Option<T>>>(
     what: &str,
@@ -14,7 +17,9 @@ pub async fn until<T, F: Future<Output = Option<T>>>(
     until_within(TEST_TIMEOUT, what, condition).await
 }
 
-/// Polls `condition` every 10 ms until it returns `Some`. Panics after `timeout`, naming `what`.
+/// Polls `condition` until it returns `Some`. Panics after `timeout`, naming `what`.
+///
+/// The interval grows from 10 to 100 ms, so that a long wait leaves CPU time for other tests.
 pub async fn until_within<T, F: Future<Output = Option<T>>>(
     timeout: Duration,
     what: &str,
@@ -26,6 +31,7 @@ pub async fn until_within<T, F: Future<Output = Option<T>>>(
             return value;
         }
         assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting for: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        let interval = started.elapsed() / 8;
+        tokio::time::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
