@@ -143,7 +143,7 @@ async fn measure_session_throughput_with_access_control() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_renewed_during_a_tls_handshake_storm() {
     let program = std::env::var_os("ACCESS_AT").map(PathBuf::from);
-    let count = if program.is_some() { 2_000 } else { 50 };
+    let count = if program.is_some() { 2_000 } else { 20 };
     let (cluster, files) = (Cluster::start(3), Certificates::new());
     let flags = [
         "--tls-cert-file",

@@ -79,7 +79,7 @@ async fn list_is_sorted_paginated_and_omits_secrets() {
     expected.sort();
     // A page size of 0 selects the default, and larger sizes are capped at 1,000.
     for (size, most) in
-        [(0, 100), (7, 7), (550, 550), (1_000, 1_000), (1_101, 1_000), (u32::MAX, 1_000)]
+        [(0, 100), (77, 77), (550, 550), (1_000, 1_000), (1_101, 1_000), (u32::MAX, 1_000)]
     {
         let pages = pages(&mut client, "orders", size, most).await;
         assert_eq!(pages.len(), 1_101_usize.div_ceil(most), "{size}");

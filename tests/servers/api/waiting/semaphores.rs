@@ -153,7 +153,7 @@ async fn concurrent_callers_fill_every_slot() {
     let callers = join_all((0..40).map(|caller| proxies[caller % 2].client())).await;
     let wanted = callers.into_iter().map(|mut client| async move {
         let request =
-            AcquireRequest { ttl: seconds(200), wait: seconds(1), ..semaphore_request(25, "pool") };
+            AcquireRequest { ttl: seconds(200), wait: seconds(5), ..semaphore_request(25, "pool") };
         match client.acquire(request).await.unwrap().into_inner().outcome.unwrap() {
             Outcome::Granted(granted) => Some(granted.slot),
             Outcome::Contended(_) => None,

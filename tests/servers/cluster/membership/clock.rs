@@ -54,7 +54,7 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     }
     let mut tries = 0;
     let mut client = rival.client().await;
-    while Instant::now() + std::time::Duration::from_secs(2) < ends && tries < 400 {
+    while Instant::now() + std::time::Duration::from_secs(2) < ends && tries < 25 {
         let answer = client.acquire(request()).await.map(|answer| answer.into_inner().outcome);
         assert!(
             !matches!(answer, Ok(Some(proto::acquire_response::Outcome::Granted(_)))),

@@ -1,8 +1,5 @@
 //! Tests that operations batched into one call to a node succeed or fail independently.
 
-use std::cell::RefCell;
-use std::ops::RangeInclusive;
-
 use tokio::task::JoinHandle;
 use tonic::{Response, Status};
 use tonic_types::StatusExt;
@@ -42,12 +39,8 @@ impl BatchFixture {
     }
 
     /// Runs `work` while every node is blocked on an in-flight call, so that its operations are
-    /// sent as one batch. `count` is the expected number of operations.
-    async fn as_one_batch<T>(
-        &self,
-        count: RangeInclusive<u32>,
-        work: impl AsyncFnOnce() -> T,
-    ) -> T {
+    /// sent as one batch. `count` is their number. The proxy may add operations of its own.
+    async fn as_one_batch<T>(&self, count: u32, work: impl AsyncFnOnce() -> T) -> T {
         self.proxy.idle().await;
         let (calls, operations) = self.batch_counts().await;
         self.gates.iter().for_each(|gate| gate.hold_replies_from_lock("plug"));
@@ -61,31 +54,37 @@ impl BatchFixture {
                 .then_some(())
         })
         .await;
+        // On a slow machine, the proxy takes the nodes for distant ones and overlaps its calls. An
+        // operation on the key of the call in flight prevents that.
+        let mut client = self.proxy.client().await;
+        let request = proto::GetRequest { name: "plug".to_owned(), ..Default::default() };
+        let barrier = tokio::spawn(async move { client.get(request).await });
+        self.wait_for_queues(1).await;
         let result = work().await;
-        let shown = RefCell::new(Vec::new());
-        until("all operations to wait", || async {
-            let queued: Vec<u32> =
-                self.proxy.nodes().await.nodes[..5].iter().map(|node| node.queued).collect();
-            if *shown.borrow() != queued {
-                println!("{queued:?} of {count:?} wait");
-                shown.replace(queued.clone());
-            }
-            queued.iter().all(|queued| count.contains(queued)).then_some(())
-        })
-        .await;
+        self.wait_for_queues(1 + count).await;
         self.gates.iter().for_each(FaultGate::open);
+        // `work` may have made the nodes reject this request.
+        let _ = barrier.await.unwrap();
         let answer = plug.await.unwrap().unwrap().into_inner().outcome.unwrap();
         until("one call to have carried them", || async {
             let (calls_now, operations_now) = self.batch_counts().await;
-            (calls_now >= calls + 2.0
-                && operations_now >= operations + 1.0 + f64::from(*count.start()))
-            .then_some(())
+            (calls_now >= calls + 2.0 && operations_now >= operations + 2.0 + f64::from(count))
+                .then_some(())
         })
         .await;
         let acquire_response::Outcome::Granted(grant) = answer else { panic!("{answer:?}") };
         let mut client = self.proxy.client().await;
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
         result
+    }
+
+    /// Waits until at least `count` operations are queued for every node.
+    async fn wait_for_queues(&self, count: u32) {
+        until(&format!("{count} queued operations"), || async {
+            let nodes = self.proxy.nodes().await.nodes;
+            nodes[..5].iter().all(|node| node.queued >= count).then_some(())
+        })
+        .await;
     }
 
     async fn spawn_acquire(&self, name: &str) -> AcquireTask {
@@ -150,8 +149,7 @@ async fn wrong_type_key_does_not_affect_the_rest_of_its_batch() {
         }
     }
     let (good, bad, releasing, gets) = scene
-        // One of the `Get` calls may add an operation that reads the waiters of other proxies.
-        .as_one_batch(10 + 3 + 10 + 3..=10 + 3 + 10 + 3 + 1, async || {
+        .as_one_batch(10 + 3 + 10 + 3, async || {
             let (mut good, mut bad, mut releasing, mut gets) =
                 (Vec::new(), Vec::new(), Vec::new(), Vec::new());
             for (number, lease) in leases.iter().enumerate() {
@@ -264,7 +262,7 @@ async fn releases_and_renewals_succeed_in_a_batch_with_out_of_memory_acquires() 
     for with_others in [true, false] {
         let (releases, renewals) = if with_others { (10, 5) } else { (0, 0) };
         let (acquiring, releasing, renewing) = scene
-            .as_one_batch(10 + releases + renewals..=10 + releases + renewals, async || {
+            .as_one_batch(10 + releases + renewals, async || {
                 limit_memory(&scene.cluster.nodes, "1");
                 let (mut acquiring, mut releasing, mut renewing) =
                     (Vec::new(), Vec::new(), Vec::new());

@@ -82,6 +82,19 @@ async fn warm_up(proxy: &Proxy) {
     proxy.idle().await;
 }
 
+/// Holds back a call to `node`, so that all later operations for it stay queued until `gate` opens.
+/// Queues one operation itself. Returns the lease on the lock `plug`, which the other nodes grant.
+async fn block_queue(proxy: &Proxy, node: &Redis, gate: &FaultGate) -> proto::Granted {
+    let mut client = proxy.client().await;
+    gate.hold_replies_from_lock("plug");
+    let plug = granted(&mut client, long_lease_request("plug")).await;
+    until("the held call to reach the node", || async { node.pttl("plug") }).await;
+    // On a slow machine, the proxy takes the node for a distant one and overlaps its calls. An
+    // operation on the key of the call in flight prevents that.
+    renew(&mut client, &plug.lock_id, seconds(LONG_TTL_SECONDS)).await;
+    plug
+}
+
 /// Returns a random number generator and prints its seed. Set `SEED` to reproduce a run.
 fn seeded_rng() -> StdRng {
     let seed = std::env::var("SEED")

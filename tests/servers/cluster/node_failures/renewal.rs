@@ -22,13 +22,10 @@ async fn renew_and_release_on_slow_node(together: bool, lost: bool) {
         node.cli(&["DEL", "lock:orders/42"]);
     }
     let mut leases = Vec::new();
-    gate.hold_replies_from_lock(if together { "plug" } else { "orders/42" });
     if together {
-        leases.push(granted(&mut client, long_lease_request("plug")).await);
-        until("the plug on node 0", || async {
-            node.keys().contains(&"lock:plug".to_owned()).then_some(())
-        })
-        .await;
+        leases.push(block_queue(&proxy, node, gate).await);
+    } else {
+        gate.hold_replies_from_lock("orders/42");
     }
     // The other four answer both.
     let reads = node.command_count("get");
@@ -41,7 +38,7 @@ async fn renew_and_release_on_slow_node(together: bool, lost: bool) {
         .await;
     }
     assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
-    let waiting = if together { 2 } else { 1 };
+    let waiting = if together { 3 } else { 1 };
     until("them to wait for node 0", || async {
         (proxy.node(0).await.queued >= waiting).then_some(())
     })

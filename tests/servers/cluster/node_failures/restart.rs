@@ -139,19 +139,13 @@ async fn only_releases_are_resent_after_a_reconnect() {
         proxy.idle().await;
         // Queue three SETs and a release behind one in-flight call. The other nodes form the
         // quorum.
-        gates[0].hold_replies_from_lock("plug");
-        let plug = granted(&mut client, long_lease_request("plug")).await;
-        until("the plug on node 0", || async {
-            node.keys().contains(&"lock:plug".to_owned()).then_some(())
-        })
-        .await;
-        let mut leases = vec![plug];
+        let mut leases = vec![block_queue(&proxy, node, &gates[0]).await];
         for number in 0..3 {
             leases.push(granted(&mut client, long_lease_request(&format!("new/{number}"))).await);
         }
         assert_eq!(release(&mut client, &old.lock_id).await, ReleaseOutcome::Released);
         until("three SETs and a release to wait", || async {
-            (proxy.node(0).await.queued >= 4).then_some(())
+            (proxy.node(0).await.queued >= 1 + 4).then_some(())
         })
         .await;
         assert!(node.keys().contains(&"lock:old".to_owned()));
