@@ -1,4 +1,5 @@
-//! Sets `COMMIT_LOG` to the path of a file that identifies the commit being built.
+//! Sets `COMMIT_LOG` to the path of a file that identifies the commit being built, and
+//! `BUILD_OPT_LEVEL` to the profile's optimization level.
 //!
 //! `src/git_commit.rs` includes that file itself. Reading it here would rerun this script after every
 //! commit, which would rebuild the library and all tests.
@@ -20,6 +21,8 @@ fn main() {
         None => find_reflog().unwrap_or_else(|| write_reflog("")),
     };
     println!("cargo::rustc-env=COMMIT_LOG={}", log.display());
+    let opt_level = env::var("OPT_LEVEL").expect("Cargo sets OPT_LEVEL for build scripts");
+    println!("cargo::rustc-env=BUILD_OPT_LEVEL={opt_level}");
 }
 
 /// Reruns this script when `file` changes. Skips missing files, which Cargo would treat as changed

@@ -29,6 +29,8 @@ pub mod admission;
 #[doc(hidden)]
 pub mod api;
 #[cfg(feature = "server")]
+mod build_profile;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod commands;
 mod compat;

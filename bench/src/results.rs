@@ -8,7 +8,8 @@
 //! minimum and maximum. A ratio is the median of the ratios between adjacent windows. All other
 //! values aggregate all windows.
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
+use serde_derive::{Deserialize, Serialize};
 
 /// The format version of `results.json`. Increase it if an older reader would misinterpret the
 /// file. Adding fields does not require a new version.
@@ -66,6 +67,9 @@ pub struct RunInfo {
     /// Whether the load generator was an optimized build. Results from a debug build are not
     /// meaningful.
     pub optimized: bool,
+    /// Whether a proxy under test reported an unoptimized build.
+    #[serde(default)]
+    pub unoptimized_proxy: bool,
     /// The number of load generator threads that ran the clients.
     pub threads: u32,
     pub machine: MachineInfo,

@@ -99,8 +99,12 @@ impl CommandOutcome {
 
     /// Asserts that the run succeeded without safety violations, and returns its results.
     fn expect_success(self) -> BenchResults {
-        assert!(self.output.status.success(), "{}", self.combined_output());
+        let output_text = self.combined_output();
+        assert!(self.output.status.success(), "{output_text}");
         let results = self.results.unwrap();
+        // The proxy under test is built with the same profile as this test.
+        assert_eq!(results.run.unoptimized_proxy, cfg!(debug_assertions));
+        assert_eq!(output_text.contains("the proxy are unoptimized"), cfg!(debug_assertions));
         assert_eq!(
             (results.version, results.checks.violation_count()),
             (results::VERSION, 0),

@@ -21,6 +21,7 @@ use super::handle::{Api, RequestContext};
 use super::operators::node_status;
 use super::settings::{check_reason, stored_settings};
 use crate::admission::LimitedResource;
+use crate::build_profile::IS_OPTIMIZED;
 use crate::proto;
 
 /// Returns the status of every Redis server, ordered by node group, and the table that routes lock
@@ -66,6 +67,7 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
         voting: weakest.voting() as u32,
         groups: statuses,
         routes: groups.routes().iter().map(|(prefix, place)| route(prefix, place)).collect(),
+        unoptimized_build: !IS_OPTIMIZED,
     }
 }
 

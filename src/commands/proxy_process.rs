@@ -12,13 +12,14 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
 use super::config_reload::{ConfigReloader, ConfigSource};
 use super::{UNAVAILABLE, runtime};
+use crate::build_profile::IS_OPTIMIZED;
 use crate::commands::preflight;
 use crate::config::{Config, Layers, LogFormat};
 use crate::dev::{self, Cluster};
@@ -29,6 +30,9 @@ use crate::proxy;
 /// Each client and node connection uses one file descriptor. The cap keeps the descriptor table
 /// small if the system's hard limit is unlimited.
 const MAX_OPEN_FILES: u64 = 1 << 20;
+
+const UNOPTIMIZED_NOTICE: &str =
+    "this build is unoptimized; use `make install` for production and benchmarks";
 
 /// A configured proxy process with logging initialised, ready to serve.
 pub(super) struct ProxyProcess {
@@ -80,6 +84,9 @@ impl ProxyProcess {
         let signals =
             [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
         let (config, extra) = (self.config.clone(), self.layers.extra());
+        if !IS_OPTIMIZED {
+            info!("{UNOPTIMIZED_NOTICE}");
+        }
         if let Some(warning) = self.layers.max_hold_warning() {
             warn!("{warning}");
         }
@@ -203,6 +210,10 @@ fn print_next_steps((grpc, http): (SocketAddr, SocketAddr), config: &Config) {
     let mut summary = format!("try: redlockd acquire orders/42 --ttl 10s --server http://{grpc}");
     if config.faces.page {
         summary += &format!("\nstatus page: http://{http}/");
+    }
+    // The default log level of `dev` hides the same notice in the log.
+    if !IS_OPTIMIZED {
+        summary += &format!("\nnote: {UNOPTIMIZED_NOTICE}");
     }
     log_write_error(output::lines(&summary));
 }

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use redlockd::client::{Client, Released};
-use serde::Deserialize;
+use serde_derive::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::oneshot;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use clap::Args;
-use serde::Deserialize;
+use serde_derive::Deserialize;
 
 use crate::Error;
 use crate::report::html;

@@ -41,13 +41,24 @@ pub fn markdown(head: &[&str], rows: &[Vec<String>]) -> String {
     line(&head) + &line(&rule.collect()) + &rows.iter().map(line).collect::<String>()
 }
 
-const DEBUG_BUILD_WARNING: &str = "These results are not meaningful, because the load generator is \
-    a debug build; rebuild it with --profile dist\n";
+/// Returns a warning line that names the unoptimized programs, or `None` if there are none.
+pub fn build_warning(optimized_generator: bool, unoptimized_proxy: bool) -> Option<String> {
+    let programs = match (optimized_generator, unoptimized_proxy) {
+        (true, false) => return None,
+        (true, true) => "the proxy is",
+        (false, false) => "the load generator is",
+        (false, true) => "the load generator and the proxy are",
+    };
+    Some(format!(
+        "These results are not meaningful, because {programs} unoptimized; use `make install` or \
+         --profile dist\n"
+    ))
+}
 
 /// Formats all results of a run as text, starting with the performance goals.
 pub fn text(results: &BenchResults) -> String {
     let parts = [
-        if results.run.optimized { String::new() } else { DEBUG_BUILD_WARNING.to_owned() },
+        build_warning(results.run.optimized, results.run.unoptimized_proxy).unwrap_or_default(),
         results
             .run
             .ended_early

@@ -314,6 +314,16 @@ impl BenchServers {
         Ok(())
     }
 
+    /// Returns whether any proxy reports an unoptimized build.
+    pub async fn has_unoptimized_proxy(&self) -> Result<bool, Error> {
+        for proxy in self.proxies() {
+            if proxy::is_unoptimized(&proxy).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the process IDs of the first `count` lock nodes for fault injection. Fails if the
     /// nodes are external or there are too few.
     pub fn node_pids(&self, count: usize) -> Result<Vec<Pid>, Error> {

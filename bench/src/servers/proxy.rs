@@ -142,6 +142,13 @@ pub async fn nodes_up(url: &str) -> Option<(usize, usize)> {
     Some((nodes.iter().filter(|node| node.state() == NodeState::Up).count(), nodes.len()))
 }
 
+/// Returns whether the proxy at `url` reports an unoptimized build.
+pub async fn is_unoptimized(url: &str) -> Result<bool, Error> {
+    let mut caller = H2Client::connect(url).await?;
+    let response: ListNodesResponse = caller.call(LIST_NODES, ListNodesRequest {}).await?;
+    Ok(response.unoptimized_build)
+}
+
 fn describe_nodes(nodes: &ListNodesResponse) -> String {
     let descriptions =
         nodes.nodes.iter().map(|node| format!("{} {:?} {}", node.node, node.state(), node.detail));

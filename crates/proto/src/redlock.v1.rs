@@ -3345,6 +3345,9 @@ pub struct ListNodesResponse {
     /// Routing table from name prefixes to groups. Empty if the group `default` serves all names.
     #[prost(message, repeated, tag = "5")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
+    /// Whether the proxy was built without optimization, which makes benchmarks of it meaningless.
+    #[prost(bool, tag = "8")]
+    pub unoptimized_build: bool,
 }
 /// Status of one Redis server.
 #[derive(Clone, PartialEq, ::prost::Message)]

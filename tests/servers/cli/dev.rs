@@ -183,7 +183,20 @@ async fn first_start_prints_a_summary_and_logs_nothing_unless_asked() {
     assert_eq!(log_until_ready(&[]), "");
     let log = log_until_ready(&["--log-level", "info"]);
     assert_contains(&log, &["INFO", "node can vote"]);
+    assert_eq!(log.contains("this build is unoptimized"), env!("BUILD_OPT_LEVEL") == "0", "{log}");
     assert!(!log.contains("WARN") && !log.contains("ERROR"), "{log}");
+}
+
+#[test]
+fn the_summary_reports_an_unoptimized_build() {
+    let temporary = tempfile::tempdir().unwrap();
+    let mut command = dev(temporary.path());
+    let mut process = Process::spawn(command.args(["--nodes", "1"]).stdout(Stdio::piped()));
+    let mut lines = BufReader::new(process.stdout()).lines().map(Result::unwrap);
+    lines.find(|line| line.starts_with("status page: ")).expect("the summary");
+    process.signal(Signal::SIGTERM);
+    let has_notice = lines.any(|line| line.contains("this build is unoptimized"));
+    assert_eq!(has_notice, env!("BUILD_OPT_LEVEL") == "0");
 }
 
 #[tokio::test]

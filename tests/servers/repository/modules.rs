@@ -6,6 +6,7 @@ use super::*;
 type DependencyRules = &'static [(&'static str, &'static [&'static str])];
 
 const SERVER_RULES: DependencyRules = &[
+    ("build_profile", &[]),
     ("git_commit", &[]),
     ("dev", &[]),
     ("test_env", &[]),
@@ -14,10 +15,10 @@ const SERVER_RULES: DependencyRules = &[
     ("admission", &[]),
     ("access", &["admission", "telemetry"]),
     ("session", &["access", "admission"]),
-    ("api", &["access", "admission", "config", "proto", "session", "telemetry"]),
+    ("api", &["access", "admission", "build_profile", "config", "proto", "session", "telemetry"]),
     ("server", &["access", "admission", "api", "proto", "session", "telemetry"]),
     ("proxy", &["access", "admission", "api", "config", "proto", "server", "telemetry"]),
-    ("commands", &["access", "config", "dev", "proxy"]),
+    ("commands", &["access", "build_profile", "config", "dev", "proxy"]),
 ];
 
 const CLUSTER_RULES: DependencyRules = &[

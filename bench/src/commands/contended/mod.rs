@@ -23,6 +23,7 @@ use clap::{Args, ValueEnum, value_parser};
 use crate::Error;
 use crate::commands::arguments::{MAX_THREADS, parse_window_length};
 use crate::driver::contenders::{ContentionStats, LockContenders};
+use crate::report::text::build_warning;
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
 use crate::servers::{BenchServers, ServersArgs};
 use crate::targets::client::LockClient;
@@ -106,6 +107,7 @@ impl ContendedArgs {
 /// Must be called from the main thread, because it starts server processes.
 pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<u64, Error> {
     servers.wait_until_ready().await?;
+    let warning = build_warning(!cfg!(debug_assertions), servers.has_unoptimized_proxy().await?);
     let mut bench = ContentionRunner {
         servers,
         window: args.window(),
@@ -131,7 +133,7 @@ pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<u64, Er
     if args.parts.contains(&ContentionTest::Kinds) {
         lock_types::measure(&mut bench).await?;
     }
-    print!("{}", bench.report.text());
+    print!("{}{}", warning.unwrap_or_default(), bench.report.text());
     Ok(bench.report.failures)
 }
 

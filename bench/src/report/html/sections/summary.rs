@@ -7,6 +7,7 @@ use super::super::numbers::{
     format_duration, format_integer, format_significant, format_timestamp,
 };
 use super::heading;
+use crate::report::text::build_warning;
 
 /// The maximum number of safety violations listed in the report.
 const MAX_VIOLATIONS_SHOWN: usize = 20;
@@ -27,13 +28,8 @@ impl HtmlReport<'_> {
                 line.text(format_args!("; {} cores, {}", machine.cores, machine.cpu_model));
             }
         });
-        if !run.optimized {
-            page.tag("div", &[("class", &"verdict bad")], |warning| {
-                warning.text(
-                    "These results are not meaningful, because the load generator was built \
-                     without optimization.",
-                );
-            });
+        if let Some(warning) = build_warning(run.optimized, run.unoptimized_proxy) {
+            page.leaf("div", &[("class", &"verdict bad")], warning.trim_end());
         }
         if let Some(reason) = &run.ended_early {
             page.leaf(
