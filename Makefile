@@ -1,9 +1,16 @@
 # `make run` and `make test` work on a fresh Debian machine with Rust, gcc, make and Python 3. `make
-# help` lists all targets.
+# help` lists the main targets.
 
 CARGO ?= cargo
 # --workspace selects the same dependency features for every target, so cargo reuses their builds.
 CARGO_TEST = $(CARGO) test --locked --workspace
+# Builds binaries with the dependency features of the tests. --benches selects no further target,
+# but makes cargo include the dev-dependencies when it resolves features.
+CARGO_BUILD = $(CARGO) build --locked --workspace --benches
+# The long checks use optimized builds. TEST_PROFILE=dev reuses the build of `make test` instead.
+LONG_TEST = $(CARGO_TEST) --profile $(or $(TEST_PROFILE),prove)
+# One build serves the simulation and the mutation tests. A mutant is off until a test enables it.
+SIM_TEST = $(CARGO) test --locked --profile $(or $(TEST_PROFILE),sim) --package redlockd-sim --features mutants
 PYTHON ?= python3
 VENV := target/venv
 # Cargo's output directory.
@@ -15,13 +22,25 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-all test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help help-all run proto test test-all test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
-Run and test
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
-  test             Test the server and the Rust client; installs only Redis and curl
-  test-all         Also test the other clients, and everything that needs more programs
+  test             Run the tests to pass before a commit; installs only Redis and curl
+  test-all         Also run the slow tests and those of all clients; installs their toolchains
+  lint             Run rustfmt, clippy, rustdoc and the Python linters
+  proto            Regenerate crates/proto after a change in proto/
+  install          Build with optimization, and install redlockd and redlockd-bench
+  deb              Build target/deb/redlockd_VERSION_ARCHITECTURE.deb
+  bench            Run the benchmark suite (10 minutes); report in target/bench
+  clean            Remove the build output
+  help-all         Also list the long checks, the benchmarks and the packaging targets
+endef
+
+define MORE_HELP
+
+Test one part
+  test-sim         Run ten times the simulations of `make test`, with an optimized build
   test-alerts      Test the Prometheus alert rules
   test-clients     Lint, type-check and test each client in clients/
   test-matrix      Compare the simulated node with Redis 6.2 to 8.8 and Valkey 9.1
@@ -34,18 +53,14 @@ Run and test
   test-production  Run docs/production.md as written, on real servers
 
 Develop
-  lint             Run rustfmt, clippy, rustdoc and lint-tools
   lint-tools       Lint and type-check the Python code in tools/
-  proto            Regenerate crates/proto after a change in proto/
   record-api       Record the public Rust API of COMMIT=.. in tests/compatibility/api
   mutants          Check that the simulation detects each deliberate protocol bug
   micro            Compare the acquire path's instruction counts with the stored ones
   micro-renew      Store the current instruction counts
 
 Package
-  install          Build with the dist profile and install redlockd and redlockd-bench
   dist             Build the release binaries in target/pgo, with profile-guided optimization (PGO=no)
-  deb              Build target/deb/redlockd_VERSION_ARCHITECTURE.deb
   static           Build a statically linked target/static/redlockd
   auditable        Build a binary that embeds its dependency list, for cargo audit bin
   sbom             Write a CycloneDX bill of materials to target/sbom
@@ -59,7 +74,7 @@ Long checks
   prove-restarts   Check exclusion over 500 restarts of nodes without persistence
   prove-replace    Replace every node with an empty server under load (ROLLS=3)
   prove-rolling    Restart proxies and nodes one at a time under load (ROLLS=5)
-  prove-upgrade    Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d')
+  prove-upgrade    Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74')
   prove-failover   Check that 1,000 leases survive the failure of their proxy
   prove-run        Check that `redlockd run` stops its command before the lease expires
   prove-jobs       Fire a job in three regions while nodes and proxies restart (PERIODS=1000)
@@ -72,7 +87,6 @@ Long checks
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
 
 Measure
-  bench            Run the benchmark suite (10 minutes); report in target/bench
   bench-clients    Compare each client library with its language's Redlock library (7 minutes)
   bench-chart      Redraw docs/performance.svg from the results of bench and bench-clients
   bench-long       Run the large-scale benchmarks (20 minutes)
@@ -90,45 +104,54 @@ help: export HELP_TEXT = $(HELP)
 help:
 	@printf '%s\n' "$$HELP_TEXT"
 
+help-all: export MORE_HELP_TEXT = $(MORE_HELP)
+help-all: help
+	@printf '%s\n' "$$MORE_HELP_TEXT"
+
 .PHONY: need-redis
 need-redis:
 	@tools/need redis-server=redis-server
 
 run: need-redis
-	$(CARGO) build --release --locked
-	$(TARGET)/release/redlockd dev $(ARGS)
+	$(CARGO_BUILD) --bin redlockd
+	$(TARGET)/debug/redlockd dev $(ARGS)
 
-# The tests that only `test-all` runs, because they need etcd, PostgreSQL, Prometheus, a load balancer
-# or packages from PyPI.
-NEED_MORE_PROGRAMS := default_targets_are_compared examples::fencing:: monitoring::dashboard:: works_behind_ \
-  api::interop:: python_client_authenticates
-SKIP := $(addprefix --skip ,$(NEED_MORE_PROGRAMS))
+# The test binaries of `make test`. Only `make test-all` builds the others.
+QUICK_BINARIES := --lib --test paused --test servers --test sim
+# The tests that need etcd, PostgreSQL, Prometheus or packages from PyPI.
+NEED_MORE_PROGRAMS := examples::fencing:: monitoring::dashboard:: api::interop:: python_client_authenticates
+# The tests that keep the processor busy: load, random faults and the example programs.
+SLOW := faults:: examples:: noisy_neighbour:: resource_limits:: mass_loss:: access::overhead:: status_page_load:: \
+  node_failures::tokens:: node_operations::random:: cancelled_waiters_leak pipelined_requests_with_unread \
+  no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait
 
 test test-all: export RUST_TEST_THREADS = $(TEST_THREADS)
 
-# A plain `cargo test` omits the `clients` binary.
-test: target/servers/default
+test:
 	@tools/need curl=curl redis-server=redis-server
-	$(CARGO_TEST) -- $(SKIP)
-	$(CARGO_TEST) --test clients -- rust:: $(SKIP)
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(addprefix --skip ,$(NEED_MORE_PROGRAMS) $(SLOW))
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
-test-all: test $(VENV)/ready test-alerts
+test-all: target/servers/default test $(VENV)/ready test-alerts
 	@tools/need etcd=etcd-server
 	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
 	@$(NEED_CLIENTS)
-	$(CARGO_TEST) --tests -- $(NEED_MORE_PROGRAMS)
-	$(CARGO_TEST) --test clients -- python:: node:: go:: java:: $(NEED_MORE_PROGRAMS)
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW)
+	$(CARGO_TEST) --bins --test api --test clients --test load --test topologies
+	$(CARGO_TEST) --doc
+	$(GENERATED_TEST)
 	$(MAKE) test-clients
+
+test-sim:
+	SIM_SCALE=10 $(SIM_TEST) -- $(ARGS)
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
 NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
   nginx=nginx node=nodejs npm=npm php=php-cli ruby=ruby
 
-# Reuses the proxy binary that the tests have built.
 test-clients: $(VENV)/ready
 	@$(NEED_CLIENTS) redis-server=redis-server
-	$(CARGO_TEST) --test servers --no-run
+	$(CARGO_BUILD) --bin redlockd
 	@for check in clients/*/check bench/clients/check; do \
 	  echo "$$check"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(TARGET))/debug/redlockd $$check || exit 1; \
 	done
@@ -141,7 +164,7 @@ prove-balancers:
 
 prove-frameworks: $(VENV)/ready
 	@$(NEED_CLIENTS) redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	@for run in tests/external/frameworks/*/run; do \
 	  echo "$$run"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(BUILT))/redlockd $$run || exit 1; \
 	done
@@ -178,12 +201,12 @@ $(VENV)/ready: tests/requirements.txt
 	touch $@
 
 test-compose:
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	tests/deployment/compose/run $(BUILT)/redlockd
 
 test-production:
 	@tools/need openssl=openssl redis-server=redis-server redis-cli=redis-tools
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	tests/deployment/production/run $(BUILT)/redlockd
 
 # The earlier name of `test-systemd`.
@@ -191,12 +214,12 @@ test-unit: test-systemd
 
 test-systemd:
 	@tools/need openssl=openssl redis-server=redis-server scmp_sys_resolver=seccomp systemd-analyze=systemd
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	tests/deployment/systemd/run $(BUILT)/redlockd
 
 test-kubernetes: $(VENV)/ready target/kustomize/ready
 	@tools/need openssl=openssl redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	PATH="$$PATH:$(CURDIR)/target/kustomize/bin" $(VENV)/bin/python tests/deployment/kubernetes/run $(BUILT)/redlockd
 
 # Debian does not package kustomize.
@@ -209,25 +232,27 @@ target/kustomize/ready:
 
 test-connect:
 	@tools/need go=golang-go node=nodejs npm=npm redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	tests/external/connect/run $(BUILT)/redlockd
 
 test-page:
 	@tools/need chromium=chromium nginx=nginx redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	$(PYTHON) tests/external/browser/run $(BUILT)/redlockd
 
 # Builds the package as `make deb` does, from a binary that is faster to compile.
 test-packages:
 	@tools/need curl=curl dh=debhelper mmdebstrap=mmdebstrap redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd --bin redlockd-bench
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	rm -rf target/deb/test
 	tools/deb $(BUILT)/redlockd target/deb/test
 	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
-# Regenerates `crates/proto` from the protobuf schema.
+# Compares `crates/proto` with the code generated from the protobuf schema. WRITE=1 replaces it.
+GENERATED_TEST = $(CARGO_TEST) --features redlock-proto/regenerate --test generated
+
 proto:
-	WRITE=1 $(CARGO_TEST) --test generated
+	WRITE=1 $(GENERATED_TEST)
 
 record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
@@ -239,7 +264,7 @@ lint-tools: $(VENV)/ready
 
 lint: lint-tools
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --locked --workspace --all-targets --test clients -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-features --all-targets --test clients -- -D warnings
 	$(CARGO) clippy --locked --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
@@ -349,7 +374,7 @@ contended: bench-build
 	$(BENCH) contended $(ARGS)
 
 # $(call prove,FILTER,VARIABLES,OPTIONS) runs the tests on real servers that FILTER selects.
-prove = $(strip $(2) $(CARGO_TEST) --test servers $(1) -- --nocapture $(3))
+prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(3))
 
 $(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis
 
@@ -372,22 +397,22 @@ prove-restarts:
 	$(call prove,restarts::resync,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
 	$(call prove,restarts::resync,RESTARTS=5 LOCKS=1000000)
 	$(call prove,restarts::a_majority,RESTARTS=100)
-	RESTARTS=100 MUTANT=quarantine-ignored $(CARGO_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
+	RESTARTS=100 MUTANT=quarantine-ignored $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
 
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
 # checks that both versions serve each other's leases, and compares their Redis command counts.
-prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d)
+prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74)
 prove-upgrade:
 	@set -e; for from in $(FROM); do \
 	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \
 	  echo "== upgrade from $$commit"; \
 	  $(MAKE) --no-print-directory target/upgrade/$$commit/redlockd; \
 	  ROLLS=1 OLD_COMMIT=$$commit OLD=$(CURDIR)/target/upgrade/$$commit/redlockd \
-	    $(CARGO_TEST) --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types; \
+	    $(LONG_TEST) --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types; \
 	done
 
-# Builds each commit once. The profile settings and the example select the same options and
-# features for dependencies as the tests do, so that cargo can reuse them.
+# Builds each commit once. All commits use the same options and, through the example, the same
+# dependency features, so that cargo can reuse the dependencies.
 target/upgrade/%/redlockd:
 	CARGO="$(CARGO)" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_LTO=off \
 	  tools/cargo-at $* $(@D) build --locked --workspace --bin redlockd --example leader
@@ -405,7 +430,7 @@ prove-access:
 
 # Measures a release build. PROFILE=dist selects the packaged build.
 prove-page:
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	$(call prove,monitoring::status_page_load,PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) \
 	  PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd)
 
@@ -413,20 +438,20 @@ prove-page:
 prove-cluster: need-redis target/servers/ready
 	@for server in redis-server $(CURDIR)/target/servers/{redis-8.8/bin/redis,valkey-9.1/bin/valkey}-server; do \
 	  echo "== $$server"; \
-	  TOPOLOGY_SERVER=$$server RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO_TEST) --test topologies || exit 1; \
+	  TOPOLOGY_SERVER=$$server RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test topologies || exit 1; \
 	done
-	$(CARGO_TEST) --features redlockd/mutants --test topologies mutants -- --ignored --nocapture
-	DURATION=$(DURATION) $(CARGO_TEST) --test topologies soak -- --nocapture
+	$(LONG_TEST) --features redlockd/mutants --test topologies mutants -- --ignored --nocapture
+	DURATION=$(DURATION) $(LONG_TEST) --test topologies soak -- --nocapture
 
 prove-sim:
-	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO_TEST) --test sim -- --nocapture
+	SIM_SCALE=10 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(SIM_TEST) -- --nocapture
 
 prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(CARGO_TEST) --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
+	SWEEP="$(or $(SWEEP),all)" $(SIM_TEST) -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
 
 # Prints only the results.
 mutants:
-	@$(CARGO_TEST) --features redlockd/mutants --test sim mutants -- --ignored --nocapture \
+	@$(SIM_TEST) mutants -- --ignored --nocapture \
 	  | grep --line-buffered -E '^(caught|SURVIVED|[0-9]+/[0-9]+ caught)'
 
 FUZZ ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))
@@ -452,21 +477,20 @@ tests/fuzz/Cargo.lock: Cargo.lock
 # The build profile for `micro` and the `test-*` targets. PROFILE=dev reuses the build of `make
 # test`.
 PROFILE ?= release
-AS := $(if $(filter dev,$(PROFILE)),--tests,--profile $(PROFILE))
 BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 
 # Instruction counts do not depend on machine load, so they show regressions that timings would
 # hide.
 micro micro-renew:
 	@tools/need valgrind=valgrind
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd-micro
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd-micro
 	$(BUILT)/redlockd-micro $(if $(filter micro,$@),check,renew)
 
 micro-bench:
-	$(CARGO) bench --locked --package redlockd-micro -- $(ARGS)
+	$(CARGO) bench --locked --package redlockd-micro --features timings -- $(ARGS)
 
 soak: need-redis
-	DURATION=$(DURATION) $(CARGO_TEST) --test servers faults::random::run:: -- --nocapture --test-threads 1
+	DURATION=$(DURATION) $(LONG_TEST) --test servers faults::random::run:: -- --nocapture --test-threads 1
 
 clean:
 	$(CARGO) clean

@@ -2,7 +2,8 @@
 //!
 //! The real coordinator, operation queues and links run against in-memory servers on a paused
 //! clock. A seed determines the whole run. `SIM_SEED=n` replays one seed and prints its history,
-//! `SIM_SEEDS=n` sets the number of seeds, and `SIM_FIRST=n` sets the first seed.
+//! `SIM_SEEDS=n` sets the number of seeds, and `SIM_FIRST=n` sets the first seed. `SIM_SCALE=n`
+//! multiplies the default number of runs.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../support/fake_redis/mod.rs"]
@@ -29,6 +30,7 @@ mod partial;
 mod random_runs;
 mod reconfiguration;
 mod run;
+mod scale;
 mod scenarios;
 mod scripted;
 mod sweep;

@@ -10,9 +10,10 @@ use crate::faults::SevereFault;
 use crate::oracle::history::{History, ObservedEventKind, RunTotals};
 use crate::oracle::{Assumptions, Violation, overlaps, stale_writes_accepted};
 use crate::run::{self, RunResult};
+use crate::scale::scale;
 
-/// The number of seeds to run if `SIM_SEEDS` is unset. `make prove-sim` runs many more.
-const DEFAULT_SEEDS: u64 = 100;
+/// The number of seeds at scale 1, if `SIM_SEEDS` is unset.
+const DEFAULT_SEEDS: u64 = 10;
 
 /// The number of baseline runs for each run with a given severe fault.
 const SEVERE_FAULT_DIVISOR: u64 = 10;
@@ -248,7 +249,7 @@ impl RunStatistics {
 }
 
 fn wanted_seeds() -> u64 {
-    env_number("SIM_SEEDS").unwrap_or(DEFAULT_SEEDS)
+    env_number("SIM_SEEDS").unwrap_or(DEFAULT_SEEDS * scale())
 }
 
 #[test]

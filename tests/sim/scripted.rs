@@ -111,7 +111,9 @@ pub fn first_failure_of(name: &str, seeds: u64) -> Option<(u64, &'static str, St
 /// prints its history. With `SIM_SEEDS=100` instead, it runs that scenario with that many seeds.
 #[test]
 fn every_scripted_scenario_passes() {
-    let Ok(name) = std::env::var("SIM_STORY") else { return assert_eq!(first_failure(10), None) };
+    let Ok(name) = std::env::var("SIM_STORY") else {
+        return assert_eq!(first_failure(crate::scale::scale()), None);
+    };
     let scenario = all()
         .into_iter()
         .find(|scenario| scenario.name == name)

@@ -37,7 +37,7 @@ pub fn servers() -> Vec<ServerVersion> {
     let others = SERVERS.iter().filter(|(.., always)| all || *always);
     let others =
         others.map(|(name, program, _)| ServerVersion { name, program: folder.join(program) });
-    // Skip missing servers. `make test` reports them if `micromamba` is not installed.
+    // Skip missing servers. `make test-all` reports them if `micromamba` is not installed.
     let is_there = |server: &ServerVersion| {
         assert!(
             !all || server.program.exists(),

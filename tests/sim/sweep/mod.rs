@@ -22,12 +22,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::oracle::Violation;
+use crate::scale::{FULL_SCALE, scale};
 use case::{Case, Kind, Operation};
 use enumerate::all_cases;
 use execute::execute;
 use probes::Report;
 
-/// The default slice includes about one in this many cases.
+/// At full scale, the default slice includes about one in this many cases.
 const SLICE_DIVISOR: u64 = 23;
 
 /// Responses that the slice and the full sweep must contain, each with its minimum percentage of
@@ -53,9 +54,14 @@ fn seed_of(case: &impl Display) -> u64 {
     crc32fast::hash(case.to_string().as_bytes()).into()
 }
 
+/// Selects about one in `divisor` cases at full scale, and proportionally fewer below it.
+fn is_sampled(case: &impl Display, divisor: u64) -> bool {
+    seed_of(case).is_multiple_of((divisor * FULL_SCALE).div_ceil(scale()))
+}
+
 fn is_in_slice(case: &Case) -> bool {
-    (case.kind == Kind::Exclusive && case.operation == Operation::None)
-        || seed_of(case).is_multiple_of(SLICE_DIVISOR)
+    let is_basic = case.kind == Kind::Exclusive && case.operation == Operation::None;
+    is_sampled(case, if is_basic { 1 } else { SLICE_DIVISOR })
 }
 
 /// Runs cases on all cores until `should_stop` accepts a report. Returns the reports in order.
@@ -100,7 +106,7 @@ fn run_selected<C: Copy + Display + Send + Sync + RefUnwindSafe>(
 ) -> (usize, usize) {
     let filter = std::env::var("SWEEP").unwrap_or_default();
     let mut cases = matching_cases(if filter == "all" { "" } else { &filter });
-    cases.retain(|case| !filter.is_empty() || seed_of(case).is_multiple_of(slice_divisor));
+    cases.retain(|case| !filter.is_empty() || is_sampled(case, slice_divisor));
     let reports = run_cases(&cases, execute, |_| false);
     let count = reports.iter().filter(|(_, report)| report.responses.contains(&response)).count();
     let failed = Vec::from_iter(
