@@ -40,7 +40,7 @@ endef
 define MORE_HELP
 
 Test one part
-  test-sim         Run ten times the simulations of `make test`, with an optimized build
+  test-sim         Run the simulations of which `make test` runs a sample, with an optimized build
   test-alerts      Test the Prometheus alert rules
   test-clients     Lint, type-check and test each client in clients/
   test-matrix      Compare the simulated node with Redis 6.2 to 8.8 and Valkey 9.1
@@ -123,7 +123,8 @@ NEED_MORE_PROGRAMS := examples::fencing:: monitoring::dashboard:: api::interop::
 # The tests that keep the processor busy: load, random faults and the example programs.
 SLOW := faults:: examples:: noisy_neighbour:: resource_limits:: mass_loss:: access::overhead:: status_page_load:: \
   node_failures::tokens:: node_operations::random:: cancelled_waiters_leak pipelined_requests_with_unread \
-  no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait
+  no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait \
+  a_scan_returns_all_stable_keys a_proxy_that_stops_terminates
 
 test test-all: export RUST_TEST_THREADS = $(TEST_THREADS)
 
@@ -143,7 +144,7 @@ test-all: target/servers/default test $(VENV)/ready test-alerts
 	$(MAKE) test-clients
 
 test-sim:
-	SIM_SCALE=10 $(SIM_TEST) -- $(ARGS)
+	SIM_PERCENT=100 $(SIM_TEST) -- $(ARGS)
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
 NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
@@ -444,7 +445,7 @@ prove-cluster: need-redis target/servers/ready
 	DURATION=$(DURATION) $(LONG_TEST) --test topologies soak -- --nocapture
 
 prove-sim:
-	SIM_SCALE=10 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(SIM_TEST) -- --nocapture
+	SIM_PERCENT=100 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(SIM_TEST) -- --nocapture
 
 prove-sweep:
 	SWEEP="$(or $(SWEEP),all)" $(SIM_TEST) -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture

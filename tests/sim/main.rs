@@ -2,8 +2,8 @@
 //!
 //! The real coordinator, operation queues and links run against in-memory servers on a paused
 //! clock. A seed determines the whole run. `SIM_SEED=n` replays one seed and prints its history,
-//! `SIM_SEEDS=n` sets the number of seeds, and `SIM_FIRST=n` sets the first seed. `SIM_SCALE=n`
-//! multiplies the default number of runs.
+//! `SIM_SEEDS=n` sets the number of seeds, and `SIM_FIRST=n` sets the first seed. `SIM_PERCENT=100`
+//! runs all default seeds and cases instead of a sample.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../support/fake_redis/mod.rs"]
@@ -30,7 +30,7 @@ mod partial;
 mod random_runs;
 mod reconfiguration;
 mod run;
-mod scale;
+mod sample_size;
 mod scenarios;
 mod scripted;
 mod sweep;

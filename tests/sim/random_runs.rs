@@ -10,10 +10,10 @@ use crate::faults::SevereFault;
 use crate::oracle::history::{History, ObservedEventKind, RunTotals};
 use crate::oracle::{Assumptions, Violation, overlaps, stale_writes_accepted};
 use crate::run::{self, RunResult};
-use crate::scale::scale;
+use crate::sample_size::sample_of;
 
-/// The number of seeds at scale 1, if `SIM_SEEDS` is unset.
-const DEFAULT_SEEDS: u64 = 10;
+/// The number of seeds to run if `SIM_SEEDS` is unset. `make prove-sim` runs many more.
+const DEFAULT_SEEDS: u64 = 100;
 
 /// The number of baseline runs for each run with a given severe fault.
 const SEVERE_FAULT_DIVISOR: u64 = 10;
@@ -249,7 +249,7 @@ impl RunStatistics {
 }
 
 fn wanted_seeds() -> u64 {
-    env_number("SIM_SEEDS").unwrap_or(DEFAULT_SEEDS * scale())
+    env_number("SIM_SEEDS").unwrap_or(sample_of(DEFAULT_SEEDS))
 }
 
 #[test]
@@ -363,7 +363,7 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
 #[test]
 fn a_seed_always_produces_the_same_history() {
     let hashes = || -> Vec<String> {
-        (1..=5)
+        (1..=1 + sample_of(4))
             .map(|seed| {
                 run::random(seed, COUNTER_KINDS[seed as usize % 2], None, false).history.hash()
             })

@@ -13,12 +13,13 @@ use redlockd_engine::membership::FencingCounterKind;
 use crate::oracle::Assumptions;
 use crate::oracle::history::{History, RunTime};
 use crate::run::{settle, simulate};
+use crate::sample_size::sample_of;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::operator::revoke;
 use crate::world::{World, WorldConfig};
 
 const NAME: &str = "orders/42";
-const SEEDS: std::ops::RangeInclusive<u64> = 1..=25;
+const SEEDS: u64 = 25;
 const SIZE: WorldConfig =
     WorldConfig { nodes: 5, node_timeout: Duration::from_millis(50), ..crate::scripted::SIZE };
 
@@ -29,8 +30,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// violation.
 fn run_scenario<F: Future<Output = ()>>(scenario: impl Fn(Arc<World>) -> F) -> Vec<History> {
     let both = [FencingCounterKind::Designated, FencingCounterKind::Quorum];
-    let histories =
-        SEEDS.flat_map(|seed| both.map(|counter| (seed, counter))).map(|(seed, counter)| {
+    let histories = (1..=sample_of(SEEDS))
+        .flat_map(|seed| both.map(|counter| (seed, counter)))
+        .map(|(seed, counter)| {
             let (scenario, size) = (&scenario, WorldConfig { counter, ..SIZE });
             let judged = simulate(seed, size, Assumptions::Hold, false, |world| async move {
                 // Wait until every proxy has connected.
@@ -251,7 +253,7 @@ fn a_minimum_hold_delays_the_next_grant() {
 /// overlaps.
 #[test]
 fn an_immediate_revocation_allows_two_holders() {
-    for seed in SEEDS {
+    for seed in 1..=sample_of(SEEDS) {
         let judged = simulate(seed, SIZE, Assumptions::Hold, false, |world| async move {
             world.shared.sleep(seconds(1)).await;
             let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));

@@ -16,6 +16,7 @@ use crate::oracle::history::{RecoveryCheck, RunTime};
 use crate::oracle::{Assumptions, Violation};
 use crate::random_runs::env_number;
 use crate::run::simulate;
+use crate::sample_size::sample_of;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
@@ -112,7 +113,7 @@ pub fn first_failure_of(name: &str, seeds: u64) -> Option<(u64, &'static str, St
 #[test]
 fn every_scripted_scenario_passes() {
     let Ok(name) = std::env::var("SIM_STORY") else {
-        return assert_eq!(first_failure(crate::scale::scale()), None);
+        return assert_eq!(first_failure(sample_of(10)), None);
     };
     let scenario = all()
         .into_iter()

@@ -170,5 +170,9 @@ fn guarantees_hold_after_a_crash_at_every_step() {
         run_selected(matching_cases, execute, SLICE_DIVISOR, ("Change", "interrupted"));
     let is_filtered =
         std::env::var("SWEEP").is_ok_and(|filter| !matches!(filter.as_str(), "" | "all"));
-    assert!(is_filtered || interrupted * 3 > cases, "too few changes were interrupted");
+    // A small sample need not be representative.
+    assert!(
+        is_filtered || cases < 20 || interrupted * 3 > cases,
+        "too few changes were interrupted"
+    );
 }

@@ -22,13 +22,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::oracle::Violation;
-use crate::scale::{FULL_SCALE, scale};
+use crate::sample_size::percent;
 use case::{Case, Kind, Operation};
 use enumerate::all_cases;
 use execute::execute;
 use probes::Report;
 
-/// At full scale, the default slice includes about one in this many cases.
+/// With `SIM_PERCENT=100`, the default slice includes about one in this many cases.
 const SLICE_DIVISOR: u64 = 23;
 
 /// Responses that the slice and the full sweep must contain, each with its minimum percentage of
@@ -54,9 +54,9 @@ fn seed_of(case: &impl Display) -> u64 {
     crc32fast::hash(case.to_string().as_bytes()).into()
 }
 
-/// Selects about one in `divisor` cases at full scale, and proportionally fewer below it.
+/// Selects about one in `divisor` cases, or fewer according to `SIM_PERCENT`.
 fn is_sampled(case: &impl Display, divisor: u64) -> bool {
-    seed_of(case).is_multiple_of((divisor * FULL_SCALE).div_ceil(scale()))
+    seed_of(case).is_multiple_of((divisor * 100).div_ceil(percent()))
 }
 
 fn is_in_slice(case: &Case) -> bool {
