@@ -20,6 +20,28 @@ fn every_makefile_filter_selects_a_test() {
     }
 }
 
+/// `make test-all` selects its test binaries by name, so CI would not run a forgotten one.
+#[test]
+fn the_makefile_runs_every_test_binary() {
+    let mut metadata = Command::new(env!("CARGO"));
+    metadata.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).current_dir(root());
+    let metadata: serde_json::Value =
+        serde_json::from_slice(&metadata.output().unwrap().stdout).unwrap();
+    let packages = metadata["packages"].as_array().unwrap();
+    let targets = packages.iter().flat_map(|package| package["targets"].as_array().unwrap());
+    let names: Vec<&str> = targets
+        .filter(|target| target["kind"][0] == "test")
+        .map(|target| target["name"].as_str().unwrap())
+        .collect();
+    assert!(names.len() > 5, "the test checked too little: {names:?}");
+    let mut make = Command::new("make");
+    make.args(["--dry-run", "test-all"]).env_remove("MAKEFLAGS").current_dir(root());
+    let commands = String::from_utf8(make.output().unwrap().stdout).unwrap().replace('\n', " ");
+    for name in names {
+        assert!(commands.contains(&format!("--test {name} ")), "make test-all omits {name}");
+    }
+}
+
 /// A newly booted machine often holds the package manager's lock for automatic updates.
 #[test]
 fn installing_waits_for_a_busy_package_manager() {
