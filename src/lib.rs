@@ -51,6 +51,8 @@ pub mod session;
 pub mod telemetry;
 #[cfg(all(test, feature = "server"))]
 mod test_env;
+#[cfg(feature = "server")]
+mod toml_syntax;
 
 #[doc(hidden)]
 pub use compat::legacy_modules::*;

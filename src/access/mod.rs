@@ -157,12 +157,8 @@ impl AccessPolicy {
     /// Parses an access file. On failure, returns all errors, each with its table and key. Errors
     /// never include a token or its hash.
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
-        let tables: toml::Table = text.parse().map_err(|error: toml::de::Error| {
-            let line = error.span().map_or(0, |span| {
-                text.as_bytes()[..span.start].iter().filter(|byte| **byte == b'\n').count()
-            });
-            vec![format!("line {}: {}", line + 1, error.message())]
-        })?;
+        let tables = crate::toml_syntax::parse(text)
+            .map_err(|error| vec![format!("line {}: {error}", error.line)])?;
         let (mut access, mut errors) = (Self::default(), Vec::new());
         for (name, table) in &tables {
             match table {

@@ -135,8 +135,7 @@ impl Layers {
         let mut out = String::new();
         for (name, group) in &self.groups {
             // Commas and whitespace in a prefix are significant.
-            let prefixes =
-                super::layers::format_list(group.prefixes.iter().map(String::as_str), false);
+            let prefixes = super::layers::format_list(group.prefixes.iter().map(String::as_str));
             out.push_str(&format!("\n[groups.{name}]\nprefixes = {prefixes}\n"));
             // The printed top-level values are explicit, so they would replace a group's own default.
             let effective = self.for_group(group);

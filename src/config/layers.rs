@@ -15,6 +15,7 @@ use redlockd_engine::membership::FencingCounterKind;
 
 use super::keys::{ConfigValueKind, KEYS, Key};
 use super::trace_export::check_endpoint;
+use crate::toml_syntax;
 
 /// The source of a configuration value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -298,7 +299,7 @@ impl Layers {
             out.push_str(&format!(
                 "# {}\n{unset}{name} = {}  # {origin}\n",
                 key.help,
-                as_toml(key.shape, &written)
+                as_toml(key, &written, self)
             ));
         }
         out + &self.print_groups()
@@ -318,17 +319,10 @@ impl Layers {
     }
 }
 
-/// Parses the text of a TOML configuration file.
-///
-/// An error gives the line and column. It never quotes the file, which may contain passwords.
+/// Parses the text of a TOML configuration file. An error gives the line and column.
 fn parse(text: &str) -> Result<toml::Table, String> {
-    text.parse().map_err(|error: toml::de::Error| {
-        let before = &text[..error.span().map_or(0, |span| span.start.min(text.len()))];
-        let (line, begin) =
-            (before.matches('\n').count() + 1, before.rfind('\n').map_or(0, |end| end + 1));
-        let column = before[begin..].chars().count() + 1;
-        format!("line {line}, column {column}: {}", error.message())
-    })
+    toml_syntax::parse(text)
+        .map_err(|error| format!("line {}, column {}: {error}", error.line, error.column))
 }
 
 /// Names of `REDLOCKD_` environment variables that container tooling commonly sets. They are not
@@ -380,37 +374,32 @@ fn suggest_key(path: &str) -> String {
 
 /// Formats the configured value of `key` as TOML, with secrets masked.
 pub(super) fn shown(key: &Key, layers: &Layers) -> String {
-    as_toml(key.shape, &layers.raw_value(key).0)
+    as_toml(key, &layers.raw_value(key).0, layers)
 }
 
-/// Formats a list as a TOML array and masks credentials in every entry. `are_urls` means that the
-/// entries are Redis URLs.
-pub(super) fn format_list<'a>(entries: impl Iterator<Item = &'a str>, are_urls: bool) -> String {
-    let shown = entries.map(|entry| {
-        if are_urls {
-            without_password(entry)
-        } else {
-            text::without_credentials(entry).into_owned()
-        }
-    });
-    format!(
-        "[{}]",
-        shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", ")
-    )
+/// Formats a list as a TOML array and masks credentials in every entry.
+pub(super) fn format_list<'a>(entries: impl Iterator<Item = &'a str>) -> String {
+    toml_array(entries.map(|entry| text::without_credentials(entry).into_owned()))
 }
 
-fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
+fn toml_array(entries: impl Iterator<Item = String>) -> String {
+    let quoted: Vec<String> = entries.map(|entry| toml::Value::from(entry).to_string()).collect();
+    format!("[{}]", quoted.join(", "))
+}
+
+fn as_toml(key: &Key, written: &RawConfigValue, layers: &Layers) -> String {
     let text = written.text();
-    match shape {
+    let table = key.path.split('.').next().unwrap_or_default();
+    let is_set = |name| layers.value(&format!("{table}.{name}")).is_some_and(|it| !it.is_empty());
+    let masked = |url: &str| without_password(url, is_set("password") || is_set("password_file"));
+    match key.shape {
         // Forms such as `TRUE` and `.5` are valid here, but TOML accepts them only as strings.
         ConfigValueKind::Number if text.parse::<toml::Value>().is_ok() => text.into_owned(),
-        ConfigValueKind::List => format_list(written.entries().into_iter(), false),
+        ConfigValueKind::List => format_list(written.entries().into_iter()),
         ConfigValueKind::Urls => {
-            format_list(join_url_entries(written.entries()).iter().map(String::as_str), true)
+            toml_array(join_url_entries(written.entries()).iter().map(|url| masked(url)))
         }
-        ConfigValueKind::Url if !text.is_empty() => {
-            toml::Value::from(without_password(&text)).to_string()
-        }
+        ConfigValueKind::Url if !text.is_empty() => toml::Value::from(masked(&text)).to_string(),
         ConfigValueKind::Secret if !text.is_empty() => "\"***\"".to_owned(),
         ConfigValueKind::Collector if !text.is_empty() && check_endpoint(&text).is_err() => {
             "\"***\"".to_owned()
@@ -420,12 +409,13 @@ fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
 }
 
 /// Masks the password in a URL. An unparsable URL is masked entirely, because any part of it might
-/// be a password.
-fn without_password(url: &str) -> String {
+/// be a password. So is a lone user name, unless another key has its password.
+fn without_password(url: &str, has_password_key: bool) -> String {
     let Ok(nodes) = RedisAddress::parse_nodes(url) else { return "***".to_owned() };
     let formatted = nodes[0].to_string();
-    // The formatted URL has no percent-encoding, which a user name or a socket path can need.
-    let needs_encoding =
-        nodes[0].password.is_none() && RedisAddress::parse_nodes(&formatted) != Ok(nodes);
-    if needs_encoding { url.to_owned() } else { formatted }
+    let has_secret =
+        nodes[0].password.is_some() || (nodes[0].username.is_some() && !has_password_key);
+    // The formatted URL masks a user name and has no percent-encoding, which a socket path can need.
+    let keeps_meaning = RedisAddress::parse_nodes(&formatted) == Ok(nodes);
+    if has_secret || keeps_meaning { formatted } else { url.to_owned() }
 }

@@ -207,6 +207,15 @@ fn no_secret_is_ever_shown() {
     assert!(!format!("{errors:?}{layers:?}").contains("hush"), "{errors:?}");
 }
 
+#[test]
+fn a_lone_user_name_is_printed_only_if_another_key_has_its_password() {
+    let urls = [("nodes.urls", "redis://ann@r1"), ("fencing.url", "redis://hush@f")];
+    let shown = layers(&urls).print();
+    assert!(!shown.contains("ann@") && !shown.contains("hush"), "{shown}");
+    let shown = layers(&[&urls[..], &[("nodes.password_file", "/password")]].concat()).print();
+    assert!(shown.contains("redis://ann@r1") && !shown.contains("hush"), "{shown}");
+}
+
 /// Unparsable input may contain a password anywhere, so errors must not repeat it.
 #[test]
 fn unparsable_values_are_not_echoed() {

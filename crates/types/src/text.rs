@@ -30,12 +30,14 @@ pub fn month_unit_warning(duration: &str) -> Option<String> {
 /// Splits a comma-separated list into trimmed, non-empty entries.
 ///
 /// A comma is not a separator inside the credentials of a URL, or inside the path of a
-/// `redis+unix://` URL.
+/// `redis+unix://` URL. Between two URLs, whitespace or a semicolon is a separator too.
 pub fn entries(list: &str) -> Vec<&str> {
     let mut entries = Vec::new();
     let mut rest = list;
     while !rest.is_empty() {
         let (url, others) = rest.split_at(next_url(rest));
+        let is_followed_by_url = starts_with_url(url) && !others.is_empty();
+        let url = if is_followed_by_url { url.trim_end_matches(is_url_separator) } else { url };
         let host = if url.contains("://") { url.rfind('@').unwrap_or(0) } else { 0 };
         let end = match without_margin(url).starts_with("redis+unix://") {
             true => url
@@ -55,15 +57,31 @@ pub fn entries(list: &str) -> Vec<&str> {
 ///
 /// Returns the length of `list` if no later entry is a URL.
 fn next_url(list: &str) -> usize {
-    let is_url = |entry: &str| {
-        let entry = entry.trim_start();
-        let scheme = entry.find(|character: char| {
-            !character.is_ascii_alphanumeric() && !"+-.".contains(character)
-        });
-        scheme.is_some_and(|end| end > 0 && entry[end..].starts_with("://"))
-    };
-    let mut entry_starts = list.match_indices(',').map(|(comma, _)| comma + 1);
-    entry_starts.find(|begin| is_url(&list[*begin..])).unwrap_or(list.len())
+    let list_start = list.len() - list.trim_start().len();
+    let is_url_list = starts_with_url(list);
+    let separators = list.match_indices(|character| match is_url_list {
+        true => is_url_separator(character),
+        false => character == ',',
+    });
+    let mut entry_starts = separators.map(|(at, separator)| at + separator.len());
+    entry_starts
+        .find(|&start| {
+            // Whitespace is itself a separator in a list of URLs, so it need not be skipped again.
+            let is_padding = is_url_list && list[start..].starts_with(char::is_whitespace);
+            start > list_start && !is_padding && starts_with_url(&list[start..])
+        })
+        .unwrap_or(list.len())
+}
+
+fn is_url_separator(character: char) -> bool {
+    character == ',' || character == ';' || character.is_whitespace()
+}
+
+fn starts_with_url(entry: &str) -> bool {
+    let entry = entry.trim_start();
+    let scheme = entry
+        .find(|character: char| !character.is_ascii_alphanumeric() && !"+-.".contains(character));
+    scheme.is_some_and(|end| end > 0 && entry[end..].starts_with("://"))
 }
 
 /// Reads a UTF-8 file of at most `most` bytes and strips any byte order mark. The error message
@@ -133,6 +151,12 @@ mod tests {
                 "redis://u:a,b@r1,r2:2,rediss://:c,,d@r3",
                 vec!["redis://u:a,b@r1", "r2:2", "rediss://:c,,d@r3"],
             ),
+            (
+                "redis://a:1 redis://b;redis://c\r\n redis://d",
+                vec!["redis://a:1", "redis://b", "redis://c", "redis://d"],
+            ),
+            (" redis+unix:///a b ; redis://:p; w@c", vec!["redis+unix:///a b", "redis://:p; w@c"]),
+            ("a b://c; d", vec!["a b://c; d"]),
             ("r1,r2,http://r3", vec!["r1", "r2", "http://r3"]),
             ("\u{feff}a@b,c", vec!["a@b", "c"]),
         ] {
@@ -183,9 +207,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn url_lists_round_trip(passwords in prop::collection::vec("[a-z,;: ]{0,8}", 1..6)) {
+        fn url_lists_round_trip(
+            passwords in prop::collection::vec("[a-z,;: ]{0,8}", 1..6),
+            separator in "[,; \r\n\t\u{a0}]{1,3}",
+        ) {
             let urls: Vec<String> = passwords.iter().map(|password| format!("redis://u:{password}@r:1")).collect();
-            let list = urls.join(" , ");
+            let list = urls.join(&separator);
             prop_assert_eq!(entries(&list), urls);
         }
 

@@ -239,7 +239,7 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
     proxy.ready().await;
     exercise_all_operations(&proxy).await;
 
-    std::fs::write(file.path(), "wrong\n").unwrap();
+    std::fs::write(file.path(), "hush \n").unwrap();
     let proxy = Proxy::start_unready(&urls, &fence.url(), &flags).await;
     let status = until("the nodes to refuse the password", || async {
         let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
@@ -249,8 +249,43 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
     assert_eq!(status.code(), tonic::Code::Unavailable);
     for node in &nodes {
         let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
-        assert!(line.contains("auth") && !line.contains("wrong\n"), "{line}");
+        assert_contains(line, &["auth", "whitespace"]);
+        assert!(!line.contains("hush"), "{line}");
     }
+}
+
+/// Follows "Rotating a password" in `docs/operations.md`.
+#[tokio::test]
+async fn a_password_rotation_loses_no_lease() {
+    let cluster = Cluster::start(3);
+    let servers = || cluster.nodes.iter().chain([&cluster.fence]);
+    let on_all = |command: &str| {
+        let words: Vec<&str> = command.split(' ').collect();
+        servers().map(|server| server.cli(&words)).collect::<Vec<_>>()
+    };
+    assert_eq!(on_all("ACL SETUSER proxy on >old ~* &* +@all"), ["OK"; 4]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "old\n").unwrap();
+    let path = file.path().to_str().unwrap();
+    let users = ["--nodes-username", "proxy", "--fencing-username", "proxy"];
+    let files = ["--nodes-password-file", path, "--fencing-password-file", path];
+    let proxy = Proxy::start_all_voting(&cluster, &[users, files].concat()).await;
+    let mut client = proxy.client().await;
+    let request = proto::AcquireRequest { ttl: seconds(200), ..request_for("held") };
+    let held = granted(&mut client, request).await;
+
+    assert_eq!(on_all("ACL SETUSER proxy >new"), ["OK"; 4]);
+    std::fs::write(file.path(), "new\n").unwrap();
+    assert_eq!(on_all("ACL SETUSER proxy <old"), ["OK"; 4]);
+    assert!(on_all("CLIENT KILL USER proxy").iter().all(|closed| closed != "0"));
+
+    until("a grant over new connections", || async {
+        client.clone().acquire(request_for("other")).await.ok()
+    })
+    .await;
+    wait_for_voting(&proxy, 3).await;
+    let renewed = renew(&mut client, &held.lock_id, seconds(200)).await;
+    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
 }
 
 #[tokio::test]

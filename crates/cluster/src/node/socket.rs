@@ -163,10 +163,16 @@ impl RedisConnection {
             |out: &mut Vec<u8>| commands.iter().for_each(|words| resp::write_command(out, words));
         let answers = self.exchange(commands.len(), write).await?;
         match answers.into_iter().find_map(Result::err) {
-            // Some servers echo the arguments, which include the password.
-            Some(error) => Err(ConnectionError::Closed(format_error(
-                error.split(", with args").next().unwrap_or_default(),
-            ))),
+            Some(error) => {
+                // Some servers echo the arguments, which include the password.
+                let error = error.split(", with args").next().unwrap_or_default();
+                let hint = address.login_hint().filter(|_| error.starts_with("WRONGPASS"));
+                let error = format_error(error);
+                Err(ConnectionError::Closed(match hint {
+                    Some(hint) => format!("{error} ({hint})").into(),
+                    None => error,
+                }))
+            }
             None => Ok(()),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use redlock_types::text;
 use url::{Host, Url};
 
+mod mistakes;
 #[doc(hidden)]
 pub mod topology;
 
@@ -61,7 +62,7 @@ pub enum Transport {
 }
 
 /// The endpoint, database and credentials of one configured Redis server.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct RedisAddress {
     /// The TCP endpoint or Unix socket to connect to.
     pub transport: Transport,
@@ -88,9 +89,9 @@ impl RedisAddress {
         let address = if text.starts_with(UNIX_SCHEME) {
             Self::parse_socket(text)
         } else {
-            Self::parse_tcp(text)
+            Self::parse_tcp(&mistakes::normalize_credentials(text)?)
         };
-        address.map_err(|why| with_encoding_hint(&why, text))
+        address.map_err(|why| mistakes::explain(&why, text))
     }
 
     fn parse_tcp(text: &str) -> Result<Self, String> {
@@ -188,12 +189,19 @@ impl RedisAddress {
     }
 }
 
+impl fmt::Debug for RedisAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RedisAddress({self})")
+    }
+}
+
 /// Formats the URL with the password masked.
 impl fmt::Display for RedisAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = match (&self.username, &self.password) {
             (Some(user), Some(_)) => format!("{user}:***@"),
-            (Some(user), None) => format!("{user}@"),
+            // `redis-cli` reads `redis://PASSWORD@host` as a password.
+            (Some(_), None) => "***@".to_owned(),
             (None, Some(_)) => ":***@".to_owned(),
             (None, None) => String::new(),
         };
@@ -219,25 +227,24 @@ const UNIX_SCHEME: &str = "redis+unix://";
 const EXPECTED_FORMS: &str = "expected redis://host:6379, rediss://host:6379 or \
     redis+unix:///path/to/socket; nodes.urls also accepts redis+cluster:// and redis+sentinel://";
 
-/// Adds the most likely remedy to the error for a URL with credentials.
-fn with_encoding_hint(error: &str, url: &str) -> String {
-    if !url.contains('@') {
-        return error.to_owned();
-    }
-    format!(
-        "{error}. Special characters in the user name or password must be percent-encoded: write \
-         / ? # % @ as %2F %3F %23 %25 %40"
-    )
-}
-
 fn host(url: &Url) -> Result<String, String> {
     // For unknown schemes, `url` treats every host as a domain, except IPv6 addresses. Those are
     // stored without brackets.
     match url.host() {
         Some(Host::Ipv6(address)) => Ok(address.to_string()),
-        Some(host) if !host.to_string().is_empty() => Ok(host.to_string()),
-        _ => Err(format!("the Redis URL has no host; {EXPECTED_FORMS}")),
+        Some(Host::Domain("")) | None => {
+            Err(format!("the Redis URL has no host; {EXPECTED_FORMS}"))
+        }
+        // Other clients' connection strings list options such as `password=..` beside the hosts.
+        Some(Host::Domain(name)) if !name.chars().all(is_hostname_character) => {
+            Err("the host is neither a hostname nor an IP address".to_owned())
+        }
+        Some(host) => Ok(host.to_string()),
     }
+}
+
+fn is_hostname_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-._".contains(character)
 }
 
 fn database(text: &str) -> Result<u8, String> {

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use super::{RedisAddress, Transport, database, host, password, percent_decode, user};
+use super::{RedisAddress, Transport, database, host, mistakes, password, percent_decode, user};
 
 /// The default hash slots for a Redis Cluster URL without `?slots=`. Each slot acts as one lock
 /// node.
@@ -140,12 +140,12 @@ impl RedisAddress {
     /// Errors never quote the input, as in [`Self::parse`].
     #[doc(hidden)]
     pub fn parse_nodes(url: &str) -> Result<Vec<Self>, String> {
-        match Scheme::split(url) {
-            None => Self::parse(url).map(|address| vec![address]),
-            Some((scheme, rest)) => {
-                scheme.parse(rest).map_err(|why| super::with_encoding_hint(&why, url))
-            }
+        if !is_topology_url(url) {
+            return Self::parse(url).map(|address| vec![address]);
         }
+        let url = mistakes::normalize_credentials(url)?;
+        let (scheme, rest) = Scheme::split(&url).expect("normalization keeps the scheme");
+        scheme.parse(rest).map_err(|why| mistakes::explain(&why, &url))
     }
 
     /// Returns how the node's server is found, or `None` if the node has a fixed address.
@@ -285,11 +285,10 @@ fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
         let invalid = |why: &str| format!("host {number} of the Redis URL is invalid ({why})");
         let url = Url::parse(&format!("redis://{}", entry.trim()))
             .map_err(|error| invalid(&error.to_string()))?;
-        let host = host(&url).map_err(|_| invalid("it is empty"))?;
-        // Other clients' connection strings list options such as `password=..` beside the hosts.
-        if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:".contains(c)) {
-            return Err(invalid("the host is neither a hostname nor an IP address"));
+        if url.host_str().is_none_or(str::is_empty) {
+            return Err(invalid("it is empty"));
         }
+        let host = host(&url).map_err(|why| invalid(&why))?;
         Ok(HostPort { host, port: url.port().unwrap_or(default_port) })
     };
     text.split(',').zip(1..).map(one).collect()
