@@ -56,3 +56,5 @@ mod commit_04e3ea4;
 mod commit_362faa5;
 #[rustfmt::skip]
 mod commit_ad4384d;
+#[rustfmt::skip]
+mod commit_0d6f4e7;

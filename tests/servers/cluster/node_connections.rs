@@ -1,7 +1,7 @@
 //! Tests of the ways to connect to a node: TLS, ACL users, passwords, Unix sockets and databases.
 use crate::support::certificates::Certificates;
 use crate::support::*;
-use redlockd::proto::{LockMode, NodeState, ReleaseOutcome, WatchEventKind};
+use redlockd::proto::{self, AcquireRequest, LockMode, NodeState, ReleaseOutcome, WatchEventKind};
 
 /// The ACL rules that `docs/operations.md` requires for lock nodes, with no other permissions.
 const LOCK_ACL: [&str; 31] = [
@@ -271,7 +271,7 @@ async fn a_password_rotation_loses_no_lease() {
     let files = ["--nodes-password-file", path, "--fencing-password-file", path];
     let proxy = Proxy::start_all_voting(&cluster, &[users, files].concat()).await;
     let mut client = proxy.client().await;
-    let request = proto::AcquireRequest { ttl: seconds(200), ..request_for("held") };
+    let request = AcquireRequest { ttl: seconds(200), ..request_for("held") };
     let held = granted(&mut client, request).await;
 
     assert_eq!(on_all("ACL SETUSER proxy >new"), ["OK"; 4]);
