@@ -125,6 +125,8 @@ SLOW := faults:: examples:: noisy_neighbour:: resource_limits:: mass_loss:: acce
   node_failures::tokens:: node_operations::random:: cancelled_waiters_leak pipelined_requests_with_unread \
   no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait \
   a_scan_returns_all_stable_keys a_proxy_that_stops_terminates
+# The slow tests that need the whole machine to reach their minimum coverage.
+EXCLUSIVE := faults::random::run::
 
 test test-all: export RUST_TEST_THREADS = $(TEST_THREADS)
 
@@ -137,7 +139,8 @@ test-all: target/servers/default test $(VENV)/ready test-alerts
 	@tools/need etcd=etcd-server
 	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
 	@$(NEED_CLIENTS)
-	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW)
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW) --skip $(EXCLUSIVE) --test-threads 3
+	$(CARGO_TEST) --test servers -- $(EXCLUSIVE) --test-threads 1
 	$(CARGO_TEST) --bins --test api --test clients --test load --test topologies
 	$(CARGO_TEST) --doc
 	$(GENERATED_TEST)

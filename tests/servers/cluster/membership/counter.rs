@@ -20,7 +20,7 @@ const CALLERS: usize = 32;
 
 fn wanted_tokens() -> usize {
     let text = std::env::var("TOKENS").ok().filter(|text| !text.is_empty());
-    text.map_or(4_000, |text| {
+    text.map_or(2_000, |text| {
         text.parse().unwrap_or_else(|_| panic!("TOKENS={text} is not a number"))
     })
 }

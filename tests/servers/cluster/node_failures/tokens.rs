@@ -162,7 +162,7 @@ async fn restart_counter(rng: &mut StdRng, cluster: &mut Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_increase_across_counter_and_proxy_restarts() {
     let wanted: usize =
-        std::env::var("GRANTS").ok().map_or(5_000, |grants| grants.parse().unwrap());
+        std::env::var("GRANTS").ok().map_or(2_000, |grants| grants.parse().unwrap());
     let mut rng = seeded_rng();
     let mut cluster = Cluster::start(5);
     let mut proxies = Vec::new();

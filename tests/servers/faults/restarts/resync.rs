@@ -84,9 +84,11 @@ async fn restarted_node_is_resynced_and_votes_again() {
         nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
         fence: Redis::start(&[]),
     };
+    // The default `max_ttl` keeps a quarantine from ending before a slow resync.
+    let flags = ["--limits-default-ttl", "2s"];
     let proxies = [
-        Proxy::start_all_voting(&cluster, &FLAGS).await,
-        Proxy::start_all_voting(&cluster, &FLAGS).await,
+        Proxy::start_all_voting(&cluster, &flags).await,
+        Proxy::start_all_voting(&cluster, &flags).await,
     ];
     cluster.nodes.iter().for_each(|node| seed_library_locks(node, locks));
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
