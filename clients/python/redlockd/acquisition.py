@@ -180,14 +180,24 @@ class Acquisition:
         """Withdraws unresolved attempts, because a load balancer may have hidden the disconnect."""
         try:
             await poll_until(lambda: not self._lingering or self._manager.is_closing, clock.now() + _ABANDON_DELAY)
+            deadline, has_failed = clock.now() + self._manager.retry_timeout, False
             # A hung proxy must not delay the requests to responsive ones.
             for proxy in sorted(set(self._unresolved.values()), key=lambda proxy: proxy.is_avoided):
-                self._unsupported_fields.clear()
-                with contextlib.suppress(Error):  # A lease that remains expires after its TTL.
-                    _, response = await self._send(proxy, {"abandon": True}, 0.0)
-                    self._manager.release_unwanted(proxy, response)
+                try:
+                    await self._abandon_at(proxy)
+                except Error as error:
+                    has_failed |= isinstance(error, Unavailable)
+            if has_failed:
+                # Each proxy has its own wait queue, but any proxy can find a granted lease.
+                with contextlib.suppress(Error):  # A lease that remains expires by itself.
+                    await self._manager.retry(self._abandon_at, deadline)
         finally:
             self._manager.acquires.discard(self)
+
+    async def _abandon_at(self, proxy: Proxy) -> None:
+        self._unsupported_fields.clear()
+        _, response = await self._send(proxy, {"abandon": True}, 0.0)
+        self._manager.release_unwanted(proxy, response)
 
 
 def _create_request_id() -> str:

@@ -18,13 +18,15 @@ from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, Union, cast
 
+from . import clock
 from .background import Task
 from .base import BaseClient
 from .base_lock import BaseLock, attach_request
 from .blocks import bind_to_statement, guarded_exit
 from .callbacks import OnLost
 from .cancel_scope import CancelScope, call_soon, count_cancellations, current_task
-from .decorators import Name, decorated_lease, find_decorated_lease, resolve_name
+from .coroutines import poll_until
+from .decorators import Name, decorated_lease, find_decorated_lease, reject_late_grant, resolve_name
 from .engine import Engine
 from .errors import Contended, Error, Lost
 from .lease import BaseLease, is_failure
@@ -32,9 +34,23 @@ from .manual_blocks import calling_block
 from .options import Options, create_request
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing_extensions import ParamSpec, Unpack
 
-__all__ = ["Client", "Lease", "Lock", "attach", "current_lease", "lead", "leader", "lock", "locked", "try_lock"]
+    P = ParamSpec("P")
+
+__all__ = [
+    "Client",
+    "Lease",
+    "Lock",
+    "attach",
+    "current_lease",
+    "lead",
+    "leader",
+    "lock",
+    "locked",
+    "scheduled_once",
+    "try_lock",
+]
 
 F = TypeVar("F", bound=Callable[..., Union[Awaitable[Any], AsyncIterator[Any]]])
 R = TypeVar("R")
@@ -93,8 +109,36 @@ class Lease(BaseLease):
         if not self._is_release_spawned:
             super()._abandon(failed)
 
+    def _mark_released(self, failed: bool = False) -> bool:
+        self._unwatch_task()
+        return super()._mark_released(failed)
+
+    def _watch_task(self) -> None:
+        """Ends the lease if the event loop closes before the current task has finished."""
+        self._engine.checks[self._key] = functools.partial(self._check_task, current_task())
+
+    def _unwatch_task(self) -> None:
+        self._engine.checks.pop(self._key, None)
+
+    def _check_task(self, task: asyncio.Task[Any]) -> None:
+        # Read this first, because the task can still finish until its loop has closed.
+        is_loop_closed = task.get_loop().is_closed()
+        if task.done():  # The block of a generator or an exit stack can continue in another task.
+            self._unwatch_task()
+        elif is_loop_closed:
+            self._unwatch_task()
+            self._engine.scheduler.spawn(self._end_without_task())
+
+    async def _end_without_task(self) -> None:
+        if hasattr(self, "_state"):
+            # Threads that the block has started may still be working, so they get their notice.
+            self._state.mark_lost("its event loop was closed")
+            await poll_until(lambda: self._is_released, clock.now() + self._state.notice)
+        self._abandon(failed=True)
+
     def _begin_block(self) -> None:
         self._check_enterable()
+        self._watch_task()
         self._scope = self._scope or CancelScope(self)
 
     async def _end_block(self, error: BaseException | None) -> None:
@@ -148,7 +192,9 @@ class Lock(BaseLock[Lease]):
         engine, task = lease._engine, current_task()
         try:
             if not (self._request.reentrant and self._reenter(lease, task)):
+                lease._watch_task()
                 await _call(engine, engine.acquire(self._request, lease._on_grant, lock_id))
+                lease._unwatch_task()
                 if self._request.reentrant:
                     self._allow_reentry(lease, task)
             if is_remembered:
@@ -289,8 +335,38 @@ class Client(BaseClient):
 
 
 def current_lease() -> Lease:
-    """Returns the lease of the running `locked` function, or raises `Invalid`."""
+    """Returns the lease of the running `locked` or `scheduled_once` job, or raises `Invalid`."""
     return find_decorated_lease(Lease)
+
+
+def scheduled_once(
+    name: Name, *, at_most_every: float | timedelta, ttl: float | timedelta = 10.0, client: Client | None = None
+) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R | None]]]:
+    """Works like `redlockd.schedule.scheduled_once`, for a coroutine function.
+
+    A job that loses its lease is cancelled, and its call raises `Lost`.
+    """
+
+    def decorate(job: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R | None]]:
+        if not inspect.iscoroutinefunction(job):
+            raise TypeError(f"{job!r} is not a coroutine function; use redlockd.schedule.scheduled_once instead")
+
+        @functools.wraps(job)
+        async def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
+            fired_at, lease, lock_name = clock.now(), None, resolve_name(name, args, kwargs)
+            try:
+                async with (client or _client).lock(lock_name, at_most_every=at_most_every, ttl=ttl) as lease:
+                    reject_late_grant(lock_name, clock.now() - fired_at, at_most_every)
+                    return cast(R, await _await_with_lease(lease, functools.partial(job, *args, **kwargs)))
+            except Contended as contended:
+                if lease is not None:
+                    raise
+                _log.info("skipping the scheduled job: %s", contended)
+            return None
+
+        return run
+
+    return decorate
 
 
 async def _await_with_lease(lease: Lease, function: Callable[[], Any]) -> Any:

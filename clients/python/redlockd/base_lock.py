@@ -10,7 +10,7 @@ from .base import BaseClient
 from .callbacks import OnLost, loss_thread
 from .engine import Engine
 from .errors import CLOSED, Invalid, Lost, Unavailable
-from .interrupts import is_interrupt
+from .interrupts import is_from_signal_handler
 from .lease import BaseLease
 from .manual_blocks import OpenBlocks
 from .options import LockRequest
@@ -54,11 +54,11 @@ class BaseLock(Generic[L]):
         return self._lease_class(engine, None, self._on_lost)
 
     def _reenter(self, lease: L, owner: object) -> bool:
-        """Joins `lease` to a lease of `owner` that has the same names and type, if there is one."""
+        """Joins `lease` to a lease of `owner` with the same names that covers it, if any."""
         lease._engine.end_abandoned()
         wanted = self._reentry_key(lease._engine, owner)
         for key, state in _reentrant_leases.get():
-            if key == wanted and state.handles and not state.is_downgraded:
+            if key == wanted and state.handles and (self._request.shared or not state.is_shared):
                 state.raise_if_lost()
                 lease._join(state)
                 return True
@@ -72,14 +72,14 @@ class BaseLock(Generic[L]):
         """Returns whether `lead` raises `error`. `lease` is `None` if the work has not started."""
         if lease is None:
             return not isinstance(error, Lost) or self._request.reentrant
-        if not lease._was_lost or is_interrupt(error):
+        if not lease._was_lost or is_from_signal_handler(error):
             return True
         _log.info("%s: the leader lost its lease, and its work ended with %r", lease.name, error)
         return False
 
     def _reentry_key(self, engine: Engine, owner: object) -> object:
         request = self._request
-        return engine, owner, frozenset((request.name, *request.and_)), request.shared, request.subtree, request.slots
+        return engine, owner, frozenset((request.name, *request.and_)), request.subtree, request.slots
 
     def _remember(self, lease: L, owner: object) -> None:
         lease._acquired = self._acquired

@@ -19,11 +19,15 @@ _log = logging.getLogger("redlockd")
 
 
 class CallbackThread:
-    """A thread that runs callbacks one at a time. Calls beyond `capacity` are dropped."""
+    """A thread that runs callbacks one at a time, or gives each its own thread if `is_concurrent`.
 
-    def __init__(self, name: str, capacity: float) -> None:
+    Calls beyond `capacity` are dropped.
+    """
+
+    def __init__(self, name: str, capacity: float, is_concurrent: bool = False) -> None:
         self._name = name
         self._capacity = capacity
+        self._is_concurrent = is_concurrent
         # The key is a process ID, because a forked child inherits this object but not its thread.
         self._queues: dict[int, queue.SimpleQueue[Any]] = {}
 
@@ -32,7 +36,7 @@ class CallbackThread:
         pid = os.getpid()
         if pid not in self._queues:
             calls: queue.SimpleQueue[Any] = queue.SimpleQueue()
-            threading.Thread(target=self._run, args=(calls,), name=f"redlockd-{self._name}", daemon=True).start()
+            self._start_thread(self._run, calls)
             if self._queues.setdefault(pid, calls) is not calls:
                 calls.put(None)  # Another thread was faster.
 
@@ -50,10 +54,22 @@ class CallbackThread:
     def _run(self, calls: queue.SimpleQueue[Any]) -> None:
         while call := calls.get():
             try:
-                _complete(call[0](*call[1]))
-            except (Exception, SystemExit):
-                _log.exception("the %s callback raised an exception", self._name)
+                if self._is_concurrent:
+                    self._start_thread(self._call, *call)
+                else:
+                    self._call(*call)
+            except RuntimeError:  # No further thread can start.
+                self._call(*call)
             del call
+
+    def _start_thread(self, function: Callable[..., None], *arguments: object) -> None:
+        threading.Thread(target=function, args=arguments, name=f"redlockd-{self._name}", daemon=True).start()
+
+    def _call(self, callback: Callable[..., object], arguments: tuple[object, ...]) -> None:
+        try:
+            _complete(callback(*arguments))
+        except (Exception, SystemExit):
+            _log.exception("the %s callback raised an exception", self._name)
 
 
 def _complete(result: object) -> None:
@@ -64,8 +80,8 @@ def _complete(result: object) -> None:
         asyncio.run(result)
 
 
-# There are two threads, so that a blocked log handler cannot delay a loss signal.
-loss_thread = CallbackThread("on_lost", float("inf"))
+# Neither a blocked log handler nor the callback of another lease may delay a loss signal.
+loss_thread = CallbackThread("on_lost", float("inf"), is_concurrent=True)
 _report_thread = CallbackThread("on_renewal_error", 1_000)
 
 

@@ -103,14 +103,23 @@ class Lock(BaseLock[Lease]):
         The lock is held until `release` is called on this object or on the lease, the client is
         closed, or the program exits.
         """
-        return self._acquire(self._create_lease(), is_remembered=True)
+        lease = self._create_lease()
+        try:
+            return self._acquire(lease, is_remembered=True)
+        except BaseException:
+            lease._abandon(failed=True)
+            raise
 
     def try_acquire(self) -> Lease | None:
         """Works like `acquire`, but returns `None` instead of raising `Contended`."""
+        lease = self._create_lease()
         try:
-            return self.acquire()
+            return self._acquire(lease, is_remembered=True)
         except Contended:
             return None
+        except BaseException:
+            lease._abandon(failed=True)
+            raise
 
     def release(self, *, failed: bool = False) -> None:
         """Releases the lease that this thread last got from `acquire`. See `Lease.release`.
@@ -120,18 +129,18 @@ class Lock(BaseLock[Lease]):
         self._lease_of(threading.current_thread(), lambda thread: not thread.is_alive()).release(failed=failed)
 
     def _acquire(self, lease: Lease, lock_id: str | None = None, is_remembered: bool = False) -> Lease:
+        """Acquires the lock for `lease`. The public method that calls this handles any exception.
+
+        An interrupt can arrive as a call returns, so no inner function can do that.
+        """
         engine, thread = lease._engine, lease._holder
-        try:
-            if not (self._request.reentrant and self._reenter(lease, thread)):
-                engine.run(engine.acquire(self._request, lease._on_grant, lock_id))
-                if self._request.reentrant:
-                    self._allow_reentry(lease, thread)
-            if is_remembered:
-                self._remember(lease, thread)
-            return lease
-        except BaseException:
-            lease._abandon(failed=True)
-            raise
+        if not (self._request.reentrant and self._reenter(lease, thread)):
+            engine.run(engine.acquire(self._request, lease._on_grant, lock_id))
+            if self._request.reentrant:
+                self._allow_reentry(lease, thread)
+        if is_remembered:
+            self._remember(lease, thread)
+        return lease
 
     def __enter__(self) -> Lease:
         lease = self._create_lease()
@@ -184,7 +193,15 @@ class Client(BaseClient):
 
         Release the lease with `with lease:` or `lease.release()`.
         """
-        return self.lock(name, on_lost=on_lost, **options).try_acquire()
+        lock = self.lock(name, on_lost=on_lost, **options)
+        lease = lock._create_lease()
+        try:
+            return lock._acquire(lease)
+        except Contended:
+            return None
+        except BaseException:
+            lease._abandon(failed=True)
+            raise
 
     def attach(
         self,
@@ -198,7 +215,12 @@ class Client(BaseClient):
         """Takes over the lease whose ID `Lease.detach` returned. Raises `Lost` if it has ended."""
         request = attach_request(lock_id, ttl=ttl, notice=notice, at_most_for=at_most_for)
         lock = Lock(self, request, on_lost)
-        return lock._acquire(lock._create_lease(), lock_id)
+        lease = lock._create_lease()
+        try:
+            return lock._acquire(lease, lock_id)
+        except BaseException:
+            lease._abandon(failed=True)
+            raise
 
     def locked(self, name: Name, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Callable[[F], F]:
         """Returns a decorator that holds the lock during each call of a function.

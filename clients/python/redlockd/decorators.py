@@ -6,14 +6,21 @@ import contextlib
 import inspect
 from collections.abc import AsyncGenerator, Generator
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any, Callable, TypeVar, Union
 
-from .errors import Invalid
+from .errors import Invalid, Unavailable
 
 R = TypeVar("R")
 
 #: A lock name, or a function that receives the decorated function's arguments and returns one.
 Name = Union[str, Callable[..., str]]
+
+# Seconds of delay with which a grant is accepted even if `at_most_every` is shorter.
+_MIN_DELAY_LIMIT = 1.0
+
+# The longest delay of a grant in seconds if `at_most_every` is 0, which allows for a failover.
+_DEFAULT_DELAY_LIMIT = 5.0
 
 _DEFERRED_BODIES = (
     Generator,
@@ -59,6 +66,16 @@ def reject_generator_function(function: Callable[..., Any]) -> None:
     """Raises `TypeError` for a generator function, whose body would run after the release."""
     if _is_generator_function(function):
         raise TypeError(f"{_describe(function)} is a generator function; pass a function that iterates over it")
+
+
+def reject_late_grant(name: str, delay: float, period: float | timedelta) -> None:
+    """Raises `Unavailable` if another host's period may have ended during `delay` seconds."""
+    seconds = period.total_seconds() if isinstance(period, timedelta) else period
+    if delay >= (max(seconds, _MIN_DELAY_LIMIT) if seconds else _DEFAULT_DELAY_LIMIT):
+        raise Unavailable(
+            f"the lock {name!r} arrived after {delay:.1f} s, so another host may have run this firing; "
+            "raise at_most_every to allow a longer delay"
+        )
 
 
 def checked_result(function: Callable[..., Any], result: R) -> R:

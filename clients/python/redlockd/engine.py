@@ -29,6 +29,9 @@ T = TypeVar("T")
 # late timers fire after the host resumes from a suspend.
 _TICK_INTERVAL, _IDLE_TICK_INTERVAL = 0.1, 1.0
 
+# Seconds between two runs of `Engine.checks`.
+_CHECK_INTERVAL = 0.25
+
 # Seconds for which closing waits for abandon requests, and for releases.
 _ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
 
@@ -53,6 +56,9 @@ class Engine:
         self.leases: dict[LeaseState, float] = {}
         #: The `_abandon` method of each lease whose `with` statement has not completed its exit.
         self.abandoned: dict[Callable[[], None], object] = {}
+        #: Non-blocking functions that the background thread calls regularly.
+        self.checks: dict[object, Callable[[], None]] = {}
+        self._next_check = 0.0
         #: A weak reference to the client. Without a client, the engine closes after its last lease.
         self.client: Callable[[], object] = lambda: True
         self._renewer = renewer
@@ -126,7 +132,7 @@ class Engine:
     def _end(self, state: LeaseState) -> bool:
         """Ends a lease in this process. Returns whether this call must send its release."""
         # The lease is always in `leases` or `releases`, so a call after an interrupt finds it.
-        if state in self.leases and clock.now() < state.end:
+        if state in self.leases and clock.now() < state.stored_until:
             self.manager.releases.add(state)
         state.listeners.clear()
         state.mark_lost("it was released")
@@ -147,11 +153,11 @@ class Engine:
 
     async def _confirm_release(self, state: LeaseState, loss: Lost | None) -> None:
         manager = self.manager
-        first, deadline = manager.proxies[state.proxy], clock.now() + manager.retry_timeout
+        first, deadline = manager.proxies[state.proxy], min(clock.now() + manager.retry_timeout, state.stored_until)
         try:
             was_held = await manager.release(state.lock_id, first, state.end, state.min_hold_until, deadline)
         except Unavailable as error:
-            if deadline < state.end:
+            if deadline < state.stored_until:
                 self.release_in_background(state)
             else:
                 manager.releases.discard(state)
@@ -170,7 +176,7 @@ class Engine:
         self._end(state)
         if state in self.manager.releases and self.pid == os.getpid():
             first = self.manager.proxies[state.proxy]
-            self.manager.release_in_background(state, state.lock_id, first, state.end, state.min_hold_until)
+            self.manager.release_in_background(state, state.lock_id, first, state.stored_until, state.min_hold_until)
 
     def end_abandoned(self) -> None:
         """Ends the leases in `abandoned`."""
@@ -182,6 +188,10 @@ class Engine:
 
     def _on_tick(self) -> float | None:
         self.end_abandoned()
+        if self.checks and clock.now() >= self._next_check:
+            self._next_check = clock.now() + _CHECK_INTERVAL
+            for check in self.checks.copy().values():
+                check()
         next_due = self._renewals.tick()
         for proxy in self.manager.proxies:
             proxy.close_idle()

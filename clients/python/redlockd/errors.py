@@ -57,6 +57,9 @@ class Lost(Error):
 class Unavailable(Error):
     """No proxy, or no quorum of nodes, responded in time. A retry may succeed."""
 
+    #: Whether a proxy may have run the request that failed.
+    _is_in_doubt = False
+
     def __init__(self, detail: str, retry_after: float | None = None) -> None:
         super().__init__(detail, retry_after)
         self.detail = detail

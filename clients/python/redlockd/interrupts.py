@@ -21,10 +21,16 @@ from types import FrameType
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Returns whether a caught exception came from a signal handler or a similar time limit."""
+    """Returns whether a caught exception came from a signal handler or a similar time limit.
+
+    Use this only around the client's own code. The program's work has timeouts of its own.
+    """
     # The client raises no `TimeoutError` itself, and one from a system call has an error number.
-    if isinstance(error, TimeoutError) and error.errno is None:
-        return True
+    return (isinstance(error, TimeoutError) and error.errno is None) or is_from_signal_handler(error)
+
+
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Returns whether a caught exception was raised inside a signal handler."""
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:
         caller, entry = entry.tb_frame, entry.tb_next

@@ -143,7 +143,7 @@ class BaseLease:
     def _begin_downgrade(self) -> Coroutine[Any, Any, None]:
         self._check_convertible("downgrade")
         # Set first, because a downgrade that fails may still take effect.
-        self._state.is_downgraded = True
+        self._state.is_shared = True
         return self._engine.manager.downgrade(self._state)
 
     def _mark_released(self, failed: bool = False) -> bool:

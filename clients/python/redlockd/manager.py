@@ -5,7 +5,6 @@ These coroutines run on the caller's thread or on the background thread. See `co
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable
 from typing import Callable, TypeVar
 
@@ -48,7 +47,7 @@ class LeaseManager:
         #: One entry for each release that is not yet confirmed.
         self.releases: set[object] = set()
 
-    async def _retry(self, attempt: Callable[[Proxy], Awaitable[T]], deadline: float, first: Proxy | None = None) -> T:
+    async def retry(self, attempt: Callable[[Proxy], Awaitable[T]], deadline: float, first: Proxy | None = None) -> T:
         """Repeats `attempt` at one proxy after another while it raises `Unavailable`."""
         failover = Failover(self.proxies, first)
         while True:
@@ -86,7 +85,7 @@ class LeaseManager:
         """Converts an exclusive lease to a shared one."""
         deadline = min(clock.now() + self.retry_timeout, state.lost_at)
         try:
-            await self._retry(
+            await self.retry(
                 lambda proxy: self.renew_at(proxy, state, call_timeout(deadline, clock.now()), downgrade=True),
                 deadline,
                 self.proxies[state.proxy],
@@ -114,30 +113,32 @@ class LeaseManager:
             state.raise_if_lost()
             return state
 
-        return await self._retry(attempt, clock.now() + self.retry_timeout)
+        return await self.retry(attempt, clock.now() + self.retry_timeout)
 
     async def release(
-        self, lock_id: str, first: Proxy, expiry: float, hold_until: float, deadline: float = math.inf
+        self, lock_id: str, first: Proxy, expiry: float, hold_until: float, deadline: float | None = None
     ) -> bool:
-        """Releases a lease, with retries until `expiry` or `deadline`. Returns whether it was held.
+        """Releases a lease, and returns whether it was held. Retries until `deadline` or `expiry`.
 
-        The lock stays unavailable until `hold_until`. A lease that expires during the release
-        counts as held, so the caller must check for an earlier loss.
+        `deadline` takes precedence. The lock stays unavailable until `hold_until`. A lease that
+        expires during the release counts as held, so the caller must check for an earlier loss.
         """
-        attempts = 0
+        until, may_have_released = expiry if deadline is None else deadline, False
 
         async def attempt(proxy: Proxy) -> bool:
-            nonlocal attempts
-            attempts += 1
+            nonlocal may_have_released
             message, now = {"lockId": lock_id}, clock.now()
             if (keep_for := hold_until - now) > 0:
                 message["keepFor"] = format_duration(keep_for)
-            _, response = await proxy.call(RELEASE, message, call_timeout(expiry, now))
-            # An earlier attempt may have succeeded even though its response was lost. The lease may
-            # also have expired during the release, after the work had finished.
-            return response.get("outcome") == "RELEASE_OUTCOME_RELEASED" or attempts > 1 or clock.now() >= expiry
+            try:
+                _, response = await proxy.call(RELEASE, message, call_timeout(max(expiry, until), now))
+            except Unavailable as error:
+                may_have_released |= error._is_in_doubt
+                raise
+            # The lease may have expired during the release, after the work had finished.
+            return response.get("outcome") == "RELEASE_OUTCOME_RELEASED" or may_have_released or clock.now() >= expiry
 
-        return await self._retry(attempt, min(deadline, expiry), first)
+        return await self.retry(attempt, until, first)
 
     def release_in_background(self, key: object, lock_id: str, first: Proxy, expiry: float, hold_until: float) -> None:
         """Runs `release` on the background thread. `key` stays in `releases` until that ends."""
@@ -161,6 +162,6 @@ class LeaseManager:
     async def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""
         deadline = clock.now() + self.retry_timeout
-        _, response = await self._retry(lambda proxy: proxy.call(GET, {"name": name}, CALL_TIMEOUT), deadline)
+        _, response = await self.retry(lambda proxy: proxy.call(GET, {"name": name}, CALL_TIMEOUT), deadline)
         held = response.get("held")
         return sanitize(str(held.get("owner", ""))) if isinstance(held, dict) else None

@@ -50,6 +50,9 @@ _BATCH_RETRY_INTERVAL = 60.0
 # HTTP statuses of a rejected batch, from an older proxy or a gateway that allows only LockService.
 _BATCH_REJECTIONS = (400, 403, 404, 405, 413, 501)
 
+# The HTTP status with which a proxy or a gateway rejects a request without running it.
+_TOO_MANY_REQUESTS = 429
+
 _GRPC_UNAVAILABLE = 14
 
 _HEALTH = "grpc.health.v1.Health/Check"
@@ -132,7 +135,7 @@ class Proxy:
             permits = self._permits_for(method, message)
             if not await permits.acquire(deadline):
                 raise Unavailable(f"{self}: the request timed out behind other requests of this client")
-        connection = None
+        connection = response = None
         try:
             connection = self._take_idle() or await self._connect(min(deadline, clock.now() + CALL_TIMEOUT))
             sent = clock.now()
@@ -151,8 +154,10 @@ class Proxy:
                     self._discard(connection)
                 if on_unknown_result is not None:
                     on_unknown_result(self, None if is_broken else connection)
+            is_in_doubt = connection is not None and (response is None or response.status != _TOO_MANY_REQUESTS)
             if is_broken:
-                raise self._fail(sanitize(str(error)) or type(error).__name__) from None
+                raise _with_doubt(self._fail(sanitize(str(error)) or type(error).__name__), is_in_doubt) from None
+            _with_doubt(error, is_in_doubt)
             raise
         finally:
             if permits is not None:
@@ -162,7 +167,7 @@ class Proxy:
         if response.status != 200:
             if result["code"] == "unavailable":
                 self._last_failure = self._last_response
-            raise parse_error(result, message, token)
+            raise _with_doubt(parse_error(result, message, token), response.status != _TOO_MANY_REQUESTS)
         if method != _HEALTH:
             self._last_success, self._last_failure = self._last_response, -math.inf
         return sent, result
@@ -265,6 +270,13 @@ class Proxy:
         """Closes a forked child's copies of the sockets, so that they end with the parent."""
         for connection in list(self._connections):
             connection.close()
+
+
+def _with_doubt(error: BaseException, is_in_doubt: bool) -> BaseException:
+    """Records in an error whether a proxy may have run the request, and returns the error."""
+    if isinstance(error, Unavailable):
+        error._is_in_doubt = is_in_doubt
+    return error
 
 
 def _is_batch_rejection(response: Response) -> bool:

@@ -41,7 +41,7 @@ class Renewals:
         self._scheduler = manager.scheduler
         self._leases = leases
         self._on_renewal_error = on_renewal_error
-        #: The function that ends a lost lease that its holder has not released by its expiry.
+        #: The function that ends a lost lease that its holder has not released in time.
         self._on_expiry = on_expiry
         self._new_leases: dict[LeaseState, None] = {}
         self._queue = RenewalQueue(leases)
@@ -150,7 +150,7 @@ class Renewals:
         self._tasks[state] = self._scheduler.spawn(self._maintain(state, proxy, failure, failover))
 
     async def _maintain(self, state: LeaseState, proxy: Proxy, failure: Error | None, failover: Failover) -> None:
-        """Renews a lease and queues it again. If the lease is lost, ends it at its expiry."""
+        """Renews a lease and queues it again. If the lease is lost, ends it when its lock ends."""
         try:
             await self._renew(state, proxy, failure, failover)
         except Exception:
@@ -159,9 +159,9 @@ class Renewals:
         if state.loss is None:
             self._queue.add(state)
         else:
-            # The holder may still release a lost lease, until it expires.
-            while state in self._leases and clock.now() < state.valid_until:
-                await Wait(state.valid_until)
+            # The holder may still release a lost lease. Its result decides about a long hold.
+            while state in self._leases and clock.now() < (end := min(state.stored_until, state.max_hold_until)):
+                await Wait(end)
             if state in self._leases:
                 self._on_expiry(state)
         del self._tasks[state]

@@ -15,9 +15,10 @@ from .decorators import (
     checked_result,
     reject_async_function,
     reject_generator_function,
+    reject_late_grant,
     resolve_name,
 )
-from .errors import Contended, Unavailable
+from .errors import Contended
 
 if TYPE_CHECKING:
     from typing_extensions import ParamSpec
@@ -27,12 +28,6 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 _log = logging.getLogger("redlockd")
-
-# Seconds of delay with which a grant is accepted even if `at_most_every` is shorter.
-_MIN_DELAY_LIMIT = 1.0
-
-# The longest delay of a grant in seconds if `at_most_every` is 0, which allows for a failover.
-_DEFAULT_DELAY_LIMIT = 5.0
 
 
 def scheduled_once(
@@ -71,7 +66,7 @@ def scheduled_once(
             try:
                 with lock as lease:
                     # An exception in this block frees the lock at once.
-                    _reject_late_grant(lease.name, clock.now() - fired_at, at_most_every)
+                    reject_late_grant(lease.name, clock.now() - fired_at, at_most_every)
                     return checked_result(job, call_with_lease(lease, job, *args, **kwargs))
             except Contended as contended:
                 if lease is not None:
@@ -82,13 +77,3 @@ def scheduled_once(
         return run
 
     return decorate
-
-
-def _reject_late_grant(name: str, delay: float, period: float | timedelta) -> None:
-    """Raises `Unavailable` if another host's period may have ended during `delay` seconds."""
-    seconds = period.total_seconds() if isinstance(period, timedelta) else period
-    if delay >= (max(seconds, _MIN_DELAY_LIMIT) if seconds else _DEFAULT_DELAY_LIMIT):
-        raise Unavailable(
-            f"the lock {name!r} arrived after {delay:.1f} s, so another host may have run this firing; "
-            "raise at_most_every to allow a longer delay"
-        )

@@ -41,11 +41,14 @@ class LeaseState:
         #: The secret lock ID. Anyone who knows it can release the lock.
         self.lock_id = ""
         self.has_min_hold = bool(request.at_most_every)
-        #: The end of the `at_most_every` period. It is set to 0 if the work fails.
+        #: The end of the `at_most_every` period, or 0 if there is none.
+        self._period_end = granted + request.at_most_every if request.at_most_every else 0.0
+        #: The time until which a release keeps the lock unavailable, or 0 if the work has failed.
         self.min_hold_until = granted + (request.at_most_every or 0.0)
         #: The time at which `at_most_for` ends the lease.
         self.max_hold_until = granted + (request.at_most_for or math.inf)
-        self.is_downgraded = False
+        #: Whether the lease was granted as shared, or may have been downgraded.
+        self.is_shared = request.shared
         #: The error from the last failed renewal. A successful renewal clears it.
         self.last_error = ""
         #: Non-blocking functions that are called once, on any thread, when the lease is lost.
@@ -75,6 +78,11 @@ class LeaseState:
     def end(self) -> float:
         """The time at which the lease expires on the nodes."""
         return self._row[_END]
+
+    @property
+    def stored_until(self) -> float:
+        """The time at which both the lease and its `at_most_every` period have ended."""
+        return max(self._row[_END], self._period_end)
 
     @property
     def valid_until(self) -> float:

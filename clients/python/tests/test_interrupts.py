@@ -3,9 +3,13 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 import gc
+import itertools
 import signal
+import sys
 import threading
+import types
 import unittest
 import warnings
 
@@ -166,6 +170,28 @@ class Synchronous(InjectionTestCase):
             if lease:
                 lease.release()
             self.assert_nothing_is_held(self.locks, injection)
+
+    def test_acquire_as_an_inner_call_returns(self):
+        """Before Python 3.11, a signal handler can also run at this point."""
+
+        def interrupt(frame, event, result):
+            is_held = event == "return" and isinstance(result, redlockd.Lease) and hasattr(result, "_state")
+            if is_held and frame.f_back is not here and next(returns) == injection.position:
+                injection.place = frame.f_code.co_name
+                raise TimeLimit
+
+        here, lock = sys._getframe(), self.locks.lock("a", ttl=300)
+        for acquire in (lock.acquire, lock.try_acquire, functools.partial(self.locks.try_lock, "a", ttl=300)):
+            for position in itertools.count():
+                injection, returns = types.SimpleNamespace(position=position, place=None), itertools.count()
+                sys.setprofile(interrupt)
+                with contextlib.suppress(TimeLimit):
+                    acquire().release()
+                sys.setprofile(None)
+                self.assert_nothing_is_held(self.locks, injection)
+                if injection.place is None:
+                    break
+            self.assertGreater(position, 0)
 
     def test_release_completes_once_it_has_started(self):
         unstarted = []

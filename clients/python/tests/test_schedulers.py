@@ -1,5 +1,6 @@
 """`scheduled_once` with several schedulers that start the same job."""
 
+import asyncio
 import importlib.util
 import unittest
 from datetime import timedelta
@@ -56,6 +57,20 @@ class ScheduledOnce(unittest.TestCase):
 
             @scheduled_once("c", at_most_every=60)
             async def job(): ...
+
+    def test_coroutine_job_runs_on_one_host_unless_it_fails(self):
+        async def job(error):
+            if error:
+                raise error
+            return redlockd.aio.current_lease().name
+
+        async def fire(error=None):
+            async with redlockd.aio.Client(self.cluster.url) as client:
+                return await redlockd.aio.scheduled_once("async", at_most_every=60, client=client)(job)(error)
+
+        self.assertRaises(redlockd.Contended, asyncio.run, fire(redlockd.Contended("raised by the job")))
+        self.assertEqual([asyncio.run(fire()) for _ in range(2)], ["async", None])
+        self.assertRaises(TypeError, redlockd.aio.scheduled_once("async", at_most_every=60), print)
 
     def test_lock_that_arrives_after_the_period_does_not_start_the_job(self):
         def fire(name, period, delay):

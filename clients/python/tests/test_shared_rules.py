@@ -53,6 +53,16 @@ class Reentry(ServiceTestCase):
             with self.subTest(outer=outer, inner=inner), self.locks.lock("//a", reentrant=True, **outer):
                 self.assertIsNone(self.locks.try_lock("//a", reentrant=True, **inner))
 
+    def test_shared_request_joins_an_exclusive_or_downgraded_lease(self):
+        reader = self.locks.lock("a", shared=True, reentrant=True)
+        with self.locks.lock("a", reentrant=True) as outer:
+            with reader as inner:
+                self.assertEqual(inner.token, outer.token)
+                self.assertIsNone(self.rival.try_lock("a", shared=True))
+            outer.downgrade()
+            with reader as inner:
+                self.assertEqual(inner.token, outer.token)
+
     def test_lease_with_two_handles_cannot_be_changed(self):
         lock = self.locks.lock("a", reentrant=True)
         with lock as outer:
@@ -96,6 +106,9 @@ class Lead(ServiceTestCase):
     def test_competes_again_however_the_work_reports_its_loss(self):
         for error in (None, OSError(), redlockd.Lost("a", "raised by the work"), redlockd.Unavailable("")):
             self.assertEqual(self.lead("a", error), 2)
+
+    def test_competes_again_after_a_timeout_of_the_work(self):
+        self.assertEqual(self.lead("a", TimeoutError("timed out")), 2)
 
     def test_ends_with_any_error_while_its_lease_is_valid(self):
         self.assertRaisesRegex(redlockd.Lost, "other", self.lead, "other", None)
