@@ -19,6 +19,8 @@ export interface CoordinatorOptions {
  * for longer keeps its lock until it finishes. Each firing has its own lock, so a long run can
  * overlap the next firing on another host.
  *
+ * `redlockd hold NAME` skips the task on every host, if the client may inspect and lock `NAME`.
+ *
  * If no proxy responds or the configuration is invalid, the coordinator calls `onError`, and
  * node-cron skips the run and emits `execution:skipped` with the reason `coordinator-error`. The
  * same happens if the lock takes longer than both `distributedLease` and 1 s to arrive, because

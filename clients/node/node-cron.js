@@ -1,4 +1,4 @@
-import { Invalid, Unavailable, goneAtReleaseError, sanitize } from "./lib/errors.js";
+import { Contended, Invalid, NotAllowed, Unavailable, goneAtReleaseError, sanitize } from "./lib/errors.js";
 import { checkKeys } from "./lib/options.js";
 
 /** @import { Client, Lease } from "./index.cjs" */
@@ -8,6 +8,8 @@ import { checkKeys } from "./lib/options.js";
 const MAX_KEY_AGE = 60_000;
 /** The delay of a grant that is accepted even if `distributedLease` is shorter, in milliseconds. */
 const MIN_DELAY_LIMIT = 1_000;
+/** The key of a firing, which consists of the task's name and the time. */
+const FIRING_KEY = /^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;
 
 /** @type {NonNullable<CoordinatorOptions["onError"]>} */
 const printError = (error, key) => console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);
@@ -43,6 +45,8 @@ export class RedlockdCoordinator {
       if (!(Number.isFinite(ttlMs) && ttlMs > 0)) throw new Invalid("distributedLease must be a positive number of milliseconds");
       this.#checkUnique(key, ttlMs);
       const firedAt = performance.now();
+      const name = FIRING_KEY.exec(key)?.[1];
+      if (name && await this.#isOnHold(name)) return false;
       // Keep the lock for `ttlMs`, so that a host with a late clock cannot repeat a short task.
       const lock = await this.#client.tryLock(key, { atMostEvery: ttlMs });
       if (!lock) return false;
@@ -73,6 +77,25 @@ export class RedlockdCoordinator {
   /** @param {{ date: Date, task?: { name?: string } }} context */
   lease({ date, task }) {
     return this.#running.get(`${task?.name}:${date.toISOString()}`);
+  }
+
+  /**
+   * Resolves to whether a hold blocks a task's own name. An ordinary lease on it does not count,
+   * because the task may take one itself.
+   * @param {string} name
+   */
+  async #isOnHold(name) {
+    try {
+      if (await this.#client.leader(name) === null) return false;
+      // Only a refused acquire distinguishes a hold from a lease.
+      await (await this.#client.lock(name)).release().catch(() => {});
+      return false;
+    } catch (error) {
+      if (error instanceof Contended) return /** @type {import("./index.cjs").Contended} */ (error).holdLeft !== null;
+      // The identity may have permissions only for the firings.
+      if (error instanceof NotAllowed) return false;
+      throw error;
+    }
   }
 
   /**

@@ -23,9 +23,8 @@ return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await th
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
 name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held,work,stopSignal){const lock2=new Lease(held,stopSignal);
 const outcome={};try{if(held.loss)throw held.loss;outcome.result=await work(lock2);rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.
-loss=held.loss;const failed=Boolean(outcome.failure||outcome.loss&&!stopSignal);const wasHeld=await lock2.release({failed}).catch(()=>true);if(!wasHeld&&!outcome.
-failure&&!held.isDetached)outcome.loss??=goneAtReleaseError(held.name);return outcome}function blockResult({result,failure,loss}){if(failure)throw failure.error;
-if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
+loss=held.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.release({failed}).catch(()=>true);if(!wasHeld&&!outcome.failure&&!held.isDetached)
+outcome.loss??=goneAtReleaseError(held.name);return outcome}function blockResult({result,failure,loss}){if(failure)throw failure.error;if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
 lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){
 if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(`the options must be an object, such as ${example}`)}const unknown=Object.
 keys(options).find(key=>!known.includes(key));if(unknown!==void 0)throw new import_error_classes.Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.
@@ -140,19 +139,22 @@ if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await
 throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
 tryLock(name,options);var attach=async(lockId,options)=>defaultClient().attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,
 work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var wrap=(name,options,work)=>wrapWork(
-using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){
-if(typeof client2?.tryLock!=="function")throw new import_error_classes.Invalid("the first argument must be a redlockd client, such as `new Client()`");checkKeys(
-options,["onError"],"{ onError: console.error }");const{onError=printError}=options;if(typeof onError!=="function")throw new import_error_classes.Invalid("onErr\
-or must be a function");this.#client=client2;this.#onError=onError}shouldRun(key,ttlMs){return this.#reportingErrors(key,async()=>{if(!(Number.isFinite(ttlMs)&&
-ttlMs>0))throw new import_error_classes.Invalid("distributedLease must be a positive number of milliseconds");this.#checkUnique(key,ttlMs);const firedAt=performance.
-now();const lock2=await this.#client.tryLock(key,{atMostEvery:ttlMs});if(!lock2)return false;const delay=Math.round(performance.now()-firedAt);if(delay>=Math.max(
-ttlMs,MIN_DELAY_LIMIT)){await lock2.release({failed:true}).catch(()=>{});throw new import_error_classes.Unavailable(`the lock arrived after ${delay} ms, so anot\
-her host may have run this firing; raise \`distributedLease\` to allow a longer delay`)}this.#running.set(key,lock2);return true})}onComplete(key){return this.#reportingErrors(
-key,async()=>{const lock2=this.#running.get(key);if(!lock2)return;this.#running.delete(key);const loss=lock2.isValid?void 0:lock2.signal.reason;const wasHeld=await lock2.
-release().catch(error=>{throw loss??error});if(loss||!wasHeld)throw loss??goneAtReleaseError(key)})}lease({date,task}){return this.#running.get(`${task?.name}:${date.
-toISOString()}`)}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.has(
-key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,now+
-Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var FIRING_KEY=/^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(
+key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){if(typeof client2?.tryLock!==
+"function")throw new import_error_classes.Invalid("the first argument must be a redlockd client, such as `new Client()`");checkKeys(options,["onError"],"{ onErr\
+or: console.error }");const{onError=printError}=options;if(typeof onError!=="function")throw new import_error_classes.Invalid("onError must be a function");this.#client=
+client2;this.#onError=onError}shouldRun(key,ttlMs){return this.#reportingErrors(key,async()=>{if(!(Number.isFinite(ttlMs)&&ttlMs>0))throw new import_error_classes.Invalid(
+"distributedLease must be a positive number of milliseconds");this.#checkUnique(key,ttlMs);const firedAt=performance.now();const name=FIRING_KEY.exec(key)?.[1];
+if(name&&await this.#isOnHold(name))return false;const lock2=await this.#client.tryLock(key,{atMostEvery:ttlMs});if(!lock2)return false;const delay=Math.round(performance.
+now()-firedAt);if(delay>=Math.max(ttlMs,MIN_DELAY_LIMIT)){await lock2.release({failed:true}).catch(()=>{});throw new import_error_classes.Unavailable(`the lock \
+arrived after ${delay} ms, so another host may have run this firing; raise \`distributedLease\` to allow a longer delay`)}this.#running.set(key,lock2);return true})}onComplete(key){
+return this.#reportingErrors(key,async()=>{const lock2=this.#running.get(key);if(!lock2)return;this.#running.delete(key);const loss=lock2.isValid?void 0:lock2.signal.
+reason;const wasHeld=await lock2.release().catch(error=>{throw loss??error});if(loss||!wasHeld)throw loss??goneAtReleaseError(key)})}lease({date,task}){return this.#running.
+get(`${task?.name}:${date.toISOString()}`)}async#isOnHold(name){try{if(await this.#client.leader(name)===null)return false;await(await this.#client.lock(name)).
+release().catch(()=>{});return false}catch(error){if(error instanceof import_error_classes.Contended)return error.holdLeft!==null;if(error instanceof import_error_classes.NotAllowed)
+return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.
+has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
+now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
@@ -165,7 +167,7 @@ now())this.#pending.pop()();this.#isCatchingUp=false}};var TREE_PREFIX="redlockd
 `${name}#${slot}`;function ancestors(name){const parts=isPath(name)?name.split("/"):[];return parts.slice(3).map((_,index)=>parts.slice(0,index+3).join("/"))}function claimsOf(spec,slot){
 const claims=new Map;const add=(prefix,name,isShared)=>{const key=prefix+name;if(!isShared||!claims.has(key))claims.set(key,{key,name,isShared})};for(const name of namesOf(
 spec)){add("",slotName(name,slot),Boolean(spec.shared));for(const ancestor of ancestors(name))add(spec.subtree?"":TREE_PREFIX,ancestor,true);if(spec.subtree)add(
-TREE_PREFIX,name,false)}return[...claims.values()].sort((one,other)=>one.key<other.key?-1:1)}var FakeLease=class{#locks;#entry;#notice;#ttl;#onForget;#expiry=Infinity;#maxHoldEnd;#isLost=false;#cancelLoss=()=>{};#cancelMaxHold;constructor(locks,entry,spec,onForget){
+TREE_PREFIX,name,false)}return[...claims.values()].sort((one,other)=>one.key<other.key?-1:1)}var FakeLease=class{#locks;#entry;#notice;#ttl;#onForget;#expiry=Infinity;#maxHoldEnd;#isLost=false;#isReleased=false;#cancelLoss=()=>{};#cancelMaxHold;constructor(locks,entry,spec,onForget){
 this.#locks=locks;this.#entry=entry;this.#notice=spec.notice;this.#ttl=Math.min(spec.ttl,locks.limits.maxTtl);this.#onForget=onForget;this.#maxHoldEnd=Date.now()+
 spec.atMostFor;const isAttached=spec!==entry.spec;this.name=isAttached?slotName(entry.spec.name,entry.slot):spec.name;this.slot=isAttached?0:entry.slot;this.token=
 entry.token;this.held=new HeldLock(spec,this);entry.holders.add(this);this.#scheduleEnd();this.#cancelMaxHold=locks.alarms.at(this.#maxHoldEnd,()=>{this.#signalLoss();
@@ -175,10 +177,10 @@ Infinity:Math.min(this.#expiry,Date.now()+this.#ttl);this.#scheduleEnd()}onEnded
 this.#locks.alarms.catchUp();const wasHeld=this.#release(failed);await nextIteration();this.#locks.connect();return wasHeld}async downgrade(){this.#locks.connect();
 const{shared,subtree}=this.#entry.spec;if(shared||subtree)throw new import_error_classes.Invalid("only an exclusive lease can be downgraded, but this one was ac\
 quired with `shared` or `subtree`");this.#locks.downgrade(this.#entry)}async detach(){this.setRenewed(false);this.#forget();return this.#entry.lockId}#release(failed){
-this.#forget();return this.#locks.release(this.#entry,!failed)}#forget(){this.#entry.holders.delete(this);this.#cancelLoss();this.#cancelMaxHold();this.#onForget()}#scheduleEnd(){
-const{alarms}=this.#locks;this.#cancelLoss();if(!this.#isLost)this.#cancelLoss=alarms.at(Math.min(this.#expiry,this.#maxHoldEnd)-this.#notice,()=>this.#signalLoss());
-this.#locks.expireAt(this.#entry,Math.max(...[...this.#entry.holders].map(holder=>holder.#expiry)))}#signalLoss(){this.held.lose(this.#maxHoldEnd<=this.#expiry?
-"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
+if(this.#isReleased)return false;this.#isReleased=true;this.#forget();return this.#locks.release(this.#entry,!failed)}#forget(){this.#entry.holders.delete(this);
+this.#cancelLoss();this.#cancelMaxHold();this.#onForget()}#scheduleEnd(){const{alarms}=this.#locks;this.#cancelLoss();if(!this.#isLost)this.#cancelLoss=alarms.at(
+Math.min(this.#expiry,this.#maxHoldEnd)-this.#notice,()=>this.#signalLoss());this.#locks.expireAt(this.#entry,Math.max(...[...this.#entry.holders].map(holder=>holder.#expiry)))}#signalLoss(){
+this.held.lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
 owner:128,reason:256,keys:16<<10};var MAX_SLOTS=1e3;var MAX_NAMES=64;var MAX_KEYS=256;function check(isValid,message){if(!isValid)throw new import_error_classes.Invalid(
 message)}function checkRange(what,value,min,max,setting){const isInRange=typeof value==="number"&&value>=min&&value<=max;check(isInRange,`${what} is ${sanitize(
 value)}; the allowed range is ${min} to ${max}${setting?` (${setting})`:""}`)}function checkText(what,text,maxBytes){if(typeof text!=="string")throw new import_error_classes.Invalid(
@@ -206,21 +208,21 @@ keys()??[]].at(-1)}covering(name){this.alarms.catchUp();return[...this.#entries]
 name||spec.subtree&&name.startsWith(`${own}/`)))}enqueue(waiter){this.#waiters.add(waiter);this.#serveWaiters()}refuse(waiter){this.fail([waiter],()=>this.#contended(
 waiter.spec,waiter.blockedAt))}fail(waiters,error){const failures=waiters.filter(waiter=>this.#waiters.delete(waiter)).map(waiter=>({waiter,error:error()}));if(failures.
 length>0)this.#serveWaiters();for(const{waiter,error:error2}of failures)waiter.onFailure(error2)}expireAt(entry,instant){if(!entry.isLease)return;entry.cancelExpiry();
-entry.cancelExpiry=this.alarms.at(instant,()=>this.release(entry,true))}release(entry,keepsHold){if(!entry.isLease)return false;this.#endLease(entry);const remove=()=>{
-this.#remove(entry);this.#serveWaiters()};if(!keepsHold||entry.holdUntil<=Date.now()){remove()}else{this.#setClaims(entry,entry.claims.filter(({isShared})=>!isShared));
-entry.cancelExpiry=this.alarms.at(entry.holdUntil,remove);this.#serveWaiters()}return true}downgrade(entry){this.#setClaims(entry,entry.claims.map(claim=>({...claim,
-isShared:true})));this.#serveWaiters()}revoke(entry){this.#endLease(entry);this.#remove(entry);nextIteration().then(()=>this.#serveWaiters())}#endLease(entry){entry.
-isLease=false;entry.cancelExpiry();for(const holder of entry.holders)holder.onEnded()}#remove(entry){this.#setClaims(entry,[]);this.#entries.delete(entry)}#setClaims(entry,claims){
-for(const{key}of entry.claims){this.#keys.get(key)?.delete(entry);if(this.#keys.get(key)?.size===0)this.#keys.delete(key)}entry.claims=claims;for(const{key,isShared}of claims)
-this.#keys.set(key,(this.#keys.get(key)??new Map).set(entry,isShared))}#serveWaiters(){const reserved=new Map;const isBlocked=({key,isShared})=>[reserved.get(key),
-this.#keys.get(key)?.values().next().value].some(other=>other!==void 0&&!(other&&isShared));for(const waiter of this.#waiters){const{spec}=waiter;let slot=0;while(slot<
-Math.max(spec.slots,1)&&claimsOf(spec,slot).some(isBlocked))slot++;if(slot<Math.max(spec.slots,1)){this.#waiters.delete(waiter);waiter.onGrant(this.#add(spec,slot));
-continue}const claims=claimsOf(spec,0);const blocked=claims.findIndex(isBlocked);waiter.blockedAt=claims[blocked];for(const{key,isShared}of claims.slice(0,blocked+
-1))reserved.set(key,isShared&&(reserved.get(key)??true))}}#add(spec,slot){const token=++this.#lastToken;const holdUntil=spec.atMostEvery?Date.now()+spec.atMostEvery:
--Infinity;const entry={spec,claims:[],lockId:LOCK_ID_PREFIX+token,token,slot,holdUntil,isLease:true,holders:new Set,cancelExpiry(){}};this.#entries.add(entry);this.#setClaims(
-entry,claimsOf(spec,slot));return entry}#contended(spec,{key,name}){const holder=this.holderOf(key);const left=(holder?.holdUntil??0)-Date.now();const isHold=holder&&
-left>0&&(!holder.isLease||holder.spec.firstTtl>this.limits.maxTtl);return contendedError({name,owner:holder?.spec.owner??"",retryAfter:isHold?left:Math.max(left,
-(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};var FakeBackend=class{#locks;#leases=new Set;#waiters=new Set;constructor(locks){this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();const locks=this.#locks;
+entry.cancelExpiry=this.alarms.at(instant,()=>this.release(entry,true))}release(entry,keepsHold){const wasHeld=entry.isLease;if(!wasHeld&&(keepsHold||!this.#entries.
+has(entry)))return false;this.#endLease(entry);const remove=()=>{this.#remove(entry);this.#serveWaiters()};if(!keepsHold||entry.holdUntil<=Date.now()){remove()}else{
+this.#setClaims(entry,entry.claims.filter(({isShared})=>!isShared));entry.cancelExpiry=this.alarms.at(entry.holdUntil,remove);this.#serveWaiters()}return wasHeld}downgrade(entry){
+this.#setClaims(entry,entry.claims.map(claim=>({...claim,isShared:true})));this.#serveWaiters()}revoke(entry){this.#endLease(entry);this.#remove(entry);nextIteration().
+then(()=>this.#serveWaiters())}#endLease(entry){entry.isLease=false;entry.cancelExpiry();for(const holder of entry.holders)holder.onEnded()}#remove(entry){this.#setClaims(
+entry,[]);this.#entries.delete(entry)}#setClaims(entry,claims){for(const{key}of entry.claims){this.#keys.get(key)?.delete(entry);if(this.#keys.get(key)?.size===
+0)this.#keys.delete(key)}entry.claims=claims;for(const{key,isShared}of claims)this.#keys.set(key,(this.#keys.get(key)??new Map).set(entry,isShared))}#serveWaiters(){
+const reserved=new Map;const isBlocked=({key,isShared})=>[reserved.get(key),this.#keys.get(key)?.values().next().value].some(other=>other!==void 0&&!(other&&isShared));
+for(const waiter of this.#waiters){const{spec}=waiter;let slot=0;while(slot<Math.max(spec.slots,1)&&claimsOf(spec,slot).some(isBlocked))slot++;if(slot<Math.max(
+spec.slots,1)){this.#waiters.delete(waiter);waiter.onGrant(this.#add(spec,slot));continue}const claims=claimsOf(spec,0);const blocked=claims.findIndex(isBlocked);
+waiter.blockedAt=claims[blocked];for(const{key,isShared}of claims.slice(0,blocked+1))reserved.set(key,isShared&&(reserved.get(key)??true))}}#add(spec,slot){const token=++this.#lastToken;
+const holdUntil=spec.atMostEvery?Date.now()+spec.atMostEvery:-Infinity;const entry={spec,claims:[],lockId:LOCK_ID_PREFIX+token,token,slot,holdUntil,isLease:true,
+holders:new Set,cancelExpiry(){}};this.#entries.add(entry);this.#setClaims(entry,claimsOf(spec,slot));return entry}#contended(spec,{key,name}){const holder=this.
+holderOf(key);const left=(holder?.holdUntil??0)-Date.now();const isHold=holder&&left>0&&(!holder.isLease||holder.spec.firstTtl>this.limits.maxTtl);return contendedError(
+{name,owner:holder?.spec.owner??"",retryAfter:isHold?left:Math.max(left,(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};var FakeBackend=class{#locks;#leases=new Set;#waiters=new Set;constructor(locks){this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();const locks=this.#locks;
 locks.connect();checkRequest(spec,locks.limits);return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waiters.delete(waiter);signal?.removeEventListener(
 "abort",cancel)};const waiter={spec,onGrant:entry=>{stop();resolve(this.#addLease(spec,entry))},onFailure:error=>{stop();reject(error)}};const cancel=()=>locks.
 fail([waiter],()=>signal?.reason);const cancelTimeout=locks.alarms.at(Date.now()+spec.wait,()=>locks.refuse(waiter),true);this.#waiters.add(waiter);signal?.addEventListener(

@@ -10,24 +10,25 @@ NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){r
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
 assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
-"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var CODE_NAMES={3:"invalid_argument",7:"permission_denied",9:"failed_precondition",16:"unauthenticated"};var FINAL_ERRORS={
-invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};
-var failures=new WeakMap;var failureDetails=error=>failures.get(error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="\\
-0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that\\
- the address is a redlockd proxy");return Number(match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(3)}s\`;function parseObject(text){try{const value=JSON.
-parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{return void 0}}function redact(message,requests,token){const secrets=[...requests.
-flatMap(({lockId,requestId})=>[lockId,requestId]),token];let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(secret,"***");return text.
-split("\\n").map(sanitize).join("; ")}function decodeResponse({status,contentType,text},requests,token){const body=parseObject(text);if(status===200&&body)return body;
-const isMethodRejected=REJECTION_STATUSES.includes(status)||body?.code==="unimplemented";if(typeof body?.code!=="string"){const kind=sanitize(contentType??"no c\\
-ontent type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any load balancer\`);throw withFailureDetails(
-error2,{isMethodRejected})}const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));const details=Array.
-isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;
-const field=detail("BadRequest")?.fieldViolations?.[0]?.field;throw withFailureDetails(error,{isResponse:true,isMethodRejected,field,retryAfter:delay?parseDuration(
-delay):void 0})}function decodeBatchResponse(response,requests,token){const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.
-length!==requests.length){throw new import_error_classes.Unavailable("the batch response does not have one result per call; check that the address is a redlockd\\
- proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(result.failed,requests[index],token):result??{})}}function decodeFailure({code,
-message,field,retryAfter},request,token){const text=redact(message||\`the call failed with gRPC status \${code}\`,[request],token);const error=new(FINAL_ERRORS[CODE_NAMES[code]]??
-import_error_classes.Unavailable)(text);try{return withFailureDetails(error,{isResponse:true,field,retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){
+"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var RATE_LIMITED={http:429,grpc:8};var CODE_NAMES={3:"invalid_argument",7:"permission_denied",9:"failed_precond\\
+ition",16:"unauthenticated"};var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,unauthenticated:import_error_classes.NotAllowed,
+permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(error)??{};function withFailureDetails(error,details){
+failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.exec(duration);if(!match)throw new import_error_classes.Unavailable(
+"the response contains an invalid duration; check that the address is a redlockd proxy");return Number(match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(
+3)}s\`;function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{return void 0}}function redact(message,requests,token){
+const secrets=[...requests.flatMap(({lockId,requestId})=>[lockId,requestId]),token];let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(
+secret,"***");return text.split("\\n").map(sanitize).join("; ")}function decodeResponse({status,contentType,text},requests,token){const body=parseObject(text);if(status===
+200&&body)return body;const isMethodRejected=REJECTION_STATUSES.includes(status)||body?.code==="unimplemented";const isRateLimited=status===RATE_LIMITED.http;if(typeof body?.
+code!=="string"){const kind=sanitize(contentType??"no content type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status},\\
+ \${kind}); check the address and any load balancer\`);throw withFailureDetails(error2,{isMethodRejected,isRateLimited})}const error=new(FINAL_ERRORS[body.code]??
+import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.
+find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;
+throw withFailureDetails(error,{isResponse:true,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
+const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.length!==requests.length){throw new import_error_classes.Unavailable(
+"the batch response does not have one result per call; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(
+result.failed,requests[index],token):result??{})}}function decodeFailure({code,message,field,retryAfter},request,token){const text=redact(message||\`the call fai\\
+led with gRPC status \${code}\`,[request],token);const error=new(FINAL_ERRORS[CODE_NAMES[code]]??import_error_classes.Unavailable)(text);const isRateLimited=code===
+RATE_LIMITED.grpc;try{return withFailureDetails(error,{isResponse:true,isRateLimited,field,retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){
 return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
 validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock2,notice,{page,index}){this.#clock=clock2;this.#notice=notice;this.#page=page;
 this.#index=index}static from(clock2,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock2,notice,cell)}get#value(){
@@ -129,11 +130,13 @@ const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the reques
 return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;while(this.#waiting.size>
 0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){for(const fail of waiting)fail(
 new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){try{await this.#send(HEALTH_PATH,
-{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2,batcher:batcher2},{lockId,until,first,minHoldUntil=0}){const wasHeld=clock2.now()<until;let mayHaveReleased=false;
-const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();try{const{response}=await batcher2.call(proxy,"Release",keep>0?{lockId,keepFor:formatDuration(keep)}:
-{lockId});if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.
-now()>=until);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){mayHaveReleased=
-clock2.now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
+{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2,batcher:batcher2},{lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const wasHeld=clock2.
+now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
+late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered});
+wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.
+now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){const{
+isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.
+calls,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
 var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
 randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait}async acquire(){try{return await this.#waitForGrant()}catch(error){
@@ -163,10 +166,11 @@ lid grant nor a holder; check that the address is a redlockd proxy")}const{clock
 notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,
 token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(
 failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
-const{cleanup:cleanup2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;for(;;){try{return this.#releaseUnwanted(
-proxy,(await semaphores2.calls.run(()=>this.#send(proxy,true))).response)}catch(error){if(!failureDetails(error).isStaleConnection)throw error}}}#releaseUnwanted(proxy,{
-granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{lockId:granted.lockId,first:proxy,until:clock2.
-now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
+semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
+options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{lockId:granted.
+lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes(
+"LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -239,18 +243,18 @@ min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.renewal=context2.sche
 Infinity)return;this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){
 return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.lockId,ttl:formatDuration(
 this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed){const minHoldUntil=failed?0:this.#minHoldEnd;
-return release(this.#context,{lockId:this.detach(),first:this.#proxy,until:this.#expiry,minHoldUntil})}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.
-lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.
-lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,
-sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){
-this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{
-clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-
-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.
-scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(
-clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=
-Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable("the renewal \\
-response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,sent,lost));
-this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
+const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{lockId:this.detach(),first:this.#proxy,...times})}detach(){
+this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.
+min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.
+renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.
+calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){
+if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.
+min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{proxies2.markFailed(proxy);this.#cancelTimer.
+renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;if(renewed){
+const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));
+this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable(
+"the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,
+sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
 proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?
 new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.
 end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){

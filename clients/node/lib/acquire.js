@@ -218,27 +218,23 @@ export class AcquireRequest {
   }
 
   /**
-   * Withdraws the earlier attempts at a proxy, because a load balancer can hide a disconnect.
+   * Withdraws the earlier attempts at a proxy, because a load balancer can hide a disconnect. If
+   * that proxy fails, any other can still find a lease that was granted.
    * @param {RedlockProxy} proxy
    * @param {Promise<boolean>} isAnswered
    */
   async #abandon(proxy, isAnswered) {
-    const { cleanup, semaphores } = this.#context;
+    const { cleanup, clock, proxies, semaphores } = this.#context;
     if (await cleanup.waitFor(isAnswered, ABANDON_DELAY)) return;
-    for (;;) {
-      try {
-        return this.#releaseUnwanted(proxy, (await semaphores.calls.run(() => this.#send(proxy, true))).response);
-      } catch (error) {
-        if (!failureDetails(error).isStaleConnection) throw error;
-      }
-    }
+    const options = { semaphore: semaphores.calls, first: proxy, until: clock.now() + RETRY_TIMEOUT };
+    await proxies.retry(async (at) => this.#releaseUnwanted(at, (await this.#send(at, true)).response), options);
   }
 
   /** @type {(proxy: RedlockProxy, response: Message) => void} */
   #releaseUnwanted(proxy, { granted }) {
     if (!granted?.lockId) return;
     const { cleanup, clock } = this.#context;
-    cleanup.add(release(this.#context, { lockId: granted.lockId, first: proxy, until: clock.now() + this.#spec.firstTtl }));
+    cleanup.add(release(this.#context, { lockId: granted.lockId, first: proxy, expiry: clock.now() + this.#spec.firstTtl }));
   }
 }
 

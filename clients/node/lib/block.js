@@ -50,8 +50,8 @@ export async function runBlock(held, work, stopSignal) {
     outcome.failure = { error };
   }
   outcome.loss = held.loss;
-  // A leader that returns after a loss has stopped as requested, which is not a failure.
-  const failed = Boolean(outcome.failure || (outcome.loss && !stopSignal));
+  // Work that finishes after a loss has still run, so its minimum hold stays.
+  const failed = Boolean(outcome.failure);
   // An unconfirmed release must not mask the work's outcome. The lease then expires by itself.
   const wasHeld = await lock.release({ failed }).catch(() => true);
   if (!wasHeld && !outcome.failure && !held.isDetached) outcome.loss ??= goneAtReleaseError(held.name);

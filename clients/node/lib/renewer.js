@@ -92,7 +92,8 @@ export class LeaseRenewer {
    */
   release(failed) {
     const minHoldUntil = failed ? 0 : this.#minHoldEnd;
-    return release(this.#context, { lockId: this.detach(), first: this.#proxy, until: this.#expiry, minHoldUntil });
+    const times = { expiry: this.#expiry, periodEnd: this.#minHoldEnd, minHoldUntil };
+    return release(this.#context, { lockId: this.detach(), first: this.#proxy, ...times });
   }
 
   /** Stops all timers without releasing the lease, and returns its lock ID. */

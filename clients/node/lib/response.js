@@ -9,6 +9,7 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
  * Facts about a failed call that determine how it is retried. Callers of the client never see them.
  * @typedef {object} FailureDetails
  * @property {boolean} [isResponse] whether a proxy sent the error, so that nothing was granted
+ * @property {boolean} [isRateLimited] whether a capacity limit kept the call from running
  * @property {boolean} [isStaleConnection] whether the peer had closed a reused connection
  * @property {boolean} [isMethodRejected] whether the proxy, or a gateway, does not accept the method
  * @property {string} [field] the request field that the proxy rejected
@@ -17,6 +18,8 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
 
 /** The statuses with which an older proxy or a gateway rejects a method. */
 const REJECTION_STATUSES = [400, 403, 404, 405, 413, 501];
+/** The HTTP and gRPC statuses of a call that a capacity limit has rejected. */
+const RATE_LIMITED = { http: 429, grpc: 8 };
 /**
  * The names of the gRPC status codes in `FINAL_ERRORS`. A batch result has only the number.
  * @type {Record<number, string>}
@@ -83,10 +86,11 @@ export function decodeResponse({ status, contentType, text }, requests, token) {
   const body = parseObject(text);
   if (status === 200 && body) return body;
   const isMethodRejected = REJECTION_STATUSES.includes(status) || body?.code === "unimplemented";
+  const isRateLimited = status === RATE_LIMITED.http;
   if (typeof body?.code !== "string") {
     const kind = sanitize(contentType ?? "no content type");
     const error = new Unavailable(`not a redlockd response (HTTP ${status}, ${kind}); check the address and any load balancer`);
-    throw withFailureDetails(error, { isMethodRejected });
+    throw withFailureDetails(error, { isMethodRejected, isRateLimited });
   }
   const error = new (FINAL_ERRORS[body.code] ?? Unavailable)(redact(body.message ?? body.code, requests, token));
   /** @type {Message[]} */
@@ -94,7 +98,7 @@ export function decodeResponse({ status, contentType, text }, requests, token) {
   const detail = (/** @type {string} */ type) => details.find((detail) => detail?.type === `google.rpc.${type}`)?.debug;
   const delay = detail("RetryInfo")?.retryDelay;
   const field = detail("BadRequest")?.fieldViolations?.[0]?.field;
-  throw withFailureDetails(error, { isResponse: true, isMethodRejected, field, retryAfter: delay ? parseDuration(delay) : undefined });
+  throw withFailureDetails(error, { isResponse: true, isMethodRejected, isRateLimited, field, retryAfter: delay ? parseDuration(delay) : undefined });
 }
 
 /**
@@ -117,8 +121,9 @@ export function decodeBatchResponse(response, requests, token) {
 function decodeFailure({ code, message, field, retryAfter }, request, token) {
   const text = redact(message || `the call failed with gRPC status ${code}`, [request], token);
   const error = new (FINAL_ERRORS[CODE_NAMES[code]] ?? Unavailable)(text);
+  const isRateLimited = code === RATE_LIMITED.grpc;
   try {
-    return withFailureDetails(error, { isResponse: true, field, retryAfter: retryAfter ? parseDuration(retryAfter) : undefined });
+    return withFailureDetails(error, { isResponse: true, isRateLimited, field, retryAfter: retryAfter ? parseDuration(retryAfter) : undefined });
   } catch (malformed) {
     return /** @type {Error} */ (malformed);
   }

@@ -92,3 +92,17 @@ test("a run whose release finds the lock gone is reported as lost", async (t) =>
   await assert.rejects(host.onComplete("report"), Lost);
   assert.equal(errors.length, 1);
 });
+
+test("a hold on the task's name skips its firings, but a lease on that name does not", async () => {
+  const service = new FakeService();
+  const { host, errors } = coordinator(service.client());
+  await service.client().using("jobs:frozen", { atMostEvery: 3_600_000 }, () => {});
+  service.occupy("jobs:busy");
+  const fire = (name) => host.shouldRun(`jobs:${name}:${new Date().toISOString()}`, 60_000);
+  assert.deepEqual([await fire("frozen"), await fire("busy"), await fire("free"), errors], [false, true, true, []]);
+});
+
+test("a task runs without a permission on its own name", async (t) => {
+  const { host } = coordinator(client([await mock(t, { Get: () => refused(403, "permission_denied") })]));
+  assert.equal(await host.shouldRun(`report:${new Date().toISOString()}`, 60_000), true);
+});

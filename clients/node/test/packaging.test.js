@@ -47,6 +47,11 @@ test("the installed package", async (t) => {
   await t.test("exports the same names and error classes to `import` and `require`", async (t) => {
     assert.equal(await new Program(t, process.execPath, [file("both.mjs")]).ended, 0);
   });
+  await t.test("runs the first example of the README", async (t) => {
+    fs.writeFileSync(file("readme.mjs"), /```js\n(.*?)```/s.exec(fs.readFileSync(file("node_modules/redlockd/README.md"), "utf8"))[1]);
+    const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
+    assert.equal(await new Program(t, process.execPath, [file("readme.mjs")], { REDLOCKD_SERVER: proxy.url }).ended, 0);
+  });
   await t.test("works from CommonJS", (t) => assertRenewsWhileBlocked(t, file("require.cjs")));
 
   for (const [entry, format] of [["import.mjs", "cjs"], ["import.mjs", "esm"], ["require.cjs", "cjs"]]) {

@@ -1,6 +1,7 @@
 // Rule 6: releases, including those by `using` and with `atMostEvery`.
 
 import assert from "node:assert/strict";
+import http from "node:http";
 import { test } from "node:test";
 
 import { Invalid, Lost, Unavailable } from "../index.js";
@@ -112,4 +113,12 @@ test("`using` resolves if only a repeated release finds the lock gone", async (t
   const responses = [refused(503, "unavailable")];
   const proxy = await mock(t, { Acquire: long, Release: () => responses.shift() ?? NOT_HELD });
   assert.equal(await client([proxy]).using("a", () => 42), 42);
+});
+
+test("a refused connection does not hide a loss", async (t) => {
+  // Without keep-alive, the release needs a new connection.
+  const server = http.createServer().on("request", (_, response) => response.setHeader("connection", "close"));
+  const first = await mock(t, { Acquire: long }, server);
+  const second = await mock(t, { Release: () => NOT_HELD });
+  await assert.rejects(client([first, second]).using("a", () => first.stop()), Lost);
 });

@@ -167,3 +167,15 @@ test("`occupy` throws if the lock is held, and leaves no waiter", () => {
   free();
   assert.equal(service.isHeld("a"), false);
 });
+
+test("only work that fails ends its hold after an outage", async (t) => {
+  const tick = fakeTimers(t);
+  const { service, one } = setUp();
+  const options = { ttl: 1_000, atMostEvery: 86_400_000 };
+  const [done, failed, limited] = await Promise.all([one.lock("a", options), one.lock("b", options), one.lock("c", { ...options, atMostFor: 500 })]);
+  service.isAvailable = false;
+  tick(5_000);
+  service.isAvailable = true;
+  await Promise.all([done.release(), failed.release({ failed: true }), limited.release({ failed: true })]);
+  assert.deepEqual(["a", "b", "c"].map((name) => service.isHeld(name)), [true, false, true]);
+});

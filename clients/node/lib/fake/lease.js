@@ -19,6 +19,7 @@ export class FakeLease {
   #expiry = Infinity;
   #maxHoldEnd;
   #isLost = false;
+  #isReleased = false;
   #cancelLoss = () => {};
   #cancelMaxHold;
 
@@ -103,6 +104,8 @@ export class FakeLease {
 
   /** @param {boolean} failed */
   #release(failed) {
+    if (this.#isReleased) return false;
+    this.#isReleased = true;
     this.#forget();
     return this.#locks.release(this.#entry, !failed);
   }

@@ -134,11 +134,12 @@ export class FakeLocks {
   }
 
   /**
-   * Ends a lease, and returns whether it was held.
+   * Ends a lease, and returns whether it was held. The hold of an expired lease can still be ended.
    * @type {(entry: Entry, keepsHold: boolean) => boolean}
    */
   release(entry, keepsHold) {
-    if (!entry.isLease) return false;
+    const wasHeld = entry.isLease;
+    if (!wasHeld && (keepsHold || !this.#entries.has(entry))) return false;
     this.#endLease(entry);
     const remove = () => {
       this.#remove(entry);
@@ -152,7 +153,7 @@ export class FakeLocks {
       entry.cancelExpiry = this.alarms.at(entry.holdUntil, remove);
       this.#serveWaiters();
     }
-    return true;
+    return wasHeld;
   }
 
   /** @param {Entry} entry */
