@@ -51,37 +51,30 @@ func (t *attempt) awaitResponse(ctx context.Context) bool {
 func (a *acquisition) abandon(at *proxy) {
 	request := a.request
 	request.Abandon = true
-	var errs proxyErrors
-	for isLastTry := false; ; {
+	try := func(via *proxy) error {
 		request.Attempt = a.attempts.Add(1)
 		ctx, cancel := context.WithTimeout(a.client.acquires, callTimeout)
-		grant, err := at.acquire(ctx, request)
-		cancel()
+		defer cancel()
+		grant, err := via.acquire(ctx, request)
 		a.client.discard(grant)
-		switch failed := err.(type) {
-		case *Invalid:
-			if failed.field != "abandon" || !request.Abandon {
-				return
-			}
+		return err
+	}
+	// If every attempt fails, a lease that remains expires by itself.
+	_ = a.client.callAnyProxy(a.client.acquires, at, retryTimeout, func(via *proxy) error {
+		err := try(via)
+		if failed, ok := err.(*Invalid); ok && failed.field == "abandon" && request.Abandon {
 			// At an older proxy, a plain attempt also replaces the lease of an earlier one.
 			request.Abandon = false
-		case *Unavailable:
-			if isLastTry {
-				return
-			}
-			// End with the first proxy again, in case only a pooled connection was broken.
-			isLastTry = errs.add(at, failed) > 0
-			at = at.next
-		default:
-			return
+			err = try(via)
 		}
-	}
+		return err
+	})
 }
 
 // discard releases a grant that no caller has received. It does nothing if the grant is nil.
 func (c *Client) discard(grant *grant) {
 	if grant != nil {
 		// If the release fails, the lease expires after its TTL.
-		_ = c.release(c.calls, grant.from, grant.LockID, grant.end, 0, false)
+		_ = c.release(c.calls, grant.from, endedLease{lockID: grant.LockID, end: grant.end})
 	}
 }

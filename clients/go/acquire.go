@@ -169,11 +169,11 @@ func (a *acquisition) fallBack(rejected acquireRequest, failed *Invalid) error {
 		a.unsupportedFields = append(a.unsupportedFields, failed.field)
 	case failed.field == "ttl" && time.Duration(rejected.TTL) > a.options.TTL:
 		a.ttlError = failed
-		a.request.Mode, a.request.HoldFor = modeHold, jsonDuration(a.options.AtMostEvery)
+		a.request.Mode, a.request.HoldFor = modeHold, jsonDuration(a.options.storedFor())
 		a.request.TTL = jsonDuration(a.options.TTL)
 	case a.ttlError != nil && (failed.field == "mode" || failed.field == "holdFor"):
 		// A proxy that knows the field reports it by its protobuf name, hold_for.
-		return &Invalid{Detail: a.ttlError.Detail + "; AtMostEvery needs a long hold, which this proxy does not support: upgrade the proxies"}
+		return &Invalid{Detail: a.ttlError.Detail + "; AtMostEvery or HoldUntilReleased needs a long hold, which this proxy does not support: upgrade the proxies"}
 	default:
 		return failed
 	}

@@ -12,8 +12,8 @@ func (c *Client) Attach(ctx context.Context, lockID string, options Options) (co
 	if err := options.check(""); err != nil {
 		return ctx, nil, err
 	}
-	if options.AtMostEvery > 0 {
-		return ctx, nil, &Invalid{Detail: "Attach: AtMostEvery applies only to a new lock; omit it"}
+	if options.storedFor() > 0 {
+		return ctx, nil, &Invalid{Detail: "Attach: AtMostEvery and HoldUntilReleased apply only to a new lock; omit them"}
 	}
 	options = options.withDefaults(c.owner)
 	var name string

@@ -139,7 +139,9 @@ func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
 	defer cancel()
 	// A batch can wait for a connection, so remove interrupted calls only once it has one.
 	var once sync.Once
+	var gotConn atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) {
+		gotConn.Store(true)
 		once.Do(func() { batch.removeInterrupted(body) })
 		if len(batch.calls) == 0 {
 			// The transport writes a request even if its context is done.
@@ -153,6 +155,7 @@ func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
 		p.batcher.reject(batch)
 		return
 	}
+	markUnsent(err, gotConn.Load())
 	if failed, ok := err.(*Unavailable); ok {
 		// Some calls may have finished before the batch as a whole failed.
 		failed.isProxyResponse = false

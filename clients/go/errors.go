@@ -89,8 +89,8 @@ type Unavailable struct {
 	retryAfter time.Duration
 	// isTransportError is set if the connection failed, including one behind a load balancer.
 	isTransportError bool
-	// isDialError is set if no connection could be opened, so that the request was never sent.
-	isDialError bool
+	// hadNoEffect is set if the request was never sent, or a capacity limit has rejected it.
+	hadNoEffect bool
 	// isProxyResponse is set if a proxy reported the error, so that the request's result is known.
 	isProxyResponse bool
 	// code is the error code that a proxy reported, or empty.

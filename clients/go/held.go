@@ -18,8 +18,11 @@ type heldLock struct {
 	ttl, notice time.Duration
 	// maxHoldEnd is the end of AtMostFor, and maxHoldSignal is the time of its loss signal.
 	maxHoldSignal, maxHoldEnd time.Duration
-	slots                     int
-	isSubtree                 bool
+	// storedUntil is the time until which the nodes keep the lock without a renewal, or 0 if they
+	// store only the lease.
+	storedUntil time.Duration
+	slots       int
+	isSubtree   bool
 	// calls is the context for renewals.
 	calls       context.Context
 	cancelCalls context.CancelFunc
@@ -66,6 +69,9 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 	h.calls, h.cancelCalls = context.WithCancel(c.calls)
 	if options.AtMostEvery > 0 {
 		h.minHoldUntil = saturatingAdd(at, options.AtMostEvery)
+	}
+	if period := options.storedFor(); period > 0 {
+		h.storedUntil = saturatingAdd(at, period)
 	}
 	if options.AtMostFor > 0 {
 		h.maxHoldEnd = saturatingAdd(grant.start(grant.sent, at), options.AtMostFor)
@@ -132,18 +138,21 @@ func (h *heldLock) addHolder(ctx context.Context, name string) (context.Context,
 func (h *heldLock) startRelease(isForced bool) {
 	h.isEnded = true
 	h.cancelContexts()
-	c, first, end, minHoldUntil := h.client, h.last, h.end, h.minHoldUntil
-	// Decide this now, because the lease can expire before the goroutine runs.
-	wasValid := h.lost == nil || now() < end
+	c, first := h.client, h.last
+	lease := endedLease{
+		lockID: *h.lockID, end: h.end, storedUntil: h.storedUntil, minHoldUntil: h.minHoldUntil,
+		// Decide this now, because the lease can expire before the goroutine runs.
+		wasValid: h.lost == nil || now() < h.end,
+	}
 	if !c.isStopped {
 		c.run(func() {
-			h.finishRelease(c.release(c.calls, first, *h.lockID, end, minHoldUntil, wasValid), isForced)
+			h.finishRelease(c.release(c.calls, first, lease), isForced)
 		})
 		return
 	}
 	// The work has outlasted Close, which no longer waits for releases or closes their connections.
 	go func() {
-		outcome := c.release(context.Background(), first, *h.lockID, end, minHoldUntil, wasValid)
+		outcome := c.release(context.Background(), first, lease)
 		c.closeIdle()
 		h.finishRelease(outcome, true)
 	}()
@@ -180,8 +189,8 @@ func (h *heldLock) checkSoleHolder(lease *Lease, method string) error {
 		return h.endedError()
 	case len(h.holders) > 1:
 		return &Invalid{Detail: method + ": other Reentrant leases rely on this lock; release them first"}
-	case h.minHoldUntil > 0:
-		return &Invalid{Detail: method + ": the lock was acquired with AtMostEvery; omit that option"}
+	case h.storedUntil > 0:
+		return &Invalid{Detail: method + ": the lock was acquired with AtMostEvery or HoldUntilReleased; omit that option"}
 	}
 	return nil
 }

@@ -50,6 +50,10 @@ type Options struct {
 	// NoRepeat makes [Client.Lead] return once its work has returned nil, instead of competing for
 	// the lock again. Other methods ignore it.
 	NoRepeat bool
+	// HoldUntilReleased makes the nodes store the lock for all of AtMostFor, which it requires. Use it
+	// for work that cannot be stopped. The lock then outlasts a pause, an outage and a crash, even if
+	// the lease is reported as lost. A release still frees it.
+	HoldUntilReleased bool
 }
 
 const (
@@ -70,6 +74,9 @@ func (o Options) check(name string) error {
 	if o.TTL < 0 || o.Wait < 0 || o.AtMostEvery < 0 || o.AtMostFor < 0 || o.Notice < 0 || o.Slots < 0 {
 		return &Invalid{Detail: "TTL, Wait, AtMostEvery, AtMostFor, Notice and Slots must not be negative; use 0 for the default"}
 	}
+	if o.HoldUntilReleased && (o.AtMostFor == 0 || o.Shared || len(o.And) > 0 || o.Subtree) {
+		return &Invalid{Detail: "HoldUntilReleased requires AtMostFor and an exclusive lock on one name; omit Shared, And and Subtree"}
+	}
 	if o.AtMostEvery > 0 && (o.Shared || len(o.And) > 0 || o.Subtree) {
 		// The proxy would grant the lock and reject only the release, leaving the lock held.
 		return &Invalid{Detail: "AtMostEvery requires an exclusive lock on one name; omit Shared, And and Subtree"}
@@ -82,7 +89,7 @@ func (o Options) mode() string {
 	if o.Shared {
 		return "LOCK_MODE_SHARED"
 	}
-	if len(o.And) > 0 || o.Subtree || o.AtMostEvery > 0 {
+	if len(o.And) > 0 || o.Subtree || o.storedFor() > 0 {
 		// Old proxies would silently ignore these options, but they reject this mode.
 		return "LOCK_MODE_ALL"
 	}
@@ -104,13 +111,22 @@ func (o Options) withDefaults(owner string) Options {
 	return o
 }
 
-// firstTTL returns the TTL of the Acquire request. It covers AtMostEvery plus clock drift, so the
+// storedFor returns how long the nodes must keep the lock without a renewal, or 0 by default.
+func (o Options) storedFor() time.Duration {
+	if o.HoldUntilReleased {
+		return atLeast(o.AtMostEvery, o.AtMostFor)
+	}
+	return o.AtMostEvery
+}
+
+// firstTTL returns the TTL of the Acquire request. It covers storedFor plus clock drift, so the
 // period holds even if this program crashes. Renewals use the plain TTL, so that a late crash does
 // not block other clients for a second period. If the proxy rejects the TTL as too long, the
 // client requests a long hold instead.
 func (o Options) firstTTL() time.Duration {
-	if o.AtMostEvery == 0 {
+	period := o.storedFor()
+	if period == 0 {
 		return o.TTL
 	}
-	return atLeast(o.TTL, saturatingAdd(o.AtMostEvery, o.AtMostEvery/100+clockStepMargin))
+	return atLeast(o.TTL, saturatingAdd(period, period/100+clockStepMargin))
 }

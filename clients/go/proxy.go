@@ -198,6 +198,7 @@ func (p *proxy) decode(reply *http.Response, text []byte, response interface{}, 
 		failed := p.unavailable(fmt.Sprintf(format, reply.Status, kind))
 		// A load balancer sends 502, 503 or 504 if its own connection to the proxy fails.
 		failed.isTransportError = reply.StatusCode >= http.StatusBadGateway && reply.StatusCode <= http.StatusGatewayTimeout
+		failed.hadNoEffect = reply.StatusCode == http.StatusTooManyRequests
 		return failed
 	}
 	return p.toError(failure, secrets())
@@ -219,11 +220,20 @@ func (p *proxy) toError(failure errorResponse, secrets []string) error {
 	}
 	failed := p.unavailable(failure.Code + ": " + failure.Message)
 	failed.retryAfter, failed.isProxyResponse, failed.code = failure.retryAfter(), true, failure.Code
+	failed.hadNoEffect = failure.Code == "resource_exhausted"
 	return failed
 }
 
 func (p *proxy) unavailable(reason string) *Unavailable {
 	return &Unavailable{Detail: sanitize(p.String() + ": " + joinLines(reason))}
+}
+
+// markUnsent records that a request had no effect if it failed without a connection, as in a TLS
+// handshake or a dial that timed out.
+func markUnsent(err error, gotConn bool) {
+	if failed, ok := err.(*Unavailable); ok && !gotConn && !failed.isProxyResponse {
+		failed.hadNoEffect = true
+	}
 }
 
 // transportError converts a timeout or connection error to a readable *Unavailable.
@@ -237,6 +247,6 @@ func (p *proxy) transportError(err error) *Unavailable {
 	}
 	failed := p.unavailable(reason)
 	var network *net.OpError
-	failed.isTransportError, failed.isDialError = true, errors.As(err, &network) && network.Op == "dial"
+	failed.isTransportError, failed.hadNoEffect = true, errors.As(err, &network) && network.Op == "dial"
 	return failed
 }

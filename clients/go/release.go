@@ -3,29 +3,39 @@ package redlockd
 import (
 	"context"
 	"errors"
+	"net/http/httptrace"
+	"sync/atomic"
 	"time"
 )
 
 var errNotHeld = errors.New("the nodes no longer stored it at the time of the release")
 
+// endedLease is a lease to release.
+type endedLease struct {
+	lockID string
+	// end is the lease's expiry time, and storedUntil the end of a hold that outlasts it, or 0.
+	end, storedUntil time.Duration
+	// minHoldUntil is the time until which the lock must stay unavailable.
+	minHoldUntil time.Duration
+	// wasValid is set if the lease had not expired when its holder finished.
+	wasValid bool
+}
+
 // release releases a lease. It tries first and then the other proxies, until one reports an outcome
-// or the lease expires at deadline. The lock stays unavailable until minHoldUntil. The error is
-// errNotHeld if the lease had already ended. wasValid is set if the lease had not expired when its
-// holder finished.
-func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadline, minHoldUntil time.Duration, wasValid bool) error {
-	end := deadline
+// or the lock has become free by itself. The error is errNotHeld if the lease had already ended.
+func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) error {
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
-	deadline = atLeast(saturatingAdd(now(), callTimeout), deadline)
+	deadline := atLeast(saturatingAdd(now(), callTimeout), atLeast(lease.end, lease.storedUntil))
 	var errs proxyErrors
 	mayHaveReleased := false
 	for proxy := first; ; proxy = c.passOver(proxy) {
-		request := releaseRequest{LockID: lockID, KeepFor: jsonDuration(atLeast(0, minHoldUntil-now()))}
+		request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(atLeast(0, lease.minHoldUntil-now()))}
 		response, err := c.sendRelease(ctx, proxy, request)
 		switch {
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil
 		case err == nil && response.Outcome == outcomeNotHeld:
-			if wasValid && (now() >= end || mayHaveReleased) {
+			if lease.wasValid && (now() >= lease.end || mayHaveReleased) {
 				// The lease expired during the release, or an attempt whose response was lost
 				// released it. In both cases, the work finished while the lock was held.
 				return nil
@@ -38,7 +48,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 		if !isRetryable {
 			return err
 		}
-		mayHaveReleased = mayHaveReleased || !failed.isDialError
+		mayHaveReleased = mayHaveReleased || !failed.hadNoEffect
 		delay := errs.add(proxy, failed)
 		if now()+delay >= deadline || ctx.Err() != nil || c.skipsRetries {
 			return errs.combined()
@@ -56,6 +66,9 @@ func (c *Client) sendRelease(ctx context.Context, proxy *proxy, request releaseR
 			return result.Release, err
 		}
 	}
+	var gotConn atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { gotConn.Store(true) }})
 	err = proxy.call(ctx, proxy.calls, lockService+"Release", request, &response)
+	markUnsent(err, gotConn.Load())
 	return response, err
 }

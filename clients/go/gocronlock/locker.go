@@ -24,6 +24,8 @@ const (
 	defaultDelayLimit = 5 * time.Second
 )
 
+var errStillRunning = errors.New("an earlier run has lost its lease and is still running")
+
 // Lock has the same methods as gocron.Lock.
 type Lock interface {
 	Unlock(ctx context.Context) error
@@ -52,9 +54,11 @@ type Locker[L Lock] struct {
 // A job is skipped if its lock arrives later than AtMostEvery, because another host may have run
 // the same firing. This limit is at least 1 s, is 5 s without AtMostEvery, and excludes Wait.
 //
-// gocron cannot stop a job that loses its lease to a pause or an outage longer than the TTL. A job
-// that can run for longer than AtMostEvery must therefore stop when the context from [Locker.Lease]
-// is canceled. Shut the scheduler down before you close the client, which also ends the leases.
+// gocron cannot stop a job that loses its lease to a pause or an outage longer than the TTL. This
+// locker skips the job until that run ends, but another host can start it after AtMostEvery. To
+// prevent that, set HoldUntilReleased and AtMostFor, or make the job stop when the context from
+// [Locker.Lease] is canceled. Shut the scheduler down before you close the client, which also ends
+// the leases.
 func NewLocker[L Lock](client *redlockd.Client, options redlockd.Options) *Locker[L] {
 	if _, ok := Lock(&jobLock{}).(L); !ok {
 		panic(fmt.Sprintf("gocronlock: the type argument of NewLocker must be gocron.Lock, not %T", *new(L)))
@@ -73,13 +77,17 @@ func (l *Locker[L]) Lock(ctx context.Context, key string) (L, error) {
 			"the lock arrived after %v, so another host may have run this firing; raise AtMostEvery to allow a longer delay",
 			delay.Round(time.Millisecond))}
 	}
+	if err == nil && l.isRunningWithoutLease(key) {
+		_ = lease.ReleaseAtOnce()
+		err = errStillRunning
+	}
 	if err != nil {
 		if !errors.As(err, new(*redlockd.Contended)) && ctx.Err() == nil {
 			log.Printf("gocronlock: skipping job %q: %v", key, err)
 		}
 		return *new(L), err
 	}
-	lock := &jobLock{held: held, lease: lease}
+	lock := &jobLock{held: held, lease: lease, firedAt: firedAt}
 	lock.forget = func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -91,6 +99,16 @@ func (l *Locker[L]) Lock(ctx context.Context, key string) (L, error) {
 	defer l.mu.Unlock()
 	l.running[key] = lock
 	return Lock(lock).(L), nil
+}
+
+// isRunningWithoutLease reports whether an earlier run should have excluded a new grant: it has
+// neither ended nor reached AtMostFor.
+func (l *Locker[L]) isRunningWithoutLease(key string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	earlier, o := l.running[key], l.options
+	return earlier != nil && !o.Shared && o.Slots <= 1 && !o.Reentrant &&
+		(o.AtMostFor == 0 || time.Since(earlier.firedAt) < o.AtMostFor)
 }
 
 // isLate reports whether another host's AtMostEvery period may have ended during a grant's delay.
@@ -116,8 +134,9 @@ func (l *Locker[L]) Lease(name string) (held context.Context, lease *redlockd.Le
 }
 
 type jobLock struct {
-	held  context.Context
-	lease *redlockd.Lease
+	held    context.Context
+	lease   *redlockd.Lease
+	firedAt time.Time
 	// forget removes the lock from its locker's running jobs.
 	forget func()
 }

@@ -54,6 +54,47 @@ func TestOutageLongerThanTheTTLAdmitsASecondRunOnlyAfterThePeriod(t *testing.T) 
 	}
 }
 
+func TestHoldUntilReleasedExcludesASecondRunAfterAnOutage(t *testing.T) {
+	// The first limit fits in a TTL, and the second needs a long hold.
+	for _, limit := range []time.Duration{time.Minute, time.Hour} {
+		service := redlockdtest.New(t)
+		options := redlockd.Options{TTL: 500 * time.Millisecond, AtMostEvery: 100 * time.Millisecond, AtMostFor: limit, HoldUntilReleased: true}
+		lock, err := NewLocker[Lock](service.Client(), options).Lock(context.Background(), "job")
+		if err != nil {
+			t.Fatal(err)
+		}
+		service.SetUnavailable(true)
+		time.Sleep(2 * options.TTL)
+		service.SetUnavailable(false)
+		if _, err := NewLocker[Lock](service.Client(), options).Lock(context.Background(), "job"); !errors.Is(err, redlockd.ErrContended) {
+			t.Errorf("with a limit of %v, the second lock returned %v", limit, err)
+		}
+		// The lease of the long hold is reported as lost.
+		_ = lock.Unlock(context.Background())
+		if service.IsHeld("job") {
+			t.Errorf("with a limit of %v, the lock outlasted the job", limit)
+		}
+	}
+}
+
+func TestLockerSkipsAJobWhoseEarlierRunHasLostItsLease(t *testing.T) {
+	service := redlockdtest.New(t)
+	locker := NewLocker[Lock](service.Client(), redlockd.Options{})
+	lock, err := locker.Lock(context.Background(), "job")
+	if err != nil {
+		t.Fatal(err)
+	}
+	service.Lose("job")
+	if _, err := locker.Lock(context.Background(), "job"); err != errStillRunning || service.IsHeld("job") {
+		t.Errorf("expected a skipped run that leaves no lock, got %v", err)
+	}
+	// The test has caused the loss that Unlock reports.
+	_ = lock.Unlock(context.Background())
+	if _, err := locker.Lock(context.Background(), "job"); err != nil {
+		t.Errorf("the next run was skipped: %v", err)
+	}
+}
+
 func TestUnlockIgnoresACanceledContext(t *testing.T) {
 	service := redlockdtest.New(t)
 	ctx, cancel := context.WithCancel(context.Background())
