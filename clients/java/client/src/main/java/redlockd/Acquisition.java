@@ -13,6 +13,7 @@ import redlock.v1.Lock.AcquireResponse;
 import redlock.v1.Lock.Contended;
 import redlock.v1.Lock.Granted;
 import redlock.v1.Lock.LockMode;
+import redlock.v1.LockServiceGrpc;
 import redlockd.Proxy.Reply;
 
 /** All attempts to acquire one lock, with one request ID. Methods run on the event loop. */
@@ -162,7 +163,7 @@ final class Acquisition {
       expiry = Math.max(expiry, reply.sentAt() + Durations.nanos(granted.getHoldFor()));
     }
     if (!isReplacing && LeaseClock.now() >= expiry - options.effectiveNotice()) {
-      ring.loop.addCleanup(ring.release(proxy, granted.getLockId(), expiry, 0));
+      ring.loop.addCleanup(ring.discard(proxy, granted.getLockId(), expiry));
       onUnavailable(proxy.unavailable("the lease had almost expired when the grant arrived"));
       return;
     }
@@ -214,7 +215,7 @@ final class Acquisition {
   }
 
   private void onUnavailable(UnavailableException error) {
-    if (!error.isFromProxy) {
+    if (!error.isFromProxy && !error.hadNoEffect) {
       unanswered.add(proxy);
     }
     long delay = errors.add(proxy, error);
@@ -250,16 +251,22 @@ final class Acquisition {
         .whenComplete((ignored, failure) -> cleanup.complete(null));
   }
 
-  /** Removes earlier attempts from a proxy's wait queue, and releases the lock if one holds it. */
+  /**
+   * Removes earlier attempts from a proxy's wait queue, and releases the lock if one holds it. If
+   * that proxy fails, any other can still release the lock.
+   */
   private CompletableFuture<Boolean> abandon(Proxy at) {
-    prepareNextAttempt().setAbandon(true);
-    return at.acquire(request.build())
+    return ring.call(
+            at,
+            LockServiceGrpc.getAcquireMethod(),
+            () -> prepareNextAttempt().setAbandon(true).build(),
+            response -> response.hasGranted() || response.hasContended())
         .thenCompose(
             reply -> {
               Granted granted = reply.response().getGranted();
               long expiry = reply.expiry(granted.getServedFor(), granted.getValidity());
               return reply.response().hasGranted()
-                  ? ring.release(at, granted.getLockId(), expiry, 0)
+                  ? ring.discard(reply.proxy(), granted.getLockId(), expiry)
                   : CompletableFuture.completedFuture(false);
             });
   }

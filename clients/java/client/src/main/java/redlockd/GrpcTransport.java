@@ -4,8 +4,10 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static redlockd.Durations.MILLISECOND;
 import static redlockd.Durations.SECOND;
 
+import io.grpc.Attributes;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
+import io.grpc.ClientStreamTracer;
 import io.grpc.ConnectivityState;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
@@ -125,8 +127,10 @@ final class GrpcTransport implements Transport {
     }
     long allowed = hasCompletedCall ? timeout : timeout + STARTUP_ALLOWANCE;
     ManagedChannel used = channel;
-    ClientCall<Q, R> call =
-        used.newCall(method, CallOptions.DEFAULT.withDeadlineAfter(allowed, NANOSECONDS));
+    StreamWatcher stream = new StreamWatcher();
+    CallOptions options =
+        CallOptions.DEFAULT.withDeadlineAfter(allowed, NANOSECONDS).withStreamTracerFactory(stream);
+    ClientCall<Q, R> call = used.newCall(method, options);
     CompletableFuture<R> result = new CompletableFuture<>();
     call.start(
         new ClientCall.Listener<R>() {
@@ -145,8 +149,10 @@ final class GrpcTransport implements Transport {
             if (status.isOk() && response != null) {
               hasCompletedCall = true;
               result.complete(response);
-            } else {
+            } else if (stream.wasCreated) {
               result.completeExceptionally(status.asRuntimeException(trailers));
+            } else {
+              result.completeExceptionally(new NotSentException(status));
             }
           }
         },
@@ -165,7 +171,23 @@ final class GrpcTransport implements Transport {
 
   private static <R> CompletableFuture<R> unavailable(String problem) {
     return CompletableFuture.failedFuture(
-        Status.UNAVAILABLE.withDescription(problem).asRuntimeException());
+        new NotSentException(Status.UNAVAILABLE.withDescription(problem)));
+  }
+
+  /** Records whether a call got a stream on an open connection, and so may have been sent. */
+  private static final class StreamWatcher extends ClientStreamTracer.Factory {
+    volatile boolean wasCreated;
+
+    @Override
+    public ClientStreamTracer newClientStreamTracer(
+        ClientStreamTracer.StreamInfo info, Metadata headers) {
+      return new ClientStreamTracer() {
+        @Override
+        public void streamCreated(Attributes transport, Metadata sentHeaders) {
+          wasCreated = true;
+        }
+      };
+    }
   }
 
   private void reconnectIfFailed() {

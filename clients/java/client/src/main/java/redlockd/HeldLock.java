@@ -409,7 +409,7 @@ final class HeldLock {
           schedule.cancel();
           return needsLongerHold
               ? releaseWithLongerHold(proxy, end, until)
-              : ring.release(proxy, grant.lockId(), end, Math.min(until, storedUntil))
+              : ring.release(proxy, grant.lockId(), end, storedUntil, Math.min(until, storedUntil))
                   .thenApply(wasHeld -> wasHeld || (wasValid && LeaseClock.now() >= end));
         });
   }
@@ -425,10 +425,10 @@ final class HeldLock {
         LockOptions.defaults().ttl(Duration.ofNanos(options.ttl)).atMostEvery(rest);
     return new Acquisition(ring, lastAcquire, longer)
         .start()
-        .thenCompose(next -> ring.release(next.proxy(), next.lockId(), next.expiry(), until))
+        .thenCompose(next -> ring.release(next.proxy(), next.lockId(), next.expiry(), until, until))
         .exceptionallyCompose(
             error ->
-                ring.release(proxy, grant.lockId(), end, grant.holdEnd())
+                ring.release(proxy, grant.lockId(), end, grant.holdEnd(), grant.holdEnd())
                     .thenCompose(
                         wasHeld ->
                             wasHeld

@@ -57,7 +57,7 @@ final class InMemoryProxy implements Transport {
   }
 
   private static StatusRuntimeException outage() {
-    return Status.UNAVAILABLE.withDescription("the test simulates an outage").asRuntimeException();
+    return new NotSentException(Status.UNAVAILABLE.withDescription("the test simulates an outage"));
   }
 
   private Object respond(Object request) {

@@ -19,6 +19,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
 import java.util.function.Supplier;
@@ -201,6 +202,7 @@ final class Proxy {
     }
     text = transport.redact(text);
     List<Any> details = details(status, Status.trailersFromThrowable(error));
+    boolean hadNoEffect = hadNoEffect(error, status);
     return switch (status.getCode()) {
       case INVALID_ARGUMENT, FAILED_PRECONDITION -> {
         BadRequest bad = find(details, BadRequest.getDefaultInstance());
@@ -208,14 +210,23 @@ final class Proxy {
         yield new InvalidException(text, hasField ? bad.getFieldViolations(0).getField() : "");
       }
       case UNAUTHENTICATED, PERMISSION_DENIED -> new NotAllowedException(text);
-      case DEADLINE_EXCEEDED -> unavailable("the request timed out");
+      case DEADLINE_EXCEEDED ->
+          new UnavailableException(address + ": the request timed out", false, hadNoEffect, 0);
       default -> {
         // A load balancer that routes only the lock service rejects health checks as unimplemented.
         boolean isFromProxy = !details.isEmpty() || status.getCode() == Status.Code.UNIMPLEMENTED;
         long delay = Durations.nanos(find(details, RetryInfo.getDefaultInstance()).getRetryDelay());
-        yield new UnavailableException(address + ": " + text, isFromProxy, delay);
+        yield new UnavailableException(address + ": " + text, isFromProxy, hadNoEffect, delay);
       }
     };
+  }
+
+  /** Returns whether a request was never sent, or a proxy or a gateway was too busy to run it. */
+  private static boolean hadNoEffect(Throwable error, Status status) {
+    Throwable cause = error instanceof CompletionException ? error.getCause() : error;
+    return cause instanceof Transport.NotSentException
+        || status.getCode() == Status.Code.RESOURCE_EXHAUSTED
+        || String.valueOf(status.getDescription()).startsWith("HTTP status code 429");
   }
 
   /** Returns a status's message. For a connection error, only the root cause is informative. */

@@ -52,8 +52,14 @@ final class ProxyRing {
   /** Sends a request until a response satisfies {@code hasOutcome}, or for the retry timeout. */
   <Q extends Message, R> CompletableFuture<Reply<R>> call(
       MethodDescriptor<Q, R> method, Q request, Predicate<R> hasOutcome) {
+    return call(preferred, method, () -> request, hasOutcome);
+  }
+
+  /** Works like the other {@code call}, with a first proxy and a new request for each attempt. */
+  <Q extends Message, R> CompletableFuture<Reply<R>> call(
+      Proxy first, MethodDescriptor<Q, R> method, Supplier<Q> request, Predicate<R> hasOutcome) {
     long deadline = LeaseClock.now() + RETRY_TIMEOUT;
-    return new RetriedCall<>(method, () -> request, hasOutcome, deadline).send(preferred);
+    return new RetriedCall<>(method, request, hasOutcome, deadline).send(first);
   }
 
   CompletableFuture<Reply<RenewResponse>> renew(RenewRequest request) {
@@ -63,11 +69,18 @@ final class ProxyRing {
         response -> response.hasRenewed() || response.hasLost());
   }
 
+  /** Releases a lease that no caller has received. */
+  CompletableFuture<Boolean> discard(Proxy first, String lockId, long expiry) {
+    return release(first, lockId, expiry, 0, 0);
+  }
+
   /**
-   * Releases a lease, and keeps its lock unavailable until the time {@code holdEnd}. The result is
-   * false if the lease had already ended.
+   * Releases a lease, and keeps its lock unavailable until the time {@code holdEnd}. Retries until
+   * both {@code expiry} and {@code storedUntil} have passed. The result is false if the lease had
+   * already ended.
    */
-  CompletableFuture<Boolean> release(Proxy first, String lockId, long expiry, long holdEnd) {
+  CompletableFuture<Boolean> release(
+      Proxy first, String lockId, long expiry, long storedUntil, long holdEnd) {
     long start = LeaseClock.now();
     Supplier<ReleaseRequest> request =
         () -> {
@@ -83,13 +96,13 @@ final class ProxyRing {
             response ->
                 isReleased(response)
                     || response.getOutcome() == ReleaseOutcome.RELEASE_OUTCOME_NOT_HELD,
-            Math.max(expiry, start + Proxy.CALL_TIMEOUT));
+            Math.max(Math.max(expiry, storedUntil), start + Proxy.CALL_TIMEOUT));
     return call.send(first)
         .thenApply(
             reply -> {
               // The work finished under the lock even if the lease expired during the release, or
               // if an attempt whose response was lost has released it.
-              boolean endedLater = LeaseClock.now() >= expiry || !call.errors.isEmpty();
+              boolean endedLater = LeaseClock.now() >= expiry || call.isInDoubt;
               return isReleased(reply.response()) || (start < expiry && endedLater);
             });
   }
@@ -118,6 +131,9 @@ final class ProxyRing {
     private final ProxyErrors errors = new ProxyErrors();
     private final CompletableFuture<Reply<R>> result = new CompletableFuture<>();
 
+    /** Whether an attempt that failed may have taken effect. */
+    private boolean isInDoubt;
+
     RetriedCall(
         MethodDescriptor<Q, R> method,
         Supplier<Q> request,
@@ -138,8 +154,8 @@ final class ProxyRing {
                   result.complete(reply);
                 } else if (error == null) {
                   retry(proxy, proxy.unavailable("the response has no outcome"));
-                } else if (error instanceof UnavailableException) {
-                  retry(proxy, error);
+                } else if (error instanceof UnavailableException failure) {
+                  retry(proxy, failure);
                 } else {
                   result.completeExceptionally(error);
                 }
@@ -147,7 +163,8 @@ final class ProxyRing {
       return result;
     }
 
-    private void retry(Proxy failed, Throwable error) {
+    private void retry(Proxy failed, UnavailableException error) {
+      isInDoubt |= !error.hadNoEffect;
       long delay = errors.add(failed, error);
       Proxy next = skip(failed);
       if (isClosed) {

@@ -1,10 +1,21 @@
 package redlockd;
 
 import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import io.grpc.StatusRuntimeException;
 import java.util.concurrent.CompletableFuture;
 
 /** A connection to one proxy, or a substitute for one. */
 interface Transport {
+  /** The failure of a call whose request never left the client. */
+  final class NotSentException extends StatusRuntimeException {
+    private static final long serialVersionUID = 1;
+
+    NotSentException(Status status) {
+      super(status);
+    }
+  }
+
   /**
    * Starts a unary call with a timeout in nanoseconds. The future fails with a gRPC status
    * exception. Cancelling the future cancels the call.

@@ -51,6 +51,20 @@ class ConnectionTest {
   }
 
   @Test
+  void refusedConnectionDoesNotHideLoss() throws Exception {
+    try (Server doomed = TestCluster.addProxy();
+        LockClient client =
+            LockClient.builder().servers(doomed.address(), TestCluster.address()).build();
+        LockClient other = TestCluster.client()) {
+      // A waiting acquire has its own connection, so the release has to open one.
+      Lease lease = client.lock(name, WAITING);
+      other.attach(lease.held.grant.lockId(), LONG).release();
+      doomed.process().destroyForcibly().waitFor();
+      assertThatThrownBy(lease::release).isInstanceOf(LostException.class);
+    }
+  }
+
+  @Test
   void waiterLeavesSuspendedProxy() throws Exception {
     try (Server hung = TestCluster.addProxy();
         LockClient client =

@@ -128,6 +128,17 @@ class LockRegistryTest {
   }
 
   @Test
+  void nestedCallLengthensTheTtlAndNeverShortensIt() {
+    registry.obtain("a").lock(Duration.ofSeconds(20));
+    registry.obtain("a").lock(Duration.ofMinutes(2));
+    registry.obtain("a").lock(Duration.ofSeconds(20));
+    assertThat(outlasts(registry, "a", 61)).isTrue();
+    assertThat(outlasts(registry, "a", 121)).isFalse();
+    registry.obtain("a").lock();
+    assertThat(outlasts(registry, "a", 121)).isTrue();
+  }
+
+  @Test
   void renewLockUsesTheBaseLimitAndKeepsTheMinimumHold() {
     LockOptions base = Await.LONG.atMostFor(Duration.ofMinutes(3)).atMostEvery(Duration.ofHours(1));
     RedlockdLockRegistry limited = new RedlockdLockRegistry(locks.client(), "app", base);

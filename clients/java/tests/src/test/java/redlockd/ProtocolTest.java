@@ -102,6 +102,58 @@ class ProtocolTest {
   }
 
   @Test
+  void abandonIsRepeatedAtEveryProxy() {
+    first.dropResponse = ProtocolTest::isPlainAcquire;
+    final CompletableFuture<Lease> pending = client.lockAsync("a", LONG.waitFor(Await.TIMEOUT));
+    Await.until("the grant", () -> locks.isLocked("a"));
+    first.reject = request -> ScriptedProxy.brokenConnection();
+    second.reject = request -> ScriptedProxy.noQuorum();
+    pending.cancel(false);
+    Await.until("two rounds", () -> second.requests(AcquireRequest.class).size() >= 2);
+    second.reject = request -> null;
+    Await.until("the release", () -> !locks.isLocked("a"));
+  }
+
+  /** Returns a lease that the nodes no longer store, and whose first release attempt fails. */
+  private Lease goneLease(LockClient owner, Throwable error) throws InterruptedException {
+    first.reject = request -> request instanceof ReleaseRequest ? error : null;
+    Lease lease = owner.lock("a", LONG);
+    locks.remove("a");
+    return lease;
+  }
+
+  @Test
+  void rateLimitedReleaseDoesNotHideLoss() throws Exception {
+    Status gateway = Status.UNAVAILABLE.withDescription("HTTP status code 429");
+    for (Status status : List.of(Status.RESOURCE_EXHAUSTED, gateway)) {
+      try (LockClient fresh = LockClient.builder().buildWith(first, second)) {
+        assertThatThrownBy(goneLease(fresh, status.asRuntimeException())::release)
+            .isInstanceOf(LostException.class);
+      }
+    }
+  }
+
+  @Test
+  void releaseThatMayHaveRunIsNoLoss() throws Exception {
+    goneLease(client, ScriptedProxy.brokenConnection()).release();
+    assertThat(second.requests(ReleaseRequest.class)).hasSize(1);
+  }
+
+  @Test
+  void workThatFailsInAnOutageEndsItsHoldOnceProxiesRespond() throws Exception {
+    Lease lease = client.lock("a", LONG.ttl(Duration.ofSeconds(2)).atMostEvery(Duration.ofDays(1)));
+    first.reject = request -> ScriptedProxy.noQuorum();
+    second.reject = first.reject;
+    Await.result(lease.lost());
+    assertThatThrownBy(lease::releaseAtOnce).isInstanceOf(LostException.class);
+    // The call above has lasted for as long as the release of a plain lease is retried.
+    int attempts = second.requests(ReleaseRequest.class).size();
+    Await.until("more attempts", () -> second.requests(ReleaseRequest.class).size() > attempts + 2);
+    second.reject = request -> null;
+    Await.until("the release", () -> !locks.isLocked("a"));
+  }
+
+  @Test
   void closeAbandonsPendingAcquires() throws Exception {
     first.dropResponse = ProtocolTest::isPlainAcquire;
     final Await.Background<Lease> pending = Await.background(() -> client.lock("a", LONG));

@@ -49,8 +49,31 @@ public final class RedlockdLockRegistry
     /** The latest TTL, or {@link LockOptions#FOREVER}. */
     Duration ttl;
 
+    /** The latest limit of the lease, and the {@link System#nanoTime} from which it counts. */
+    private Duration limit;
+
+    private long limitStart = System.nanoTime();
+
     Held(Duration ttl) {
       this.ttl = ttl;
+      limit = ttl;
+    }
+
+    /** Makes the lock end after the given time from now. */
+    void endAfter(Duration time) {
+      long now = System.nanoTime();
+      outermost().extend(time);
+      limit = time;
+      limitStart = now;
+    }
+
+    /** Makes the lock last for the TTL of a nested call, unless it already does. */
+    void lengthen(Duration nestedTtl) {
+      Duration left = limit.minusNanos(System.nanoTime() - limitStart);
+      if (isLimit(limit) && nestedTtl.compareTo(left) > 0) {
+        endAfter(nestedTtl);
+        ttl = nestedTtl.compareTo(ttl) > 0 ? nestedTtl : ttl;
+      }
     }
 
     Lease outermost() {
@@ -106,7 +129,7 @@ public final class RedlockdLockRegistry
     held.outermost().throwIfLost();
     if (isLimit(held.ttl)) {
       Duration standard = isLimit(options.holdTimeout()) ? options.holdTimeout() : DEFAULT_TTL;
-      held.outermost().extend(held.ttl.compareTo(standard) > 0 ? held.ttl : standard);
+      held.endAfter(held.ttl.compareTo(standard) > 0 ? held.ttl : standard);
     }
   }
 
@@ -115,7 +138,7 @@ public final class RedlockdLockRegistry
   public void renewLock(Object lockKey, Duration ttl) {
     Held held = held(nameOf(lockKey));
     Duration limit = withTtl(ttl).holdTimeout();
-    held.outermost().extend(limit);
+    held.endAfter(limit);
     held.ttl = limit;
   }
 
@@ -166,6 +189,10 @@ public final class RedlockdLockRegistry
       } catch (LostException expected) {
         // The call to unlock has already reported this loss.
       }
+    }
+    Held outer = locks.get(holder);
+    if (outer != null) {
+      outer.lengthen(callOptions.holdTimeout());
     }
     Optional<Lease> lease = client.tryLock(name, callOptions);
     if (lease.isPresent()) {
