@@ -12,14 +12,15 @@ fn inner(outer_id: u64, options: Value) -> Value {
 
 pub async fn the_outermost_block_releases_the_lock(mut stage: RuleFixture) {
     let kinds = [
-        ("a", json!({})),
-        ("b", json!({"shared": true})),
-        ("c", json!({"and": ["d"]})),
-        ("//e", json!({"subtree": true})),
+        ("a", json!({}), json!({})),
+        ("b", json!({"shared": true}), json!({"shared": true})),
+        ("c", json!({"and": ["d"]}), json!({"and": ["d"]})),
+        ("//e", json!({"subtree": true}), json!({"subtree": true})),
+        ("f", json!({}), json!({"shared": true})),
     ];
-    for (id, (name, kind)) in (1..).step_by(2).zip(kinds) {
-        let token = stage.program.lock(id, name, outer(kind.clone())).await;
-        assert_eq!(stage.program.lock(id + 1, name, inner(id, kind)).await, token);
+    for (id, (name, outer_kind, inner_kind)) in (1..).step_by(2).zip(kinds) {
+        let token = stage.program.lock(id, name, outer(outer_kind)).await;
+        assert_eq!(stage.program.lock(id + 1, name, inner(id, inner_kind)).await, token);
         stage.program.release(id + 1, "released").await;
         stage.assert_taken(name, json!({})).await;
         stage.program.release(id, "released").await;
