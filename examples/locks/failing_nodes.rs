@@ -75,7 +75,9 @@ async fn main() -> Result<(), Error> {
     service.verify()?;
 
     stage.signal(4, Signal::SIGKILL)?;
-    let client = Client::connect(stage.proxies.clone()).await?;
+    // By default, the client would retry for 10 s.
+    let client = Client::builder(stage.proxies.clone()).patience(Duration::from_secs(2));
+    let client = client.connect().await?;
     match client.lock(SERVICE).acquire().await {
         Err(AcquireError::Unavailable { .. }) => {
             println!(

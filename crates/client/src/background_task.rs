@@ -271,7 +271,6 @@ impl BackgroundTask {
 
     fn on_opened(&mut self, opened: Result<(Session, MessageSendTimes), String>) {
         self.opening = None;
-        self.machine.on_open_attempt(opened.is_ok());
         if let Ok((session, sends)) = opened {
             let now = clock::now();
             let by = now + self.proxies.effective_timeout(self.machine.min_time_left(now));

@@ -107,7 +107,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Smallest value that proxies accept for a lease's TTL or maximum hold time.
 const MIN_TTL: Duration = Duration::from_millis(10);
 
-/// Delay before trying all proxies again after none of them responded.
+/// Average delay before trying all proxies again after none of them could serve a request.
 const PROXY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Cap on the retry timeout set with [`ClientBuilder::patience`]: 100 years.
@@ -193,7 +193,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how long to keep retrying while proxies do not respond. Default: 10 s.
+    /// Sets how long to keep retrying while proxies do not respond, lack a quorum or are
+    /// overloaded. Default: 10 s.
     ///
     /// For an acquire, this time is added to its `wait`. For a release, it is the total time limit.
     pub fn patience(mut self, patience: Duration) -> Self {
@@ -268,12 +269,11 @@ impl ClientBuilder {
                     }
                 }
             }
-            if proxies.is_empty()
-                || deadline.is_some_and(|deadline| clock::now() + PROXY_RETRY_INTERVAL >= deadline)
-            {
+            let retry_at = next_proxy_round();
+            if proxies.is_empty() || deadline.is_some_and(|deadline| retry_at >= deadline) {
                 return Err(ConnectError::Unreachable(failures.join("; ")));
             }
-            clock::sleep_until(clock::now() + PROXY_RETRY_INTERVAL).await;
+            clock::sleep_until(retry_at).await;
         }
     }
 
@@ -497,6 +497,11 @@ impl Drop for CancelOnDrop {
             });
         }
     }
+}
+
+/// Returns when to try all proxies again. The jitter separates clients that started together.
+fn next_proxy_round() -> Instant {
+    clock::now() + PROXY_RETRY_INTERVAL.mul_f64(0.5 + random::<f64>())
 }
 
 /// Returns a random value.

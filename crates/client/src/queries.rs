@@ -9,7 +9,7 @@ use tonic::{Code, Response, Status};
 
 use crate::address::Calls;
 use crate::outcome::AcquireError;
-use crate::{Client, PROXY_RETRY_INTERVAL, clock, session};
+use crate::{Client, clock, next_proxy_round, session};
 
 /// A period during which a lock stays unavailable, even if its holder has exited.
 ///
@@ -74,10 +74,11 @@ impl Client {
                     _ => failures.push(format!("{proxy}: {message}")),
                 }
             }
-            if clock::now() + PROXY_RETRY_INTERVAL >= deadline {
+            let retry_at = next_proxy_round();
+            if retry_at >= deadline {
                 return Err(AcquireError::unavailable(failures.join("; "), None));
             }
-            clock::sleep_until(clock::now() + PROXY_RETRY_INTERVAL).await;
+            clock::sleep_until(retry_at).await;
         }
     }
 }

@@ -54,7 +54,7 @@ impl LockRequest {
     }
 
     /// Sets how long to wait if another caller holds the lock. `Duration::MAX` waits forever.
-    /// Default: zero, which makes a single attempt.
+    /// Default: zero, which fails at once if the lock is held.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
@@ -218,8 +218,9 @@ impl LockRequest {
 
     /// Acquires the lock.
     ///
-    /// If the connection breaks, the client retries at another proxy. A retry is never blocked by
-    /// the client's own earlier attempt.
+    /// If the connection breaks, or the proxy lacks a quorum or is overloaded, the client retries
+    /// for up to [`patience`](crate::ClientBuilder::patience) beyond the wait. A retry is never
+    /// blocked by the client's own earlier attempt.
     ///
     /// Dropping the future cancels the request. If the lock is granted anyway, the client releases
     /// it.

@@ -210,9 +210,11 @@ async fn an_attached_lease_is_reentered_unless_that_would_weaken_the_request() {
 
 #[tokio::test]
 async fn lease_without_a_token_requires_best_effort() {
-    let (mut cluster, _proxy, client) = start_one_proxy().await;
+    let (mut cluster, proxy, client) = start_one_proxy().await;
     cluster.fence.kill();
-    let error = client.lock("orders/42").acquire().await.unwrap_err();
+    let impatient = Client::builder([proxy.url()]).patience(Duration::from_secs(2));
+    let impatient = impatient.connect().await.unwrap();
+    let error = impatient.lock("orders/42").acquire().await.unwrap_err();
     assert!(
         matches!(&error, AcquireError::Unavailable { message, .. } if message.contains("token")),
         "{error}"

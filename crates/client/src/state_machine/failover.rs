@@ -31,12 +31,7 @@ impl LockStateMachine {
                     *retry_at = None;
                     detached.push((state.lost_at(), *id));
                 }
-                (LockPhase::AcquireQueued { retry_at }, _)
-                    if retry_at.is_none() || entry.progress.failover_error.is_some() =>
-                {
-                    (*retry_at, entry.progress.failover_error) = (None, None);
-                    wanted.push(*id);
-                }
+                (LockPhase::AcquireQueued { retry_at: None }, _) => wanted.push(*id),
                 _ => {}
             }
         }
@@ -123,25 +118,6 @@ impl LockStateMachine {
             | LockPhase::UnaryReleasing => {}
         }
         self.update_timer(id);
-    }
-
-    /// Records the result of an attempt to open a session with a proxy.
-    ///
-    /// A failure counts as one more failed proxy for each acquire that is waiting for a failover.
-    /// Once all proxies have failed for an acquire, its caller receives an error.
-    pub(crate) fn on_open_attempt(&mut self, has_succeeded: bool) {
-        for id in self.overdue.iter().copied().filter(|_| !has_succeeded).collect::<Vec<_>>() {
-            let Some(progress) = self.entries.get_mut(&id).map(|entry| &mut entry.progress) else {
-                continue;
-            };
-            progress.failed_proxies += usize::from(progress.failover_error.is_some());
-            if let Some(error) = progress
-                .failover_error
-                .take_if(|_| progress.failed_proxies >= self.settings.proxy_count)
-            {
-                self.fail_acquire(id, error);
-            }
-        }
     }
 
     /// Returns whether to open a replacement session, because the proxy is draining or a response

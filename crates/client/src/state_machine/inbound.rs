@@ -14,7 +14,7 @@ use crate::outcome::{AcquireError, Contended, LockId, LossReason, Lost, ReleaseE
 use crate::send_times::offset_send_time;
 
 use super::{
-    LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage, RETRY_DELAY_RANGE,
+    DEFAULT_RETRY_DELAY, LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage,
 };
 
 /// Numeric gRPC status code, as sent in `SessionFailed.code`.
@@ -174,12 +174,9 @@ impl LockStateMachine {
             self.entry_by_seq.remove(&granted.lease);
             return match why {
                 None => self.finish(id, Ok(Released::Freed)),
-                Some(why) => self.retry_or_fail(
-                    now,
-                    id,
-                    AcquireError::unavailable(why.to_owned(), None),
-                    None,
-                ),
+                Some(why) => {
+                    self.back_off(now, id, AcquireError::unavailable(why.to_owned(), None), None)
+                }
             };
         }
         let state = Arc::new(state);
@@ -340,15 +337,15 @@ impl LockStateMachine {
     fn on_contended(&mut self, now: Instant, response: proto::SessionContended) {
         let Some(id) = self.pending_acquire(response.acquire) else { return };
         let contended = Contended::from(response.contended.unwrap_or_default());
-        let after = contended.retry_after;
-        let is_continued = |entry: &LockEntry| {
-            entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now)
-        };
-        if self.entries.get(&id).is_some_and(is_continued) {
+        let retry_at = now + self.retry_delay(Some(contended.retry_after));
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        entry.progress.failures = 0;
+        let (error, deadline) = (AcquireError::Contended(contended), entry.options.wait_deadline);
+        if entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now) {
             // Any delay would let a later waiter pass.
-            return self.retry(id, None, AcquireError::Contended(contended).to_string());
+            return self.retry(id, None, error.to_string());
         }
-        self.retry_or_fail(now, id, AcquireError::Contended(contended), Some(after));
+        self.retry_or_fail(id, error, retry_at, deadline);
     }
 
     /// Returns the ID of the entry whose pending acquire was sent with sequence number `seq`.
@@ -426,23 +423,18 @@ impl LockStateMachine {
             CANCELLED | UNAVAILABLE if is_draining && entry.release.is_none() => {
                 self.retry(id, None, message);
             }
-            UNAVAILABLE if entry.release.is_none() && self.settings.has_other_proxies() => {
-                self.retry_at_another_proxy(
-                    now,
-                    id,
-                    AcquireError::unavailable(message, after),
-                    after,
-                );
+            CANCELLED => self.back_off(now, id, AcquireError::unavailable(message, after), after),
+            UNAVAILABLE => {
+                self.back_off(now, id, AcquireError::unavailable(message, after), after);
+                self.prefer_next_proxy(id);
             }
-            UNAVAILABLE | CANCELLED => {
-                self.retry_or_fail(now, id, AcquireError::unavailable(message, after), after)
+            RESOURCE_EXHAUSTED => {
+                self.back_off(now, id, AcquireError::Busy { message, retry_after: after }, after);
+                // A failover moves every held lease, and a rate limit counts each of those moves.
+                if self.entries.values().all(|entry| entry.state.is_none()) {
+                    self.prefer_next_proxy(id);
+                }
             }
-            RESOURCE_EXHAUSTED => self.retry_or_fail(
-                now,
-                id,
-                AcquireError::Busy { message, retry_after: after },
-                after,
-            ),
             INVALID_ARGUMENT => self.on_invalid_acquire(id, message),
             ABORTED => self.fail_acquire(id, AcquireError::Deadlock(message)),
             code if is_auth_error(code) => self.fail_acquire(id, AcquireError::NotAllowed(message)),
@@ -476,50 +468,37 @@ impl LockStateMachine {
         self.fail_acquire(id, AcquireError::Invalid(error));
     }
 
-    /// Retries an acquire at another proxy because the current one could not serve it.
-    ///
-    /// For example, the current proxy might have no quorum. Each proxy is tried once even if the
-    /// caller's wait deadline has passed.
-    fn retry_at_another_proxy(
-        &mut self,
-        now: Instant,
-        id: u64,
-        error: AcquireError,
-        after: Option<Duration>,
-    ) {
-        let Some(entry) = self.entries.get_mut(&id) else { return };
-        entry.progress.failed_proxies += 1;
-        let is_over = entry
-            .options
-            .wait_deadline
-            .is_some_and(|deadline| deadline <= now + RETRY_DELAY_RANGE.1);
-        if is_over && entry.progress.failed_proxies < self.settings.proxy_count {
-            entry.progress.failover_error = Some(error.clone());
-            self.retry(id, Some(now + self.settings.retry_timeout), error.to_string());
-        } else {
-            self.retry_or_fail(now, id, error, after);
-        }
-        if self.entries.contains_key(&id) {
-            self.overdue.insert(id);
+    /// Requests a failover for the retry of an acquire that the current proxy could not serve.
+    fn prefer_next_proxy(&mut self, id: u64) {
+        if self.settings.has_other_proxies() && self.entries.contains_key(&id) {
+            self.request_failover(id);
         }
     }
 
-    /// Schedules a retry of an acquire request, or fails the request with `error`.
+    /// Retries an acquire after a transient error, until the retry timeout after the caller's wait.
     ///
-    /// It fails if the caller has cancelled it, or if its wait deadline would pass before the
-    /// retry.
+    /// The delay starts at the proxy's suggestion `after`, and doubles with each further error.
+    fn back_off(&mut self, now: Instant, id: u64, error: AcquireError, after: Option<Duration>) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let factor = 2_u32.saturating_pow(entry.progress.failures);
+        entry.progress.failures = entry.progress.failures.saturating_add(1);
+        let deadline = entry.reply_deadline(self.settings.retry_timeout);
+        let delay = after.unwrap_or(DEFAULT_RETRY_DELAY).saturating_mul(factor);
+        let retry_at = now + self.retry_delay(Some(delay));
+        self.retry_or_fail(id, error, retry_at, deadline);
+    }
+
+    /// Schedules a retry of an acquire at `retry_at`. Fails the acquire with `error` instead if the
+    /// caller has cancelled it, or if `deadline` comes first.
     fn retry_or_fail(
         &mut self,
-        now: Instant,
         id: u64,
         error: AcquireError,
-        after: Option<Duration>,
+        retry_at: Instant,
+        deadline: Option<Instant>,
     ) {
-        let retry_at = now + self.retry_delay(after);
-        let Some(entry) = self.entries.get_mut(&id) else { return };
-        if entry.release.is_some()
-            || entry.options.wait_deadline.is_some_and(|deadline| deadline <= retry_at)
-        {
+        let is_cancelled = self.entries.get(&id).is_none_or(|entry| entry.release.is_some());
+        if is_cancelled || deadline.is_some_and(|deadline| deadline <= retry_at) {
             return self.fail_acquire(id, error);
         }
         self.retry(id, Some(retry_at), error.to_string());
@@ -532,7 +511,7 @@ impl LockStateMachine {
         self.set_phase(id, LockPhase::AcquireQueued { retry_at });
     }
 
-    pub(super) fn fail_acquire(&mut self, id: u64, error: AcquireError) {
+    fn fail_acquire(&mut self, id: u64, error: AcquireError) {
         if let Some(caller) = self.entries.get_mut(&id).and_then(|entry| entry.caller.take()) {
             let _ = caller.reply.send(Err(error));
         }

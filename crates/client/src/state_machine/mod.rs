@@ -29,8 +29,11 @@ mod timers;
 
 pub(super) use inbound::is_denial;
 
-/// Minimum and maximum delay before a retry at the same proxy.
+/// Minimum and maximum delay before a retry.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+
+/// The delay before a retry if the proxy suggests none.
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The key of a lock's entry within this client, unrelated to the lock ID that a proxy issues.
 type EntryId = u64;
@@ -38,7 +41,7 @@ type EntryId = u64;
 /// Configuration of the state machine.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StateMachineConfig {
-    /// How long to keep retrying while proxies do not respond.
+    /// How long to keep retrying while proxies do not respond, lack a quorum or are overloaded.
     ///
     /// For an acquire, this time starts when its wait deadline has passed.
     pub(super) retry_timeout: Duration,
@@ -73,11 +76,9 @@ struct AcquireProgress {
     /// The period can be sent as a TTL or as `hold_for`. The error is kept while the acquire is
     /// retried in the other form.
     rejection: Option<String>,
-    /// The number of proxies that have been unable to serve the request.
-    failed_proxies: usize,
-    /// The error to return if no other proxy is reachable. Set while the request waits for a
-    /// failover.
-    failover_error: Option<AcquireError>,
+    /// The number of transient errors since a proxy last served a request. Each one doubles the
+    /// retry delay.
+    failures: u32,
 }
 
 /// A protocol violation by the proxy. The session must be abandoned.
@@ -184,8 +185,8 @@ impl LockEntry {
         self.progress.uses_long_hold && self.progress.is_in_doubt
     }
 
-    /// Returns the instant at which an unanswered acquire request times out, or `None` if it waits
-    /// forever.
+    /// Returns the instant at which an acquire that no proxy has served times out, or `None` if it
+    /// waits forever.
     fn reply_deadline(&self, retry_timeout: Duration) -> Option<Instant> {
         self.options.wait_deadline?.checked_add(retry_timeout)
     }
@@ -608,16 +609,15 @@ impl LockStateMachine {
 
     /// Returns a randomized delay before the next retry, based on the proxy's suggestion `after`.
     ///
-    /// The suggestion (100 ms by default) is clamped to `RETRY_DELAY_RANGE`, then scaled by a
+    /// The suggestion is clamped to `RETRY_DELAY_RANGE`, then scaled by a
     /// random factor between 0.5 and 1.
     fn retry_delay(&mut self, after: Option<Duration>) -> Duration {
         self.random = self
             .random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        let pause = after
-            .unwrap_or(RETRY_DELAY_RANGE.0 * 10)
-            .clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
+        let pause =
+            after.unwrap_or(DEFAULT_RETRY_DELAY).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
         pause / 2 + pause.mul_f64((self.random >> 33) as f64 / f64::from(1_u32 << 31)) / 2
     }
 }

@@ -208,7 +208,8 @@ impl LockStateMachine {
             )),
             slots: options.lock.slots,
             reason: options.lock.reason.clone(),
-            take_over: options.lock.takes_over && !abandon,
+            // A takeover needs a wait, which may be over by the time of a retry.
+            take_over: options.lock.takes_over && (waited.is_none() || !wait.is_zero()) && !abandon,
             deadlock: if options.lock.while_holding.is_empty() {
                 0
             } else {

@@ -339,26 +339,75 @@ fn a_long_wait_continues_at_once_and_states_its_age() {
     );
 }
 
+/// Advances the clock to the next retry of an acquire, and returns that request.
+fn next_retry(harness: &mut Harness) -> (u64, proto::AcquireRequest) {
+    harness.advance_time(harness.machine.next_timer().unwrap() - harness.now);
+    let (seq, acquire) = harness.expect_acquire();
+    (seq, acquire.request.unwrap())
+}
+
 #[test]
-fn an_acquire_without_a_wait_tries_each_proxy_once() {
-    for second_is_reachable in [true, false] {
+fn transient_errors_are_retried_with_backoff_until_the_retry_timeout_after_the_wait() {
+    for (code, wait) in [(UNAVAILABLE, 0), (RESOURCE_EXHAUSTED, 0), (UNAVAILABLE, 3_000)] {
+        let mut harness = Harness::connected(false);
+        let (_, mut reply) = harness.acquire(harness.options(ms(wait)));
+        let (started, mut seq, mut delays) = (harness.now, harness.expect_acquire().0, Vec::new());
+        let error = loop {
+            let failed_at = harness.now;
+            harness.receive(seq, failed(seq, code));
+            if let Ok(result) = reply.try_recv() {
+                break result.unwrap_err();
+            }
+            let (next, request) = next_retry(&mut harness);
+            delays.push(harness.now - failed_at);
+            assert_eq!(request.attempt as usize, delays.len() + 1);
+            seq = next;
+        };
+        assert_eq!(matches!(error, AcquireError::Busy { .. }), code == RESOURCE_EXHAUSTED);
+        let unused = started + ms(wait) + RETRY_TIMEOUT - harness.now;
+        assert!(unused > Duration::ZERO && unused <= ms(1_000), "{unused:?}");
+        for (delay, doublings) in delays.iter().zip(0..) {
+            let longest = ms(1_000.min(20 << doublings));
+            assert!((longest / 2..=longest).contains(delay), "{delays:?}");
+        }
+        assert_ne!(delays[delays.len() - 1], delays[delays.len() - 2], "the delays are random");
+    }
+}
+
+#[test]
+fn a_retry_goes_to_the_next_proxy_unless_a_rate_limit_would_endanger_a_lease() {
+    for (code, holds_lease, fails_over) in [
+        (UNAVAILABLE, false, true),
+        (UNAVAILABLE, true, true),
+        (RESOURCE_EXHAUSTED, false, true),
+        (RESOURCE_EXHAUSTED, true, false),
+    ] {
         let mut harness = Harness::connected(true);
+        let _lease = holds_lease.then(|| harness.acquire_granted());
         let (_, mut reply) = harness.acquire(harness.options(Duration::ZERO));
         let (seq, _) = harness.expect_acquire();
-        harness.receive(seq, failed(seq, UNAVAILABLE));
-        assert!(harness.machine.needs_failover() && reply.try_recv().is_err());
-        harness.machine.on_open_attempt(second_is_reachable);
-        if second_is_reachable {
-            harness.machine.on_disconnect();
-            harness.connect();
-            let (seq, _) = harness.expect_acquire();
-            harness.receive(seq, failed(seq, UNAVAILABLE));
-        }
-        assert!(
-            matches!(reply.try_recv(), Ok(Err(AcquireError::Unavailable { .. })))
-                && !harness.machine.needs_failover()
-        );
+        harness.receive(seq, failed(seq, code));
+        assert_eq!(harness.machine.needs_failover(), fails_over, "{code} {holds_lease}");
+        // The current proxy gets the retry if no other one is reachable.
+        let (seq, _) = next_retry(&mut harness);
+        harness.receive(seq, granted(seq, "rl1_a", 9_000));
+        assert!(reply.try_recv().unwrap().is_ok() && !harness.machine.needs_failover());
     }
+}
+
+#[test]
+fn a_retry_after_the_wait_neither_waits_nor_takes_over() {
+    let mut harness = Harness::connected(false);
+    let lock = LockOptions { takes_over: true, ..lock_options() };
+    let (_, mut reply) = harness.acquire(AcquireOptions { lock, ..harness.options(ms(5)) });
+    let (seq, first) = harness.expect_acquire();
+    assert!(first.request.unwrap().take_over);
+    harness.receive(seq, failed(seq, UNAVAILABLE));
+    let (acquire, retry) = next_retry(&mut harness);
+    assert_eq!((duration(retry.wait), retry.take_over), (Duration::ZERO, false));
+    let contended = proto::SessionContended { acquire, contended: None };
+    harness.receive(acquire, ProxyMessage::Contended(contended));
+    assert!(matches!(reply.try_recv(), Ok(Err(AcquireError::Contended(_)))));
 }
 
 #[test]
