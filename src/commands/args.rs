@@ -38,6 +38,8 @@ pub enum AddedCommand {
     Hold(redlockd_cli::hold::HoldArgs),
     /// End a hold early
     Unhold(redlockd_cli::unhold::UnholdArgs),
+    /// Check whether a scheduled job has run
+    Job(redlockd_cli::job::JobArgs),
     /// Change the cluster's maximum TTL
     Limits(redlockd_cli::settings::LimitsArgs),
 }
@@ -48,6 +50,7 @@ impl AddedCommand {
         match self {
             Self::Hold(args) => redlockd_cli::hold::run(args).await,
             Self::Unhold(args) => redlockd_cli::unhold::run(args).await,
+            Self::Job(args) => redlockd_cli::job::run(args).await,
             Self::Limits(args) => redlockd_cli::settings::limits(args).await,
         }
     }

@@ -11,7 +11,7 @@ use clap::builder::StyledStr;
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Run a proxy", &["serve", "dev", "check", "bootstrap"]),
     ("Use locks", &["run", "acquire", "renew", "release", "hold", "unhold"]),
-    ("Inspect locks", &["get", "list", "waits", "watch", "history", "top"]),
+    ("Inspect locks", &["get", "list", "waits", "watch", "history", "top", "job"]),
     ("Operate a cluster", &["nodes", "limits", "groups", "revoke"]),
     ("Manage access", &["whoami", "can", "token"]),
     ("Set up your shell", &["completions", "man"]),

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
-use redlock_proto::{GetRequest, Holder, NodeVote, NodeVoteState};
+use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState};
 
 use crate::format::duration::from_proto;
-use crate::{ClientArgs, OutputFormat, ServerOptions};
+use crate::{CliError, ClientArgs, OutputFormat, ServerOptions, retry};
 
 /// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,6 +49,18 @@ pub(crate) async fn find_holder(
     let response = tokio::time::timeout(LOOKUP_TIMEOUT, get).await.ok()?.ok()?;
     let Some(State::Held(holder)) = response.state else { return None };
     Some((holder, response.votes))
+}
+
+/// Reads the state of the lock `name`, with retries. Use it if a decision depends on the result.
+pub(crate) async fn get(servers: &ServerOptions, name: &str) -> Result<GetResponse, CliError> {
+    let request = GetRequest { name: name.to_owned(), ..Default::default() };
+    retry::call(servers, async |calls| LockServiceClient::new(calls).get(request.clone()).await)
+        .await
+}
+
+/// Returns the holder in a lock's state, or `None` if the lock is free.
+pub(crate) fn holder(response: &GetResponse) -> Option<&Holder> {
+    if let Some(State::Held(holder)) = &response.state { Some(holder) } else { None }
 }
 
 /// Returns the time until a lock's hold expires on the nodes, or `None` if it has no hold.

@@ -27,6 +27,7 @@ use crate::json::JsonObject;
 use crate::output::WriteOutcome;
 
 pub mod acquire;
+mod calendar;
 mod confirm_primary_stopped;
 pub mod duration_flag;
 pub mod format;
@@ -35,13 +36,17 @@ pub mod groups;
 pub mod history;
 pub mod hold;
 mod hold_lookup;
+#[doc(hidden)]
+pub mod job;
 mod json;
 pub mod list;
 mod lock_args;
+mod marker;
 pub mod nodes;
 pub mod output;
 pub mod release;
 pub mod renew;
+mod retry;
 pub mod revoke;
 pub mod run;
 pub mod settings;
@@ -436,7 +441,7 @@ impl LockIdArg {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "used only to display timestamps")]
+#[expect(clippy::disallowed_methods, reason = "used only for calendar periods and displayed times")]
 fn wall_clock() -> SystemTime {
     SystemTime::now()
 }

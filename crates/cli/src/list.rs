@@ -118,6 +118,16 @@ pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
     Ok(ExitCode::DONE)
 }
 
+/// Returns all held locks whose names start with `prefix`, sorted by name.
+pub(crate) async fn with_prefix(
+    client: &ClientArgs,
+    prefix: String,
+) -> Result<Vec<HeldLock>, CliError> {
+    let mut service = LockServiceClient::new(client.connect(Duration::ZERO, PAGE_TIMEOUT).await?);
+    let request = ListRequest { prefix, page_size: 1_000, unordered: true, ..Default::default() };
+    Ok(fetch(&mut service, request, usize::MAX).await?.locks.into_values().collect())
+}
+
 /// Fetches pages until the first `limit` locks are known.
 async fn fetch(
     client: &mut LockServiceClient<Calls>,

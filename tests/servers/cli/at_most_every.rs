@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::run::ran;
-use super::{CONFLICT, DONE, USAGE, assert_failed};
+use super::{CONFLICT, DONE, UNAVAILABLE, USAGE, assert_failed};
 use crate::support::*;
 
 /// Start delay of each simulated machine in milliseconds, which models clock skew.
@@ -23,12 +23,15 @@ fn cron_command(period: Duration, job: &str) -> String {
     let (_, command) = line.split_once("*  ").unwrap();
     let job = format!("sh -c '{job}'");
     command
+        .replace("/usr/bin/redlockd run --server proxy-1:50051,proxy-2:50051", "redlockd run")
         .replace("4m", &format!("{}ms", period.as_millis()))
         .replace("/usr/local/bin/report", &job)
 }
 
 /// Starts the job on every simulated machine and returns the time until all have exited.
-async fn run_on_all_machines(proxy: &Proxy, period: Duration, job: &str) -> Duration {
+///
+/// Returns `None` if a machine was so slow that `run` gave up.
+async fn run_on_all_machines(proxy: &Proxy, period: Duration, job: &str) -> Option<Duration> {
     let (began, command) = (Instant::now(), cron_command(period, job));
     let machines = CLOCK_SKEWS_MS.map(|late| {
         let mut cron = Command::new("sh");
@@ -39,15 +42,19 @@ async fn run_on_all_machines(proxy: &Proxy, period: Duration, job: &str) -> Dura
             tokio::time::sleep(Duration::from_millis(late)).await;
             let ran: CommandOutput =
                 tokio::task::spawn_blocking(move || cron.output().unwrap()).await.unwrap().into();
+            if ran.stderr.contains("no proxy granted the lock within") {
+                return false;
+            }
             assert_eq!(
                 (ran.code, ran.stdout + &ran.stderr),
                 (DONE, String::new()),
                 "there is nothing to mail"
             );
+            true
         }
     });
-    futures::future::join_all(machines).await;
-    began.elapsed()
+    let were_in_time = futures::future::join_all(machines).await;
+    (!were_in_time.contains(&false)).then(|| began.elapsed())
 }
 
 fn lines(file: &Path) -> usize {
@@ -69,7 +76,7 @@ async fn cron_job_runs_once_per_period_on_five_skewed_machines() {
     while firings < 2 {
         let before = lines(&file);
         let took = run_on_all_machines(&proxy, period, &job).await;
-        if took < period {
+        if took.is_some_and(|took| took < period) {
             assert_eq!(lines(&file) - before, 1, "in {took:?}");
             firings += 1;
         } else {
@@ -78,6 +85,15 @@ async fn cron_job_runs_once_per_period_on_five_skewed_machines() {
         }
         until("the period to be over", || is_free(&proxy)).await;
     }
+}
+
+#[tokio::test]
+async fn retries_end_before_they_could_repeat_a_firing() {
+    let mut cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    cluster.nodes[0].kill();
+    let delayed = ran(&proxy, &["-q", "-E", "0", "--at-most-every", "2s"], &["echo", "ran"]);
+    assert_failed(&delayed, UNAVAILABLE, &["within 1s", "could repeat"]);
 }
 
 #[tokio::test]

@@ -44,6 +44,19 @@ async fn refused_callers_see_the_reason_and_the_end_until_the_hold_is_revoked() 
 }
 
 #[tokio::test]
+async fn unhold_frees_every_slot_of_a_semaphore() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    for slot in ["gpu", "gpu#2"] {
+        assert_eq!(run(&proxy, &["hold", slot, "--for", "1h"]).code, DONE);
+    }
+    let lifted = run(&proxy, &["unhold", "gpu", "--slots", "3"]);
+    assert_eq!((lifted.code, lifted.stdout.matches("lifted").count()), (DONE, 2));
+    cluster.wait_for_no_keys().await;
+    assert_eq!(run(&proxy, &["unhold", "gpu", "--slots", "3"]).stdout, "free: gpu has no hold\n");
+}
+
+#[tokio::test]
 async fn the_printed_end_of_a_hold_includes_the_drift_margin() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;

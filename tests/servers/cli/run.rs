@@ -277,7 +277,11 @@ async fn leftover_processes_are_terminated_before_the_release() {
     let script = r#"sh -c 'trap "" TERM; echo $$ > "$1"; while :; do sleep 0.05; done' x "$1" & while [ ! -s "$1" ]; do sleep 0.01; done; exit 3"#;
     let ran =
         ran(&proxy, &["--grace", "200ms"], &["sh", "-c", script, "x", file.to_str().unwrap()]);
-    assert_eq!(ran.code, 3, "{}", ran.stderr);
+    assert_failed(
+        &ran,
+        3,
+        &["terminated the processes that the command left running", "sh (process "],
+    );
     assert!(!is_running(&wait_for_line(&file).await));
     cluster.wait_for_no_keys().await;
 }

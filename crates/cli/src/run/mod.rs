@@ -5,49 +5,38 @@
 //! before it expires. Both deadlines use the local monotonic clock and do not depend on a response
 //! from any proxy.
 //!
-//! `supervisor` supervises the processes, `terminal` handles job control, and `exec_wrapper`
-//! executes the program.
+//! `supervisor` supervises the processes, `terminal` handles job control, `exec_wrapper` executes
+//! the program, and `once_per` implements calendar periods.
 
 use std::ffi::OsString;
-use std::io;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::getpid;
-use redlock_client::{AcquireError, Client, Contended, LockRequest};
-use redlock_types::text;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
+use nix::sys::signal::Signal;
+use redlock_client::{AcquireError, Client, Contended, Lease, LockRequest};
+use redlock_types::{clock, text};
+use tokio::time::Instant;
 
 use super::{CliError, ExitCode, ServerOptions, connect_error, with_flag_names};
+use crate::format::duration::format_duration;
 use crate::format::holder::{hold_terms, owner_label};
 use crate::lock_args::LockArgs;
-use crate::{hold_lookup, output};
+use crate::{hold_lookup, marker, output};
 
-mod calendar;
 mod exec_wrapper;
 mod nested_invocation;
 mod once_per;
 mod processes;
+mod signals;
 mod supervisor;
 mod terminal;
 mod wait_notice;
 
 pub use exec_wrapper::{RunChildArgs, run_child};
 use once_per::{OncePerArgs, PeriodicJob};
+use signals::Signals;
 use supervisor::SupervisedCommand;
-
-/// Signals that `run` forwards to the command.
-const FORWARDED_SIGNALS: [Signal; 6] = [
-    Signal::SIGINT,
-    Signal::SIGTERM,
-    Signal::SIGHUP,
-    Signal::SIGQUIT,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-];
 
 /// Minimum and maximum for how long before the lease expires the command receives SIGKILL.
 ///
@@ -66,6 +55,9 @@ const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// The value matches the client library's timeout for an unresponsive proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The least time that `--at-most-every` allows for acquiring the lock.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Arguments of `redlockd run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -77,7 +69,10 @@ Examples:
   redlockd run -nq -E 0 cleanup -- ./cleanup
 
   # Start from cron on many machines, and run until one succeeds each day
-  redlockd run -q -E 0 --once-per day report -- ./report
+  redlockd run -q -E 0 --once-per day --not-before 03:00 report -- ./report
+
+  # Run that job again, although the day is done
+  redlockd run --once-per day --force report -- ./report
 
   # Start every five minutes on many machines, but run on only one of them
   redlockd run -q -E 0 --at-most-every 4m sync -- ./sync
@@ -123,10 +118,11 @@ Environment of the command:
   REDLOCK_PERIOD         The --once-per period, such as 2026-12-27
 
 Exit codes (in all other cases, the command's own exit code is returned):
-  1      The lock is held, or the --once-per period is done (change with -E)
+  1      The lock is held, or the --once-per job is not due (change with -E)
   64     Invalid arguments
   69     No proxy is reachable, or the proxy cannot grant locks
-  75     The lease was lost while the command ran, or a deadlock was detected
+  75     The lease was lost while the command ran, a deadlock was detected, a
+         limit was reached, or a run from an earlier period holds the lock
   77     Authentication failed or permission was denied
   126    The command cannot be executed
   127    The command was not found
@@ -151,10 +147,10 @@ pub struct RunArgs {
     /// Exit immediately if the lock is held
     #[arg(short = 'n', long = "try", conflicts_with = "wait")]
     is_try: bool,
-    /// Exit code to use if another client holds the lock, or the --once-per period is done
+    /// Exit code to use if another client holds the lock, or the --once-per job is not due
     #[arg(short = 'E', long, default_value_t = ExitCode::CONFLICT.0, value_name = "N")]
     conflict_exit_code: u8,
-    /// Do not print a message if another client holds the lock, or the --once-per period is done
+    /// Do not print a message if another client holds the lock, or the --once-per job is not due
     #[arg(short, long)]
     quiet: bool,
     /// Signal to send to the command when the lease is lost, by name or number
@@ -208,8 +204,17 @@ impl RunArgs {
     fn lock_wait(&self) -> Duration {
         // Waiting for an `--at-most-every` period to end would just run the command again. With
         // `--once-per`, each attempt from cron would add another waiter behind a long run.
-        let is_try = self.is_try || self.has_period();
+        let is_try = self.is_try || (self.has_period() && self.calendar.force.is_none());
         self.wait.unwrap_or(if is_try { Duration::ZERO } else { Duration::MAX })
+    }
+
+    /// Returns how long an outage may delay the grant, or `None` if only the retry timeouts apply.
+    ///
+    /// Another machine may have run the same firing of an `--at-most-every` job. A grant after the
+    /// end of its hold would repeat that firing. Half of the period is left for clock differences.
+    fn start_timeout(&self) -> Option<Duration> {
+        let period = self.at_most_every.filter(|_| self.lock_wait().is_zero())?;
+        Some(MIN_START_TIMEOUT.max(period / 2))
     }
 }
 
@@ -258,61 +263,87 @@ impl TerminationPolicy {
 pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
     let ending = TerminationPolicy::from_args(&args)?;
     let periodic = PeriodicJob::from_args(&args)?;
+    if periodic.as_ref().is_some_and(PeriodicJob::is_too_early) {
+        return Ok(ExitCode(args.conflict_exit_code));
+    }
     if nested_invocation::is_held(&args) {
         return Ok(exec_wrapper::exec_command(&args.command));
     }
-    let mut signals = listen_for_signals()
+    let mut signals = Signals::listen()
         .map_err(|error| internal_error("cannot install signal handlers", &error))?;
+    let started = clock::now();
     // Wait for a proxy that is restarting, but not forever, because the address may be wrong.
     let connect_timeout = args.wait.unwrap_or_default().saturating_add(CONNECT_TIMEOUT);
     let client = Client::builder(args.server.list())
         .credentials(args.server.credentials())
-        .wait_for_proxy(connect_timeout)
+        .wait_for_proxy(connect_timeout.min(args.start_timeout().unwrap_or(Duration::MAX)))
         .connect();
-    let client = match unless_signalled(client, &mut signals).await {
+    let client = match signals.interrupt(client).await {
         Ok(client) => client.map_err(connect_error)?,
         Err(signal) => return Ok(killed_by(signal)),
     };
-    let code = run_with(&client, &args, periodic.as_ref(), ending, &mut signals).await;
-    client.shutdown().await;
+    let periodic = periodic.as_ref();
+    let code = match signals.interrupt(acquire(&client, &args, periodic, ending, started)).await {
+        Ok(Ok(Some(lease))) => {
+            run_under(lease, &client, &args, periodic, ending, &mut signals).await
+        }
+        Ok(Ok(None)) => Ok(ExitCode(args.conflict_exit_code)),
+        Ok(Err(error)) => Err(error),
+        Err(signal) => Ok(killed_by(signal)),
+    };
+    signals.clean_up(client.shutdown()).await;
     code
 }
 
-async fn run_with(
+/// Acquires the lock. Returns `None` if it is held or the job is not due, after printing why.
+async fn acquire(
     client: &Client,
     args: &RunArgs,
     periodic: Option<&PeriodicJob<'_>>,
     ending: TerminationPolicy,
-    signals: &mut SignalReceiver,
-) -> Result<ExitCode, CliError> {
+    started: Instant,
+) -> Result<Option<Lease>, CliError> {
+    let mut request = request(client, args, ending);
     if let Some(job) = periodic {
-        match unless_signalled(job.is_done(), signals).await {
-            Ok(false) => {}
-            Ok(true) => return Ok(ExitCode(args.conflict_exit_code)),
-            Err(signal) => return Ok(killed_by(signal)),
+        if job.is_done().await {
+            return Ok(None);
+        }
+        if args.lock.reason.is_empty() {
+            request = request.reason(marker::run_reason(&job.period));
         }
     }
-    let acquire = async {
-        tokio::select! {
-            outcome = request(client, args, ending).acquire() => outcome,
-            never = wait_notice::print_holder(args) => match never {},
+    let timeout = args.start_timeout();
+    let outcome = tokio::select! {
+        biased;
+        () = until(timeout.and_then(|timeout| started.checked_add(timeout))) => {
+            return Err(too_late(args, timeout.unwrap_or_default()));
         }
+        outcome = request.acquire() => outcome,
+        never = wait_notice::print_holder(args) => match never {},
     };
-    let lease = match unless_signalled(acquire, signals).await {
-        Ok(Ok(lease)) => lease,
-        Err(signal) => return Ok(killed_by(signal)),
-        Ok(Err(AcquireError::Contended(by))) => return Ok(contended(args, &by).await),
-        Ok(Err(error)) => return Err(failure(&error)),
-    };
-    let period = match periodic {
-        None => None,
-        Some(job) => match unless_signalled(job.due_period(client, &lease), signals).await {
-            Ok(Ok(Some(period))) => Some(period),
-            Ok(Ok(None)) => return Ok(ExitCode(args.conflict_exit_code)),
-            Ok(Err(error)) => return Err(error),
-            Err(signal) => return Ok(killed_by(signal)),
-        },
-    };
+    match (outcome, periodic) {
+        (Ok(lease), Some(job)) => Ok(job.is_due(client, &lease).await?.then_some(lease)),
+        (Ok(lease), None) => Ok(Some(lease)),
+        (Err(AcquireError::Contended(by)), _) => {
+            if let Some(job) = periodic {
+                job.check_holder().await?;
+            }
+            report_holder(args, &by).await;
+            Ok(None)
+        }
+        (Err(error), _) => Err(failure(&error)),
+    }
+}
+
+/// Runs the command under `lease`, records its result and releases the lock.
+async fn run_under(
+    lease: Lease,
+    client: &Client,
+    args: &RunArgs,
+    periodic: Option<&PeriodicJob<'_>>,
+    ending: TerminationPolicy,
+    signals: &mut Signals,
+) -> Result<ExitCode, CliError> {
     // The process may have been suspended since the grant.
     if !lease.is_valid() {
         let lost = lease.lost().await;
@@ -321,20 +352,21 @@ async fn run_with(
             code: ExitCode::TEMPORARY,
         });
     }
-    let mut job =
-        SupervisedCommand::start(args, &lease, period.as_ref().map(|period| &*period.label))?;
-    let code = job.supervise(&lease, ending, signals).await?;
-    let has_failed = code != ExitCode::DONE && !args.also_after_failure;
+    let mut command =
+        SupervisedCommand::start(args, &lease, periodic.map(|job| &*job.period.label))?;
+    let exit = command.supervise(&lease, ending, signals).await?;
+    let has_failed = exit.code != ExitCode::DONE && !args.also_after_failure;
     // The next holder of the lock must find the marker, so store it before the release.
-    if let Some((periodic, period)) = periodic.zip(period).filter(|_| !has_failed) {
-        periodic.mark_done(client, &lease, &period, code).await;
+    if let Some(job) = periodic.filter(|_| !has_failed) {
+        job.record(client, &lease, exit, signals).await;
     }
     // Release only now, when no process of the command can still rely on the lock.
-    let released = if has_failed { lease.release_at_once().await } else { lease.release().await };
-    if let Err(error) = released {
+    let release =
+        async { if has_failed { lease.release_at_once().await } else { lease.release().await } };
+    if let Some(Err(error)) = signals.clean_up(release).await {
         output::note(format_args!("{}: {error}", text::name(&args.name)));
     }
-    Ok(code)
+    Ok(exit.code)
 }
 
 fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRequest {
@@ -369,26 +401,15 @@ fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRe
     if args.lock.best_effort_token { request.best_effort_token() } else { request }
 }
 
-/// Awaits a future, or returns `Err` with the signal if one arrives first.
-///
-/// SIGTSTP does not end the wait. It only suspends this process.
-async fn unless_signalled<T>(
-    waiting: impl Future<Output = T>,
-    signals: &mut SignalReceiver,
-) -> Result<T, Signal> {
-    let mut waiting = std::pin::pin!(waiting);
-    loop {
-        tokio::select! {
-            outcome = &mut waiting => return Ok(outcome),
-            Some(signal) = signals.recv() => match signal {
-                Signal::SIGTSTP => suspend_ourselves(),
-                signal => return Err(signal),
-            },
-        }
+/// Waits until `instant`, or forever if it is `None`.
+async fn until(instant: Option<Instant>) {
+    match instant {
+        Some(instant) => clock::sleep_until(instant).await,
+        None => std::future::pending().await,
     }
 }
 
-async fn contended(args: &RunArgs, by: &Contended) -> ExitCode {
+async fn report_holder(args: &RunArgs, by: &Contended) {
     if !args.quiet {
         let (name, owner) =
             (text::name(&args.name), owner_label(by.owner.as_deref().unwrap_or_default()));
@@ -398,14 +419,25 @@ async fn contended(args: &RunArgs, by: &Contended) -> ExitCode {
             .unwrap_or_default();
         output::note(format_args!("{name} is held by {owner}{terms}"));
     }
-    ExitCode(args.conflict_exit_code)
+}
+
+fn too_late(args: &RunArgs, timeout: Duration) -> CliError {
+    let text = format!(
+        "{}: no proxy granted the lock within {}, and a later start could repeat another machine's \
+         run despite --at-most-every; check the cluster with `redlockd nodes`",
+        text::name(&args.name),
+        format_duration(timeout)
+    );
+    CliError { text, code: ExitCode::UNAVAILABLE }
 }
 
 fn failure(error: &AcquireError) -> CliError {
     let code = match error {
         AcquireError::Invalid(_) => ExitCode::USAGE,
         AcquireError::Unavailable { .. } => ExitCode::UNAVAILABLE,
-        AcquireError::Busy { .. } | AcquireError::Deadlock(_) => ExitCode::TEMPORARY,
+        AcquireError::Busy { .. } | AcquireError::Contended(_) | AcquireError::Deadlock(_) => {
+            ExitCode::TEMPORARY
+        }
         AcquireError::NotAllowed(_) => ExitCode::NOT_ALLOWED,
         _ => ExitCode::SOFTWARE,
     };
@@ -421,39 +453,6 @@ fn internal_error(what: &str, error: &dyn std::error::Error) -> CliError {
 
 fn killed_by(signal: Signal) -> ExitCode {
     ExitCode(u8::try_from(128 + signal as i32).unwrap_or(u8::MAX))
-}
-
-type SignalReceiver = mpsc::Receiver<Signal>;
-
-/// Starts listening for the signals to forward to the command. Signals that were ignored when this
-/// process started stay ignored, so that `nohup` works.
-fn listen_for_signals() -> io::Result<SignalReceiver> {
-    let (sender, signals) = mpsc::channel(16);
-    let ignored = ignored_signals();
-    for kind in FORWARDED_SIGNALS
-        .into_iter()
-        .chain([Signal::SIGTSTP])
-        .filter(|kind| ignored & (1 << (*kind as u32 - 1)) == 0)
-    {
-        let (mut stream, sender) = (signal(SignalKind::from_raw(kind as i32))?, sender.clone());
-        tokio::spawn(async move {
-            while stream.recv().await.is_some() && sender.send(kind).await.is_ok() {}
-        });
-    }
-    Ok(signals)
-}
-
-/// Returns the `SigIgn` mask from `/proc/self/status`, with one bit per ignored signal.
-fn ignored_signals() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
-}
-
-/// Stops this process with SIGSTOP and returns once it is resumed.
-fn suspend_ourselves() {
-    // Signalling our own process cannot fail.
-    let _ = kill(getpid(), Signal::SIGSTOP);
 }
 
 #[cfg(test)]

@@ -1,41 +1,32 @@
-//! Records in which calendar periods a `run --once-per` command has succeeded.
+//! Decides whether a `run --once-per` command is due, and records its result in a
+//! [marker](crate::marker).
 //!
-//! The command runs under the job's ordinary lock, so runs never overlap. A success is recorded by
-//! keeping a second lock, `NAME@PERIOD`, unavailable until after the period ends. That lock is
-//! called the *marker*. The marker is checked and stored only under the job's lock.
+//! The command runs under the job's ordinary lock, so runs never overlap. The marker is checked and
+//! stored only under that lock.
 //!
-//! Each period has its own marker, so the next run does not depend on when a marker expires. A
-//! machine uses its clock only to compute the marker's name. The marker outlasts its period by a
-//! margin for clock differences.
+//! Each period has its own marker, so the next run does not depend on when a marker expires. An
+//! attempt belongs to the period in which it starts, however long it then waits.
 
 use std::time::Duration;
 
 use clap::Args;
-use jiff::Timestamp;
+use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use redlock_client::{AcquireError, Client, Lease, LockRequest};
 use redlock_types::text;
 
-use super::calendar::{CalendarUnit, Period, local_time_zone, parse_time_zone};
 use super::nested_invocation::{MAX_ENCLOSING_LOCKS, enclosing_lock_ids};
-use super::{RunArgs, failure, internal_error};
-use crate::format::holder::{end_time, owner_label};
-use crate::{CliError, ExitCode, hold_lookup, output, wall_clock};
+use super::signals::Signals;
+use super::supervisor::CommandExit;
+use super::{RunArgs, failure};
+use crate::calendar::{Calendar, CalendarUnit, Period, now, parse_time_of_day, parse_time_zone};
+use crate::format::duration::format_duration;
+use crate::format::holder::{held_for, owner_label, reason_suffix};
+use crate::marker::{self, Marker, RunResult};
+use crate::{CliError, ExitCode, hold_lookup, output, unhold};
 
 /// The maximum length of a lock name in bytes.
 const MAX_NAME_LENGTH: usize = 512;
-
-/// How long the record of a successful run is kept after its period ends.
-///
-/// A machine whose clock is behind by less than this does not run the job again. The record is a
-/// lock, called the marker.
-const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
-
-/// How long `--once-per minute` keeps the record of a successful run after the minute ends.
-///
-/// This is shorter than [`CLOCK_MARGIN`], so that the record's TTL stays within the default
-/// `limits.max_ttl`.
-const MINUTE_CLOCK_MARGIN: Duration = Duration::from_secs(180);
 
 /// How long to retry recording a successful run, for example during a failover.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,33 +35,57 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Args, Debug)]
 pub(super) struct OncePerArgs {
     /// Skip the command if it has already succeeded in this calendar period, on any machine. A
-    /// failed command runs again at the next attempt. Implies --try unless --wait is given
-    #[arg(long, value_enum, group = "period", conflicts_with_all = ["subtree", "shared", "slots"], value_name = "PERIOD")]
+    /// failed command runs again at the next attempt. Implies --try unless --wait or --force is
+    /// given
+    #[arg(long, value_enum, ignore_case = true, group = "period", conflicts_with_all = ["subtree", "shared", "slots"], value_name = "PERIOD")]
     pub(super) once_per: Option<CalendarUnit>,
     /// Time zone of the --once-per calendar, such as Europe/Berlin or UTC [default: this machine's]
     #[arg(long, value_parser = parse_time_zone, requires = "once_per", conflicts_with = "at_most_every", value_name = "ZONE")]
     time_zone: Option<TimeZone>,
+    /// Skip the command before this time of day in the calendar's time zone, such as 03:00. For a
+    /// week or month, the time is on its first day
+    #[arg(long, value_parser = parse_time_of_day, requires = "once_per", conflicts_with = "at_most_every", value_name = "TIME")]
+    not_before: Option<Time>,
+    /// Run the command even if the period is done or --not-before has not passed, and mark the
+    /// period on success. Name the previous period to run for that one, as in --force=2026-12-26
+    #[arg(
+        long,
+        require_equals = true,
+        requires = "once_per",
+        conflicts_with = "at_most_every",
+        value_name = "PERIOD"
+    )]
+    pub(super) force: Option<Option<String>>,
 }
 
-/// A job that runs once per calendar period.
+/// One attempt to run a job for one calendar period.
 pub(super) struct PeriodicJob<'a> {
     args: &'a RunArgs,
     unit: CalendarUnit,
-    zone: TimeZone,
+    pub(super) period: Period,
+    /// The period after `period`, which the marker outlasts if the proxy's limits allow it.
+    next: Period,
+    /// The value of `--not-before`, if the attempt started before that time.
+    too_early_for: Option<Time>,
 }
 
 impl<'a> PeriodicJob<'a> {
-    /// Returns the job that `args` describe, or `None` without `--once-per`.
+    /// Returns the attempt that `args` describe, or `None` without `--once-per`.
     pub(super) fn from_args(args: &'a RunArgs) -> Result<Option<Self>, CliError> {
-        let Some(unit) = args.calendar.once_per else { return Ok(None) };
-        let zone = args
-            .calendar
-            .time_zone
-            .clone()
-            .map_or_else(local_time_zone, Ok)
-            .map_err(CliError::usage)?;
-        let job = Self { args, unit, zone };
-        let (length, marker) = (args.name.len(), job.marker(&job.current_period()?));
+        let OncePerArgs { once_per, time_zone, not_before, force } = &args.calendar;
+        let Some(unit) = *once_per else { return Ok(None) };
+        let (calendar, now) = (Calendar::new(unit, time_zone.clone())?, now()?);
+        let current = calendar.period_at(now)?;
+        let period = match force {
+            Some(Some(label)) => forced_period(&calendar, current, label)?,
+            _ => current,
+        };
+        let opens_at =
+            not_before.map(|time| calendar.time_in(&period, time, "--not-before")).transpose()?;
+        let is_early = force.is_none() && opens_at.is_some_and(|opens_at| now < opens_at);
+        let (next, too_early_for) = (calendar.next(&period)?, not_before.filter(|_| is_early));
+        let job = Self { args, unit, period, next, too_early_for };
+        let (length, marker) = (args.name.len(), job.marker_name());
         if marker.len() > MAX_NAME_LENGTH {
             let most = MAX_NAME_LENGTH - (marker.len() - length);
             return Err(CliError::usage(format!(
@@ -81,123 +96,210 @@ impl<'a> PeriodicJob<'a> {
         Ok(Some(job))
     }
 
-    /// Returns whether the job is known to have succeeded in the current period, and prints a
-    /// message if so.
+    fn is_forced(&self) -> bool {
+        self.args.calendar.force.is_some()
+    }
+
+    /// Returns whether the attempt started before `--not-before`, and prints a message if so.
+    pub(super) fn is_too_early(&self) -> bool {
+        if let Some(time) = self.too_early_for.filter(|_| !self.args.quiet) {
+            let (name, label) = (text::name(&self.args.name), &self.period.label);
+            output::note(format_args!("{name} does not run for {label} before {time}"));
+        }
+        self.too_early_for.is_some()
+    }
+
+    /// Returns whether the period is known to be done, and prints a message if so.
     ///
     /// This check takes no lock, so it never waits for or delays another run of the job. A result
-    /// of `false` must be confirmed under the lock with [`Self::due_period`].
+    /// of `false` must be confirmed under the lock with [`Self::is_due`].
     pub(super) async fn is_done(&self) -> bool {
-        let Ok(period) = self.current_period() else { return false };
-        self.report_if_done(&period).await
+        if self.is_forced() {
+            return false;
+        }
+        let hold = hold_lookup::find(&self.args.server, &self.marker_name()).await;
+        hold.inspect(|hold| self.report_done(&hold.owner, &hold.reason)).is_some()
     }
 
-    /// Returns the current calendar period if the job still has to run in it.
+    /// Fails if the holder that has refused this attempt is a run from an earlier period.
     ///
-    /// If the job has already succeeded in it, prints why the job is skipped and returns `None`.
-    /// `lease` is the job's lock.
-    pub(super) async fn due_period(
-        &self,
-        client: &Client,
-        lease: &Lease,
-    ) -> Result<Option<Period>, CliError> {
-        loop {
-            let period = self.current_period()?;
-            let is_due = self
-                .is_due(client, lease, &period)
-                .await
-                .map_err(|error| self.check_error(&period, &error))?;
-            // If the check took long, the marker may have expired because its period is over.
-            if !is_due || self.current_period()? == period {
-                return Ok(is_due.then_some(period));
+    /// Such a run may hang, and would then block all later periods.
+    pub(super) async fn check_holder(&self) -> Result<(), CliError> {
+        for name in self.args.names() {
+            let lock = hold_lookup::get(&self.args.server, name).await?;
+            let above =
+                lock.tree.as_ref().and_then(|tree| Some((&tree.name, tree.holder.as_ref()?)));
+            let own = hold_lookup::holder(&lock).map(|holder| (name, holder));
+            let Some((name, holder)) = own.or(above) else { continue };
+            if !marker::is_earlier_run(holder, &self.period, now()?) {
+                break;
+            }
+            let text = format!(
+                "{} cannot run for {}: {} is held by {}{}, since an earlier period; if that run \
+                 hangs, stop it with `redlockd revoke`, and limit later runs with --max-hold",
+                text::name(&self.args.name),
+                self.period.label,
+                text::name(name),
+                owner_label(&holder.owner),
+                held_for(holder)
+            );
+            return Err(CliError { text, code: ExitCode::TEMPORARY });
+        }
+        Ok(())
+    }
+
+    /// Returns whether the command has to run, or prints why it is skipped. `lease` is the job's
+    /// lock. Fails if this client could not store a marker afterwards.
+    pub(super) async fn is_due(&self, client: &Client, lease: &Lease) -> Result<bool, CliError> {
+        if !self.is_forced() {
+            if let Some(Marker { holder, .. }) = self.probe_marker(client, lease).await? {
+                self.report_done(&holder.owner, &holder.reason);
+                return Ok(false);
+            }
+            let margin = marker::clock_margin(self.unit);
+            if self.next.elapsed(now()?) >= margin {
+                let text = format!(
+                    "{} is not run for {}: that period ended more than {} ago, so its marker may \
+                     have expired; use a shorter --wait",
+                    text::name(&self.args.name),
+                    self.period.label,
+                    format_duration(margin)
+                );
+                return Err(CliError { text, code: ExitCode::TEMPORARY });
             }
         }
-    }
-
-    /// Returns `true` if no successful run of the job is recorded for `period`. Fails if the proxy
-    /// would not allow this client to record one.
-    async fn is_due(
-        &self,
-        client: &Client,
-        lease: &Lease,
-        period: &Period,
-    ) -> Result<bool, AcquireError> {
-        // Only a grant proves that no quorum stores the marker.
-        let probe = match self.request(client, lease, period).try_acquire().await? {
-            Some(probe) => probe,
-            None if self.report_if_done(period).await => return Ok(false),
-            // This may be the probe of a run that has crashed, which expires within one TTL.
-            None => match self.request(client, lease, period).wait(self.args.ttl).acquire().await {
-                Err(AcquireError::Contended(by)) => {
-                    self.report_done(period, by.owner.as_deref().unwrap_or_default(), "");
-                    return Ok(false);
-                }
-                outcome => outcome?,
-            },
-        };
-        // A job whose marker is too long for the proxy's limits would run at every attempt. The
-        // probe blocks this request, so the proxy validates it and stores nothing.
-        let trial = self
-            .request(client, lease, period)
-            .at_most_every(self.marker_length(period))
-            .try_acquire()
-            .await;
-        // If this fails, the probe expires within one TTL.
-        let _ = probe.release().await;
-        if let Some(granted) = trial? {
-            // The probe was lost.
-            let _ = granted.release_at_once().await;
-        }
+        self.store_trial_marker(client, lease).await.map_err(|error| self.marker_error(&error))?;
         Ok(true)
     }
 
-    /// Records that the job has run in `period`, so that it is not run again. `code` is the
-    /// command's exit code. Prints a message if the record cannot be stored.
-    pub(super) async fn mark_done(
+    /// Returns the period's marker, or `None` if it certainly has none.
+    async fn probe_marker(
         &self,
         client: &Client,
         lease: &Lease,
-        period: &Period,
-        code: ExitCode,
-    ) {
-        let result = if code == ExitCode::DONE {
-            "succeeded".to_owned()
-        } else {
-            format!("failed with exit code {}", code.0)
-        };
-        let (reason, length) =
-            (format!("{result} at {}", end_time(Duration::ZERO)), self.marker_length(period));
+    ) -> Result<Option<Marker>, CliError> {
+        // Only a grant proves that no quorum stores the marker.
+        let mut probe = self.request(client, lease, self.marker_name()).acquire().await;
+        if matches!(probe, Err(AcquireError::Contended(_))) {
+            if let Some(marker) = self.find_marker().await? {
+                return Ok(Some(marker));
+            }
+            // This may be the probe of a run that has crashed, which expires within one TTL.
+            let request = self.request(client, lease, self.marker_name());
+            probe = request.wait(self.args.ttl).acquire().await;
+        }
+        // If the release fails, the probe expires within one TTL.
+        let _ = probe.map_err(|error| self.marker_error(&error))?.release().await;
+        Ok(None)
+    }
+
+    /// Stores and deletes a hold as long as the marker, under another name.
+    ///
+    /// If the proxy or the nodes refuse such holds, the job would run at every attempt.
+    async fn store_trial_marker(&self, client: &Client, lease: &Lease) -> Result<(), AcquireError> {
         let request = self
-            .request(client, lease, period)
-            .reason(reason)
-            .at_most_every(length)
-            .wait(STORE_TIMEOUT);
-        let stored = match request.acquire().await {
-            Ok(marker) => marker.release().await.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        let marker = self.marker(period);
-        if let Err(why) = stored
-            && hold_lookup::find(&self.args.server, &marker).await.is_none()
-        {
+            .request(client, lease, format!("{}@trial", self.args.name))
+            .reason("checks that markers can be stored")
+            .at_most_every(self.marker_length(&self.period));
+        // A trial marker that a crashed run has left proves the same.
+        if let Some(trial) = request.try_acquire().await? {
+            let _ = trial.release_at_once().await;
+        }
+        Ok(())
+    }
+
+    /// Marks the period as done if the command's `exit` counts. Prints a message if the period
+    /// stays open although the exit code suggests otherwise.
+    pub(super) async fn record(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        exit: CommandExit,
+        signals: &mut Signals,
+    ) {
+        let (name, label) = (text::name(&self.args.name), &self.period.label);
+        if let Some(signal) = exit.interrupted_by {
+            return output::note(format_args!(
+                "{name}: {label} is not marked as done, because {signal} interrupted the command"
+            ));
+        }
+        let reason = RunResult::reason(exit.code);
+        let stored = signals.clean_up(self.mark_done(client, lease, exit.code, &reason)).await;
+        if let Err(why) = stored.unwrap_or_else(|| Err("interrupted by a signal".to_owned())) {
             output::note(format_args!(
-                "{}: the command {result}, but it may run again because {} could not be marked as \
-                 done ({why}); to prevent that, run `redlockd hold {} --for {}m`",
-                text::name(&self.args.name),
-                period.label,
-                text::name(&marker),
-                length.as_secs().div_ceil(60)
+                "{name}: the command {reason}, but it may run again because {label} could not be \
+                 marked as done ({why}); to prevent that, run `redlockd hold {} --for {}m`",
+                text::name(&self.marker_name()),
+                self.marker_length(&self.period).as_secs().div_ceil(60)
             ));
         }
     }
 
-    /// Builds the acquire request for the lock that marks `period` as done.
-    fn request(&self, client: &Client, lease: &Lease, period: &Period) -> LockRequest {
+    /// Makes sure that the period has a marker. A forced success replaces an earlier one.
+    async fn mark_done(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        code: ExitCode,
+        reason: &str,
+    ) -> Result<(), String> {
+        if self.is_forced()
+            && let Ok(Some(earlier)) = self.find_marker().await
+            && (code != ExitCode::DONE || !self.delete_marker(earlier).await)
+        {
+            return Ok(());
+        }
+        match self.store_marker(client, lease, reason).await {
+            Err(_) if hold_lookup::find(&self.args.server, &self.marker_name()).await.is_some() => {
+                Ok(())
+            }
+            stored => stored,
+        }
+    }
+
+    /// Deletes the marker of an earlier run. Returns `false` if it remains, and prints why.
+    async fn delete_marker(&self, earlier: Marker) -> bool {
+        let (name, reason) = (self.marker_name(), "replaced after `redlockd run --force`");
+        let deleted = unhold::lift(&self.args.server, &name, &earlier.holder, reason).await;
+        // After any other error, the marker may be gone.
+        let Some(denial) = deleted.err().filter(|error| error.code == ExitCode::NOT_ALLOWED) else {
+            return true;
+        };
+        output::note(format_args!("{} keeps its earlier result: {denial}", text::name(&name)));
+        false
+    }
+
+    /// Stores the marker for a further period, or for as long as the proxy's limits allow.
+    async fn store_marker(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        reason: &str,
+    ) -> Result<(), String> {
+        let shortest = self.marker_length(&self.period);
+        // The margin of a minute already covers the next one.
+        let is_minute = self.unit == CalendarUnit::Minute;
+        let mut length = if is_minute { shortest } else { self.marker_length(&self.next) };
+        loop {
+            let request = self.request(client, lease, self.marker_name()).reason(reason);
+            match request.at_most_every(length).wait(STORE_TIMEOUT).acquire().await {
+                Ok(marker) => {
+                    return marker.release().await.map(drop).map_err(|error| error.to_string());
+                }
+                Err(AcquireError::Invalid(message)) if length > shortest => {
+                    let limit = parse_hold_limit(&message).filter(|limit| *limit < length);
+                    length = limit.unwrap_or_default().max(shortest);
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+    }
+
+    /// Builds the acquire request for a lock that is taken under the job's `lease`.
+    fn request(&self, client: &Client, lease: &Lease, name: String) -> LockRequest {
         // Nothing is written under a marker, so it needs no fencing token.
-        let request = client
-            .lock(self.marker(period))
-            .ttl(self.args.ttl)
-            .owner(self.args.lock.owner())
-            .best_effort_token();
+        let request =
+            client.lock(name).ttl(self.args.ttl).owner(self.args.lock.owner()).best_effort_token();
         // Without these, a waiting subtree request would block the marker while it waits for the
         // job.
         let held = std::iter::once(lease.lock_id().as_str().to_owned())
@@ -205,48 +307,34 @@ impl<'a> PeriodicJob<'a> {
         held.take(MAX_ENCLOSING_LOCKS).fold(request, LockRequest::while_holding)
     }
 
-    /// Returns the name of the lock that marks `period` as done.
-    ///
-    /// The name starts with the job's lock name, so both locks are stored on the same Redis nodes
-    /// and belong to the same subtree.
-    fn marker(&self, period: &Period) -> String {
-        format!("{}@{}", self.args.name, period.label)
+    fn marker_name(&self) -> String {
+        marker::name(&self.args.name, &self.period)
     }
 
-    /// Returns how long to keep the record of a successful run, counted from now.
-    ///
-    /// This is the rest of `period` in whole seconds, plus a margin for clock differences.
-    fn marker_length(&self, period: &Period) -> Duration {
-        let margin =
-            if self.unit == CalendarUnit::Minute { MINUTE_CLOCK_MARGIN } else { CLOCK_MARGIN };
-        Duration::from_secs(now().map(|now| period.time_left(now).as_secs()).unwrap_or_default())
-            + margin
+    /// Returns the length of a marker that outlasts `last`: the rest of that period in whole
+    /// seconds, plus a margin for clock differences.
+    fn marker_length(&self, last: &Period) -> Duration {
+        Duration::from_secs(now().map(|now| last.time_left(now).as_secs()).unwrap_or_default())
+            + marker::clock_margin(self.unit)
     }
 
-    fn current_period(&self) -> Result<Period, CliError> {
-        let period = now().and_then(|now| Period::containing(now, self.unit, &self.zone));
-        period.map_err(|error| internal_error("the system clock's date is out of range", &error))
+    async fn find_marker(&self) -> Result<Option<Marker>, CliError> {
+        Ok(Marker::from_response(&hold_lookup::get(&self.args.server, &self.marker_name()).await?))
     }
 
-    /// Returns whether a successful run is recorded for `period`, and prints a message if so.
-    async fn report_if_done(&self, period: &Period) -> bool {
-        let marker = hold_lookup::find(&self.args.server, &self.marker(period)).await;
-        marker.inspect(|marker| self.report_done(period, &marker.owner, &marker.reason)).is_some()
-    }
-
-    fn report_done(&self, period: &Period, owner: &str, reason: &str) {
+    fn report_done(&self, owner: &str, reason: &str) {
         if !self.args.quiet {
-            let (name, separator) =
-                (text::name(&self.args.name), if reason.is_empty() { "" } else { ": " });
             output::note(format_args!(
-                "{name} is done for {}, by {}{separator}{reason}",
-                period.label,
-                owner_label(owner)
+                "{} is done for {}, by {}{}",
+                text::name(&self.args.name),
+                self.period.label,
+                owner_label(owner),
+                reason_suffix(reason)
             ));
         }
     }
 
-    fn check_error(&self, period: &Period, error: &AcquireError) -> CliError {
+    fn marker_error(&self, error: &AcquireError) -> CliError {
         let CliError { text, code } = failure(error);
         let text = text.replace("--at-most-every: ", "");
         let remedy = match code {
@@ -255,17 +343,34 @@ impl<'a> PeriodicJob<'a> {
             }
             _ => String::new(),
         };
-        let marker = self.marker(period);
         CliError {
             text: format!(
                 "--once-per cannot record runs in its marker lock {}: {text}{remedy}",
-                text::name(&marker)
+                text::name(&self.marker_name())
             ),
             code,
         }
     }
 }
 
-fn now() -> Result<Timestamp, jiff::Error> {
-    wall_clock().try_into()
+/// Returns the period that `--force=LABEL` names, which is `current` or the one before.
+fn forced_period(calendar: &Calendar, current: Period, label: &str) -> Result<Period, CliError> {
+    let periods = [calendar.previous(&current)?, current];
+    periods.iter().find(|period| period.label == label).cloned().ok_or_else(|| {
+        CliError::usage(format!(
+            "--force={} is neither the previous period, {}, nor the current one, {}",
+            text::visible(label),
+            periods[0].label,
+            periods[1].label
+        ))
+    })
+}
+
+/// Returns the longest allowed hold, from the error with which a proxy rejects a longer one.
+///
+/// The limit depends on the proxy and on the identity, and no RPC reports it.
+fn parse_hold_limit(message: &str) -> Option<Duration> {
+    let (_, range) = message.split_once("the allowed range is ")?;
+    let (limit, _) = range.split_once(" to ")?.1.split_once(" (")?;
+    humantime::parse_duration(limit).ok()
 }

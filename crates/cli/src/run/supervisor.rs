@@ -21,10 +21,9 @@ use tokio::time::Instant;
 
 use super::nested_invocation::{enclosing_lock_ids, mode};
 use super::processes::{ProcessInfo, descendants};
+use super::signals::{Signals, TERMINATION_SIGNALS, suspend_ourselves};
 use super::terminal::{ForegroundTerminal, has_job_control};
-use super::{
-    RunArgs, SignalReceiver, TerminationPolicy, internal_error, killed_by, suspend_ourselves,
-};
+use super::{RunArgs, TerminationPolicy, internal_error, killed_by, until};
 use crate::output;
 use crate::{CliError, ExitCode};
 
@@ -33,6 +32,19 @@ use crate::{CliError, ExitCode};
 ///
 /// SIGCHLD also triggers a check.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+
+/// Maximum number of leftover processes that a message names.
+const MAX_LEFTOVERS_SHOWN: usize = 5;
+
+/// How the command ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CommandExit {
+    /// The command's exit code, or 75 if the lease was lost.
+    pub(super) code: ExitCode,
+    /// The termination signal that was forwarded to the command, if any. The command may then have
+    /// left its work unfinished, whatever its exit code.
+    pub(super) interrupted_by: Option<Signal>,
+}
 
 /// The command that `redlockd run` started, with all its descendant processes.
 ///
@@ -199,18 +211,18 @@ impl SupervisedCommand {
     /// Waits for the command to exit. If the lease is lost or about to expire first, terminates the
     /// command and all its descendants.
     ///
-    /// Processes that the command leaves behind are also terminated. Returns the command's exit
-    /// code, or 75 if the lease was lost.
+    /// Processes that the command leaves behind are also terminated.
     pub(super) async fn supervise(
         &mut self,
         lease: &Lease,
         policy: TerminationPolicy,
-        signals: &mut SignalReceiver,
-    ) -> Result<ExitCode, CliError> {
+        signals: &mut Signals,
+    ) -> Result<CommandExit, CliError> {
         let mut changes = signal(SignalKind::child())
             .map_err(|error| internal_error("cannot install the SIGCHLD handler", &error))?;
         let mut lost = std::pin::pin!(lease.lost());
         let (mut kill_at, mut why, mut pause) = (None, None, POLL_BACKOFF.0);
+        let mut interrupted_by = None;
         self.reap(lease)?;
         while self.code.is_none() {
             tokio::select! {
@@ -224,13 +236,20 @@ impl SupervisedCommand {
                     kill_at = Some(self.begin_termination(lease, policy));
                     why = Some(lost);
                 }
-                _ = changes.recv() => drop(self.reap(lease)?),
-                Some(signal) = signals.recv() => match signal {
+                // A service manager signals the command too, so its exit may be pending as well.
+                signal = signals.next() => match signal {
                     Signal::SIGTSTP => self.suspend(lease),
-                    signal => self.forward_received_signal(signal),
+                    signal => {
+                        self.forward_received_signal(signal);
+                        if TERMINATION_SIGNALS.contains(&signal) {
+                            interrupted_by = Some(signal);
+                        }
+                    }
                 },
+                _ = changes.recv() => drop(self.reap(lease)?),
             }
         }
+        let leftovers = if self.reap(lease)? { self.members() } else { Vec::new() };
         let left = self.terminate_remaining(lease, policy, kill_at, &mut changes).await?;
         // Report only now: a blocked stderr could otherwise let the command outlive its lease.
         if let Some(lost) = why {
@@ -240,9 +259,28 @@ impl SupervisedCommand {
                 "the command was terminated"
             };
             output::note(format_args!("{}: {lost}; {end}", text::name(&self.name)));
+        } else if !leftovers.is_empty() {
+            self.report_leftovers(&leftovers, left);
         }
         let own = self.code.unwrap_or(ExitCode::SOFTWARE);
-        Ok(if kill_at.is_some() { ExitCode::TEMPORARY } else { own })
+        let code = if kill_at.is_some() { ExitCode::TEMPORARY } else { own };
+        Ok(CommandExit { code, interrupted_by })
+    }
+
+    /// Prints which processes outlived the command, because their work may be unfinished.
+    fn report_leftovers(&self, leftovers: &[ProcessInfo], has_survivors: bool) {
+        let mut shown =
+            Vec::from_iter(leftovers.iter().take(MAX_LEFTOVERS_SHOWN).map(ProcessInfo::to_string));
+        if leftovers.len() > shown.len() {
+            shown.push(format!("{} more", leftovers.len() - shown.len()));
+        }
+        output::note(format_args!(
+            "{}: {} the processes that the command left running: {}; make the command wait for its \
+             background work",
+            text::name(&self.name),
+            if has_survivors { "could not terminate all" } else { "terminated" },
+            shown.join(", ")
+        ));
     }
 
     /// Starts terminating the command by sending the signal chosen with `--on-lost`. Returns the
@@ -397,12 +435,5 @@ impl Drop for SupervisedCommand {
         if let Some(terminal) = &self.terminal {
             terminal.set_foreground(getpgrp());
         }
-    }
-}
-
-async fn until(instant: Option<Instant>) {
-    match instant {
-        Some(instant) => clock::sleep_until(instant).await,
-        None => std::future::pending().await,
     }
 }

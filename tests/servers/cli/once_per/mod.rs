@@ -1,10 +1,15 @@
 //! Tests `redlockd run --once-per` on machines whose wall clocks the tests set.
 
+mod failures;
+mod job;
+mod versions;
+
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use super::run::wait_for_line;
-use super::{CONFLICT, DONE, USAGE, assert_failed, objects};
+use super::{CONFLICT, DONE, TEMPORARY, USAGE, assert_failed, objects};
 use crate::api::access::permissions::AccessFixture;
 use crate::support::clock::FakeWallClock;
 use crate::support::*;
@@ -16,11 +21,16 @@ const PRINT: &str = "echo $REDLOCK_PERIOD";
 struct Machine {
     clock: FakeWallClock,
     server: String,
+    program: PathBuf,
 }
 
 impl Machine {
     fn new(proxy: &Proxy) -> Self {
-        Self { clock: FakeWallClock::new(), server: proxy.url() }
+        Self {
+            clock: FakeWallClock::new(),
+            server: proxy.url(),
+            program: redlockd().get_program().into(),
+        }
     }
 
     /// Sets the clock to a UTC time, from which it keeps running.
@@ -34,19 +44,31 @@ impl Machine {
         self
     }
 
-    /// Builds the command `redlockd run ARGS -- sh -c SCRIPT`.
-    fn command(&self, args: &str, script: &str) -> Command {
-        let mut command = redlockd();
+    /// Builds the command `redlockd ARGS`.
+    fn redlockd(&self, args: &str) -> Command {
+        // A background test run ignores some signals. Reset them, or the command would inherit that.
+        let mut command = Command::new("env");
         command
+            .env_clear()
             .envs(self.clock.environment())
+            .env("PATH", std::env::var_os("PATH").unwrap())
             .env("TZ", "Europe/Berlin")
             .env("REDLOCKD_SERVER", &self.server);
+        command.arg("--default-signal").arg(&self.program);
+        command.args(args.split_whitespace()).stdin(Stdio::null());
         command
-            .arg("run")
-            .args(args.split_whitespace())
-            .args(["--", "sh", "-c", script])
-            .stdin(Stdio::null());
+    }
+
+    /// Builds the command `redlockd run ARGS -- sh -c SCRIPT`.
+    fn command(&self, args: &str, script: &str) -> Command {
+        let mut command = self.redlockd(&format!("run {args}"));
+        command.args(["--", "sh", "-c", script]);
         command
+    }
+
+    /// Runs `redlockd job ARGS`.
+    fn job(&self, args: &str) -> CommandOutput {
+        self.redlockd(&format!("job {args}")).output().unwrap().into()
     }
 
     fn run(&self, args: &str, script: &str) -> CommandOutput {
@@ -64,7 +86,10 @@ impl Machine {
     async fn start(&self, args: &str) -> Process {
         let file = tempfile::NamedTempFile::new().unwrap();
         let script = format!("echo > {}; cat", file.path().display());
-        let job = Process::spawn(self.command(args, &script).stdin(Stdio::piped()));
+        // The lease must outlast a pause of a busy machine.
+        let args =
+            if args.contains("--ttl") { args.to_owned() } else { format!("{args} --ttl 4m") };
+        let job = Process::spawn(self.command(&args, &script).stdin(Stdio::piped()));
         wait_for_line(file.path()).await;
         job
     }
@@ -73,6 +98,22 @@ impl Machine {
 async fn finish(mut job: Process) {
     drop(job.stdin());
     assert!(job.wait_for_exit().await.success());
+}
+
+/// Returns the remaining time of a hold, in whole hours.
+fn hours_left(lock: &CommandOutput) -> u64 {
+    (objects(lock)[0]["hold_left_ms"].as_u64().unwrap() + 1_800_000) / 3_600_000
+}
+
+/// Returns the arguments of the first crontab entry in the recipes that runs `subcommand`, without
+/// the proxy addresses and the job's command.
+fn recipe(subcommand: &str) -> String {
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes.md")).unwrap();
+    let start =
+        format!("* *  /usr/bin/redlockd {subcommand} --server proxy-1:50051,proxy-2:50051 ");
+    let (_, entry) = page.lines().find_map(|line| line.split_once(&start)).unwrap();
+    entry.split(" -- ").next().unwrap().to_owned()
 }
 
 async fn wait_for_waiter(proxy: &Proxy) {
@@ -84,10 +125,7 @@ async fn wait_for_waiter(proxy: &Proxy) {
 
 #[tokio::test]
 async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_next_day() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes.md")).unwrap();
-    let (_, recipe) = page.split_once("redlockd run ").unwrap();
-    let (recipe, _) = recipe.split_once(" -- ").unwrap();
+    let recipe = &recipe("run");
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let machine = Machine::new(&proxy);
@@ -104,19 +142,17 @@ async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_n
         &["report is done for 2026-03-28, by ", "succeeded at 2026-03-28T02:"],
     );
 
-    // The next two days have 23 and 25 hours. Each marker lasts one hour longer.
-    for (midnight, day, hours) in
-        [("2026-03-28 23:00:00", "2026-03-29", 24), ("2026-10-24 22:00:00", "2026-10-25", 26)]
-    {
-        assert_eq!(machine.at(midnight).run(recipe, PRINT).stdout.trim(), day);
-        let left = objects(&run(&proxy, &["get", &format!("report@{day}"), "-o", "json"]))[0]["hold_left_ms"].as_f64().unwrap();
-        assert_eq!((left / 3_600_000.0).round(), f64::from(hours));
-    }
+    // A marker lasts until one hour after the next day. 29 March has 23 hours, and 25 October 25.
+    let marker = |day: &str| run(&proxy, &["get", &format!("report@{day}"), "-o", "json"]);
+    assert_eq!(hours_left(&marker("2026-03-28")), 21 + 23 + 1);
+    assert_eq!(machine.at("2026-10-24 01:00:00").run(recipe, PRINT).stdout, "2026-10-24\n");
+    assert_eq!(hours_left(&marker("2026-10-24")), 21 + 25 + 1);
 
-    // The two ways to run it again by hand.
-    assert_eq!(machine.run("report -n", "echo again").stdout, "again\n");
-    assert_eq!(run(&proxy, &["unhold", "report@2026-10-25", "--reason", "again"]).code, DONE);
-    assert_eq!(machine.attempt("report --once-per day"), "2026-10-25");
+    let mistyped = run(&proxy, &["unhold", "report@2026-24-10"]);
+    assert_eq!(mistyped.code, CONFLICT);
+    assert_contains(&mistyped.stdout, &["has no hold", "report@2026-03-28, report@2026-10-24"]);
+    assert_eq!(run(&proxy, &["unhold", "report@2026-10-24", "--reason", "again"]).code, DONE);
+    assert_eq!(machine.attempt("report --once-per Daily"), "2026-10-24");
 
     assert_eq!(machine.run("mail --once-per week --also-after-failure", "exit 7").code, 7);
     assert_failed(
@@ -124,6 +160,63 @@ async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_n
         CONFLICT,
         &["2026-W43", "failed with exit code 7"],
     );
+}
+
+#[tokio::test]
+async fn the_cron_recipe_starts_at_the_same_instant_in_every_time_zone() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let machine = Machine::new(&proxy);
+    for (zone, day) in [("UTC", 14), ("America/New_York", 15), ("Asia/Tokyo", 16)] {
+        let outputs = [(day - 1, "23:00"), (day, "01:50"), (day, "02:00")].map(|(day, time)| {
+            let machine = machine.at(&format!("2027-01-{day} {time}:00"));
+            let ran = machine.command(&recipe("run"), PRINT).env("TZ", zone).output().unwrap();
+            let ran = CommandOutput::from(ran);
+            assert_eq!(ran.code, DONE, "{}", ran.stderr);
+            ran.stdout + &ran.stderr
+        });
+        assert_eq!(outputs, ["", "", &format!("2027-01-{day}\n")], "{zone}");
+    }
+    let early = machine.run("mail --once-per day --not-before 9:30", PRINT);
+    assert_failed(&early, CONFLICT, &["mail does not run for 2027-01-16 before 09:30"]);
+}
+
+#[tokio::test]
+async fn force_reruns_the_current_or_the_previous_period_and_marks_a_success() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let machine = Machine::new(&proxy);
+    for (name, unit, previous, current) in [
+        ("a", "day", "2026-12-26", "2026-12-27"),
+        ("b", "minute", "2026-12-27T11:59Z", "2026-12-27T12:00Z"),
+    ] {
+        let args = format!("{name} --once-per {unit}");
+        let at_noon = || machine.at("2026-12-27 12:00:00");
+        let marker = || run(&proxy, &["get", &format!("{name}@{current}")]).stdout;
+        assert_eq!(at_noon().attempt(&format!("{args} --force={previous}")), previous);
+        assert_eq!(at_noon().run(&format!("{args} --force"), "exit 7").code, 7);
+        assert_contains(&marker(), &["free"]);
+        assert_eq!(at_noon().run(&format!("{args} --also-after-failure"), "exit 7").code, 7);
+        assert_eq!(at_noon().attempt(&format!("{args} --force --owner ann")), current);
+        assert_eq!(
+            at_noon().run(&format!("{args} --force --also-after-failure"), "exit 7").code,
+            7
+        );
+        assert_contains(&marker(), &["by ann", "succeeded at"]);
+        assert_eq!(at_noon().attempt(&args), "");
+        assert_eq!(machine.at("2026-12-27 11:59:00").attempt(&args), "");
+    }
+    assert_eq!(machine.at("2026-12-26 12:00:00").attempt("a --once-per day"), "");
+    let stale = machine.run("a --once-per day --force=2026-12-24", PRINT);
+    assert_failed(&stale, USAGE, &["2026-12-24 is neither", "2026-12-25", "2026-12-26"]);
+
+    // It ignores `--not-before`, and waits for a running job.
+    let job = machine.start("c --once-per day").await;
+    let args = "c --once-per day --not-before 23:00 --force --owner waiter-1";
+    let mut forced = Process::spawn(&mut machine.command(args, "exit 7"));
+    wait_for_waiter(&proxy).await;
+    finish(job).await;
+    assert_eq!(forced.wait_for_exit().await.code(), Some(7));
 }
 
 #[tokio::test]
@@ -162,43 +255,49 @@ async fn machines_with_different_clocks_run_each_period_once() {
 }
 
 #[tokio::test]
-async fn a_run_past_midnight_blocks_the_next_day_and_does_not_count_for_it() {
+async fn a_run_past_midnight_is_reported_on_the_next_day_and_does_not_count_for_it() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let (first, second, args) =
         (Machine::new(&proxy), Machine::new(&proxy), "report --once-per day");
     let job = first.at("2026-12-27 22:00:00").start(args).await;
     first.at("2026-12-28 03:00:00");
+    assert_eq!(second.at("2026-12-27 22:10:00").attempt(args), "");
     assert_failed(
-        &second.at("2026-12-28 03:00:00").run(args, PRINT),
-        CONFLICT,
-        &["report is held by"],
+        &second.at("2026-12-28 03:00:00").run(&recipe("run"), PRINT),
+        TEMPORARY,
+        &["report cannot run for 2026-12-28", "since an earlier period", "--max-hold"],
     );
+    let other_job = second.run("-q -E 0 --once-per day --and report mail", PRINT);
+    assert_failed(&other_job, TEMPORARY, &["mail cannot run", "report is held by"]);
+    assert_contains(&second.job(args).stdout, &["running for", "run for the period 2026-12-27"]);
     finish(job).await;
     assert_eq!(second.at("2026-12-27 22:00:00").attempt(args), "");
     assert_eq!(second.at("2026-12-28 03:00:00").attempt(args), "2026-12-28");
 }
 
 #[tokio::test]
-async fn a_waiter_runs_only_if_the_period_of_its_grant_is_not_done() {
+async fn a_waiter_belongs_to_the_period_in_which_it_started() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let (first, second) = (Machine::new(&proxy), Machine::new(&proxy));
-    for (name, granted_at, code) in
-        [("a", "2026-12-27 13:00:00", CONFLICT), ("b", "2026-12-28 13:00:00", DONE)]
-    {
+    // The day ends at 23:00 UTC. Only a holder with `--once-per` marks it.
+    for (name, holder_args, granted_at, code) in [
+        ("a", "--once-per day", "2026-12-27 23:00:05", CONFLICT),
+        ("b", "", "2026-12-27 23:00:05", DONE),
+        ("c", "", "2026-12-28 00:00:05", TEMPORARY),
+    ] {
+        let job = first.at("2026-12-27 22:50:00").start(&format!("{name} {holder_args}")).await;
         let args = format!("{name} --once-per day");
-        let job = first.at("2026-12-27 12:00:00").start(&args).await;
-        let (args, script) = (
-            format!("{args} -q -w 1h --owner waiter-1"),
-            "test $REDLOCK_PERIOD = 2026-12-28 || exit 7",
-        );
-        let mut waiter =
-            Process::spawn(&mut second.at("2026-12-27 12:00:00").command(&args, script));
+        let mut waiter = Process::spawn(&mut second.at("2026-12-27 22:50:00").command(
+            &format!("{args} -q -w 3h --owner waiter-1"),
+            "test $REDLOCK_PERIOD = 2026-12-27 || exit 7",
+        ));
         wait_for_waiter(&proxy).await;
         second.at(granted_at);
         finish(job).await;
-        assert_eq!(waiter.wait_for_exit().await.code(), Some(code));
+        assert_eq!(waiter.wait_for_exit().await.code(), Some(code), "{name}");
+        assert_eq!(second.attempt(&args), "2026-12-28");
     }
 }
 
@@ -253,6 +352,9 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
         &["marker lock report@20", "`max_hold` of this identity"],
     );
     assert_eq!(job("worker", "report --once-per day").stdout, "ran\n");
+    let forced = job("worker", "report --once-per day --force");
+    assert_eq!((forced.code, &*forced.stdout), (DONE, "ran\n"));
+    assert_contains(&forced.stderr, &["keeps its earlier result", "`force`"]);
 
     assert_failed(
         &job("worker", &format!("{} --once-per day", "a".repeat(502))),
@@ -264,6 +366,10 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
         ("--time-zone UTC", "--once-per"),
         ("--time-zone UTC --at-most-every 1m", "--time-zone"),
         ("--also-after-failure", "--once-per"),
+        ("--force", "--once-per"),
+        ("--not-before 03:00", "--once-per"),
+        ("--once-per day --not-before 3am", "such as 03:00"),
+        ("--once-per hour --not-before 03:00", "day, week or month"),
         ("--once-per day --at-most-every 1m", "cannot be used"),
         ("--once-per day --slots 2", "cannot be used"),
     ] {

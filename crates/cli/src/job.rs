@@ -1,0 +1,271 @@
+//! The `redlockd job` command, which checks whether a job of `run --once-per` has run.
+
+use std::time::Duration;
+
+use clap::Args;
+use jiff::Timestamp;
+use jiff::civil::Time;
+use jiff::tz::TimeZone;
+use redlock_proto::Holder;
+use redlock_types::text;
+
+use crate::calendar::{self, Calendar, CalendarUnit, Period, parse_time_of_day, parse_time_zone};
+use crate::format::duration::from_proto;
+use crate::format::holder::{held_for, hold_terms, owner_label, reason_suffix};
+use crate::json::{JsonObject, millis};
+use crate::marker::{self, Marker, RunResult};
+use crate::{CliError, ClientArgs, ExitCode, hold_lookup};
+
+/// Arguments of `redlockd job`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  # Check that yesterday's run succeeded
+  redlockd job report --once-per day
+
+  # Check that today's run succeeded, or yesterday's until 06:00
+  redlockd job report --once-per day --due 06:00
+
+Pass the same --once-per and --time-zone as to `redlockd run`.
+
+Exit codes: 0 if the period that was last due is done, 1 if it is not, 69 if no proxy responds, 77 if permission was \
+denied.")]
+pub struct JobArgs {
+    /// Lock name of the job
+    name: String,
+    /// Calendar period of the job
+    #[arg(long, value_enum, ignore_case = true, value_name = "PERIOD")]
+    once_per: CalendarUnit,
+    /// Time zone of the job's calendar, such as Europe/Berlin or UTC [default: this machine's]
+    #[arg(long, value_parser = parse_time_zone, value_name = "ZONE")]
+    time_zone: Option<TimeZone>,
+    /// Expect a success by this time of day, such as 06:00. For a week or month, the time is on its
+    /// first day [default: the end of the period]
+    #[arg(long, value_parser = parse_time_of_day, value_name = "TIME")]
+    due: Option<Time>,
+    /// Print nothing if the check passes
+    #[arg(short, long)]
+    quiet: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// What is known about the job in one period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PeriodState {
+    Succeeded,
+    /// The run failed, and `--also-after-failure` marked the period.
+    Failed,
+    /// An operator placed the marker.
+    Skipped,
+    /// The period has no marker, and is not due yet.
+    Pending,
+    /// The period has no marker, although it is due.
+    Missed,
+    /// The marker has lost its reason, or may have expired.
+    Unknown,
+}
+
+impl PeriodState {
+    /// Returns the state of a period that has `marker`, or `unmarked` if it has none.
+    fn of(marker: Option<&Marker>, unmarked: Self) -> Self {
+        let Some(Marker { holder, .. }) = marker else { return unmarked };
+        match RunResult::parse(&holder.reason) {
+            Some(RunResult { code: ExitCode::DONE, .. }) => Self::Succeeded,
+            Some(_) => Self::Failed,
+            None if holder.held_for.is_some() => Self::Skipped,
+            None => Self::Unknown,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Skipped => "skipped",
+            Self::Pending => "pending",
+            Self::Missed => "missed",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// One period in the command's output.
+struct PeriodReport {
+    label: String,
+    state: PeriodState,
+    marker: Option<Holder>,
+}
+
+impl PeriodReport {
+    fn new(period: Period, marker: Option<Marker>, unmarked: PeriodState) -> Self {
+        let state = PeriodState::of(marker.as_ref(), unmarked);
+        Self { label: period.label, state, marker: marker.map(|marker| marker.holder) }
+    }
+
+    fn json(&self) -> JsonObject {
+        let result = self.marker.as_ref().and_then(|marker| RunResult::parse(&marker.reason));
+        JsonObject::new()
+            .text("period", &self.label)
+            .text("state", self.state.name())
+            .optional("ended_at", result.map(|result| result.ended_at.to_string()))
+            .optional("exit_code", result.map(|result| result.code.0))
+            .optional("owner", self.marker.as_ref().map(|marker| marker.owner.as_str()))
+            .optional("reason", self.marker.as_ref().map(|marker| marker.reason.as_str()))
+    }
+
+    fn line(&self) -> String {
+        let (label, state) = (&self.label, self.state.name());
+        let Some(Holder { owner, reason, .. }) = &self.marker else {
+            let why = match self.state {
+                PeriodState::Unknown => "its marker may have expired",
+                PeriodState::Pending => "no success yet",
+                _ => "no success is recorded",
+            };
+            return format!("  {label}  {state}: {why}");
+        };
+        let owner = owner_label(owner);
+        match self.state {
+            PeriodState::Succeeded | PeriodState::Failed => {
+                format!("  {label}  {reason} by {owner}")
+            }
+            PeriodState::Skipped => {
+                format!("  {label}  {state} by {owner}{}", reason_suffix(reason))
+            }
+            _ => format!("  {label}  {state}: marked by {owner}, but the result is not stored"),
+        }
+    }
+}
+
+/// Prints the previous and the current period of a job. Returns exit code 1 unless the period that
+/// was last due is done.
+pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
+    let (calendar, now) = (Calendar::new(args.once_per, args.time_zone.clone())?, calendar::now()?);
+    let current = calendar.period_at(now)?;
+    let previous = calendar.previous(&current)?;
+    let due_at = args.due.map(|time| calendar.time_in(&current, time, "--due")).transpose()?;
+    let is_due = due_at.is_some_and(|due_at| due_at <= now);
+
+    let get = async |name: &str| hold_lookup::get(&args.client.servers, name).await;
+    let lock = get(&args.name).await?;
+    let previous_marker = Marker::from_response(&get(&marker::name(&args.name, &previous)).await?);
+    let current_marker = Marker::from_response(&get(&marker::name(&args.name, &current)).await?);
+
+    let next = calendar.next(&current)?;
+    let is_forgotten = current_marker
+        .as_ref()
+        .is_some_and(|marker| may_have_expired(&previous, marker, &next, now));
+    let unmarked = if is_forgotten { PeriodState::Unknown } else { PeriodState::Missed };
+    let previous = PeriodReport::new(previous, previous_marker, unmarked);
+    let unmarked = if is_due { PeriodState::Missed } else { PeriodState::Pending };
+    let current = PeriodReport::new(current, current_marker, unmarked);
+
+    let checked = if is_due { &current } else { &previous };
+    let is_ok = !matches!(checked.state, PeriodState::Missed | PeriodState::Failed);
+    if !(is_ok && args.quiet) {
+        let (outcome, holder) = (if is_ok { "ok" } else { "overdue" }, hold_lookup::holder(&lock));
+        let fields = JsonObject::new()
+            .text("outcome", outcome)
+            .text("name", &args.name)
+            .text("checked", &checked.label)
+            .field("previous", previous.json())
+            .field("current", current.json())
+            .optional("holder", holder.map(holder_json));
+        args.client.try_print(fields, || {
+            let (name, state) = (text::name(&args.name), checked.state.name());
+            let head = format!("{outcome}: {name}, period {}: {state}", checked.label);
+            let lines = [head, previous.line(), current.line()].into_iter();
+            Vec::from_iter(lines.chain(holder.map(holder_line))).join("\n")
+        })?;
+    }
+    Ok(if is_ok { ExitCode::DONE } else { ExitCode::CONFLICT })
+}
+
+/// Returns whether a marker of `previous` may have expired, judging by the current period's marker.
+///
+/// A marker normally outlasts the `next` period. One that does not was shortened by a `max_hold`
+/// limit or stored by an older version, and its predecessor was probably no longer.
+fn may_have_expired(previous: &Period, current: &Marker, next: &Period, now: Timestamp) -> bool {
+    let length = current.left + from_proto(current.holder.held_for).unwrap_or(Duration::ZERO);
+    current.left < next.time_left(now) && length < previous.elapsed(now)
+}
+
+fn holder_json(holder: &Holder) -> JsonObject {
+    JsonObject::new()
+        .text("owner", &holder.owner)
+        .text("reason", &holder.reason)
+        .optional("held_for_ms", holder.held_for.map(millis))
+        .optional("hold_left_ms", holder.hold_left.map(millis))
+}
+
+/// Describes the holder of the job's lock.
+fn holder_line(holder: &Holder) -> String {
+    let owner = owner_label(&holder.owner);
+    match from_proto(holder.hold_ends_in) {
+        Some(left) => format!("  paused by {owner} {}", hold_terms(left, &holder.reason)),
+        None => {
+            format!("  running{} by {owner}{}", held_for(holder), reason_suffix(&holder.reason))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_support::{assert_json, ms};
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    #[test]
+    fn a_missing_marker_may_have_expired_only_if_markers_are_too_short() {
+        for (unit, now, age_hours, hours_left, expected) in [
+            // Stored at 23:00, for a further day.
+            (CalendarUnit::Day, "2026-12-28T23:00Z", 0, 26, false),
+            // Stored at 03:00 by version 0.1.3, until 01:00.
+            (CalendarUnit::Day, "2026-12-28T09:00Z", 6, 16, true),
+            // Stored on the first day for 35 days, which cover the previous month for a while.
+            (CalendarUnit::Month, "2027-01-02T00:00Z", 24, 34 * 24, false),
+            (CalendarUnit::Month, "2027-01-11T00:00Z", 240, 25 * 24, true),
+        ] {
+            let (calendar, now) =
+                (Calendar::new(unit, Some(TimeZone::UTC)).unwrap(), now.parse().unwrap());
+            let period = calendar.period_at(now).unwrap();
+            let (previous, next) =
+                (calendar.previous(&period).unwrap(), calendar.next(&period).unwrap());
+            let holder = Holder { held_for: ms(age_hours * HOUR_MS), ..Holder::default() };
+            let marker = Marker { holder, left: Duration::from_millis(hours_left * HOUR_MS) };
+            assert_eq!(may_have_expired(&previous, &marker, &next, now), expected, "{now}");
+        }
+    }
+
+    #[test]
+    fn period_json_is_stable() {
+        let report = |reason: Option<&str>, held_for| {
+            let holder = |reason: &str| Holder {
+                owner: "ann".to_owned(),
+                reason: reason.to_owned(),
+                held_for,
+                ..Holder::default()
+            };
+            let marker =
+                reason.map(|reason| Marker { holder: holder(reason), left: Duration::MAX });
+            let period =
+                Period::containing(Timestamp::UNIX_EPOCH, CalendarUnit::Day, &TimeZone::UTC);
+            PeriodReport::new(period.unwrap(), marker, PeriodState::Missed).json()
+        };
+        assert_json(report(None, None), r#"{"period":"1970-01-01","state":"missed"}"#);
+        assert_json(
+            report(Some("failed with exit code 7 at 1970-01-01T03:00:00Z"), ms(1)),
+            r#"{"period":"1970-01-01","state":"failed","ended_at":"1970-01-01T03:00:00Z",
+                "exit_code":7,"owner":"ann","reason":"failed with exit code 7 at 1970-01-01T03:00:00Z"}"#,
+        );
+        assert_json(
+            report(Some("no data"), ms(1)),
+            r#"{"period":"1970-01-01","state":"skipped","owner":"ann","reason":"no data"}"#,
+        );
+        assert_json(
+            report(Some(""), None),
+            r#"{"period":"1970-01-01","state":"unknown","owner":"ann","reason":""}"#,
+        );
+    }
+}

@@ -1,0 +1,48 @@
+//! Retries unary calls during a short outage or under a rate limit, as the client library does.
+
+use std::time::Duration;
+
+use redlock_client::address::Calls;
+use redlock_types::clock;
+use tonic::{Response, Status};
+
+use crate::{CliError, ClientArgs, ExitCode, OutputFormat, ServerOptions};
+
+/// How long to keep retrying a call.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for one attempt, after which the next proxy is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The first and the longest delay between attempts.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+
+/// Sends a call that is safe to repeat. After a transient error, retries it at the next proxy.
+pub(crate) async fn call<T>(
+    servers: &ServerOptions,
+    mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+) -> Result<T, CliError> {
+    let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
+    let (deadline, mut delay, mut proxy) = (clock::now() + RETRY_TIMEOUT, BACKOFF.0, 0);
+    loop {
+        let error = match client.call_from(proxy, Duration::ZERO, ATTEMPT_TIMEOUT, &mut call).await
+        {
+            Ok((_, response)) => return Ok(response),
+            Err(error) => error,
+        };
+        let retry_at = clock::now() + with_jitter(delay);
+        if !matches!(error.code, ExitCode::UNAVAILABLE | ExitCode::TEMPORARY)
+            || retry_at >= deadline
+        {
+            return Err(error);
+        }
+        clock::sleep_until(retry_at).await;
+        (delay, proxy) = (BACKOFF.1.min(2 * delay), proxy + 1);
+    }
+}
+
+/// Returns a random time from half of `delay` to all of it.
+#[expect(clippy::disallowed_methods, reason = "a command has no `Env` to supply randomness")]
+fn with_jitter(delay: Duration) -> Duration {
+    delay.mul_f64(rand::random_range(0.5..=1.0))
+}

@@ -1,0 +1,120 @@
+//! Tests `run --once-per` with outages, rate limits, signals and nodes that refuse markers.
+
+use std::io::Read;
+
+use nix::sys::signal::Signal;
+
+use super::*;
+use crate::cli::UNAVAILABLE;
+use crate::support::fault_gate::FaultGate;
+
+const NOON: &str = "2026-12-27 12:00:00";
+
+fn read_to_end(job: &mut Process) -> String {
+    let mut text = String::new();
+    job.stdout().read_to_string(&mut text).unwrap();
+    text
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_job_runs_once_after_an_outage_at_its_firing() {
+    let cluster = Cluster::start(1);
+    let gate = FaultGate::in_front_of(cluster.nodes[0].port).await;
+    let proxy = Proxy::start_unready(&[gate.url()], &cluster.fence.url(), &[]).await;
+    proxy.ready().await;
+    let machine = Machine::new(&proxy);
+    gate.refuse();
+    let mut jobs = [(); 3].map(|()| {
+        let mut command = machine.at(NOON).command(&recipe("run"), PRINT);
+        Process::spawn(command.stdout(Stdio::piped()))
+    });
+    until("several refused acquires", || async {
+        let label = r#"rpc="Acquire",outcome="unavailable""#;
+        (proxy.metric_sum("redlock_requests_total", label).await >= 3.0).then_some(())
+    })
+    .await;
+    gate.open();
+    for job in &mut jobs {
+        assert!(job.wait_for_exit().await.success());
+    }
+    assert_eq!(jobs.each_mut().map(read_to_end).concat(), "2026-12-27\n");
+}
+
+#[tokio::test]
+async fn jobs_that_exceed_a_rate_limit_together_all_run_once() {
+    let (cluster, access) = (Cluster::start(1), AccessFixture::new());
+    access.write(&[("worker", "lock = [\"*\"]\nrate = 10")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let (machine, token) = (Machine::new(&proxy), access.token("worker"));
+    let mut jobs = ["a", "b", "c", "a", "b"].map(|name| {
+        let args = format!("-q -E 0 --once-per day --token-file {} {name}", token.display());
+        let mut command = machine.at(NOON).command(&args, "echo $REDLOCK_NAME");
+        Process::spawn(command.stdout(Stdio::piped()))
+    });
+    for job in &mut jobs {
+        assert!(job.wait_for_exit().await.success());
+    }
+    let mut runs = jobs.each_mut().map(read_to_end);
+    runs.sort();
+    assert_eq!(runs.concat(), "a\nb\nc\n");
+}
+
+#[tokio::test]
+async fn a_termination_signal_leaves_the_period_due_whatever_the_exit_code() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let machine = Machine::new(&proxy);
+    for (signal, flags, code, is_due) in [
+        (Signal::SIGTERM, "", 0, true),
+        (Signal::SIGINT, "", 0, true),
+        (Signal::SIGHUP, "--also-after-failure", 7, true),
+        (Signal::SIGUSR1, "", 0, false),
+    ] {
+        let [started, log] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let args = format!("{signal} --once-per day {flags}");
+        let script = format!(
+            "trap 'exit {code}' TERM INT HUP USR1; echo > {}; while :; do sleep 0.05; done",
+            started.path().display()
+        );
+        let mut command = machine.at(NOON).command(&args, &script);
+        let mut job = Process::spawn(command.stderr(log.reopen().unwrap()));
+        wait_for_line(started.path()).await;
+        job.signal(signal);
+        assert_eq!(job.wait_for_exit().await.code(), Some(code));
+        let log = std::fs::read_to_string(log.path()).unwrap();
+        assert_eq!(log.contains("2026-12-27 is not marked as done"), is_due, "{log}");
+        assert_eq!(machine.attempt(&args).is_empty(), !is_due, "{signal}");
+    }
+}
+
+#[tokio::test]
+async fn a_termination_signal_ends_the_attempts_to_store_a_marker() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let (machine, log) = (Machine::new(&proxy), tempfile::NamedTempFile::new().unwrap());
+    // The job blocks its own marker.
+    let script = format!("{} acquire report@$REDLOCK_PERIOD --ttl 4m", machine.program.display());
+    let args = "report --once-per day --ttl 4m --owner waiter-1";
+    let mut command = machine.at(NOON).command(args, &script);
+    let mut job = Process::spawn(command.stdout(Stdio::null()).stderr(log.reopen().unwrap()));
+    wait_for_waiter(&proxy).await;
+    job.signal(Signal::SIGTERM);
+    assert!(job.wait_for_exit().await.success());
+    assert_contains(
+        &std::fs::read_to_string(log.path()).unwrap(),
+        &["may run again", "interrupted by a signal", "redlockd hold report@2026-12-27"],
+    );
+
+    // The job's lock was released. The next attempt does not take that lease for a marker.
+    let blocked = machine.run("-q -E 0 report --once-per day --ttl 2s -w 30s", PRINT);
+    assert_failed(&blocked, TEMPORARY, &["marker lock report@2026-12-27", "holds the lock"]);
+}
+
+#[tokio::test]
+async fn the_command_does_not_start_if_the_nodes_refuse_holds() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    cluster.nodes[0].cli(&["ACL", "SETUSER", "default", "-@sortedset"]);
+    let refused = Machine::new(&proxy).at(NOON).run(&recipe("run"), PRINT);
+    assert_failed(&refused, UNAVAILABLE, &["cannot record runs"]);
+}

@@ -1,0 +1,86 @@
+//! Tests `redlockd job`, and how long the markers last that it reads.
+
+use super::*;
+
+#[tokio::test]
+async fn the_alerting_recipe_prints_only_while_the_period_that_was_last_due_is_not_done() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let machine = Machine::new(&proxy);
+    // The job is due at 05:00 UTC.
+    let alert = |time: &str| {
+        let checked = machine.at(time).job(&recipe("job"));
+        assert_eq!(checked.code, if checked.stdout.is_empty() { DONE } else { CONFLICT });
+        assert_eq!(checked.stderr, "");
+        checked.stdout
+    };
+    machine.at("2026-12-27 02:00:00").attempt("report --once-per day --owner web-1");
+    assert_eq!([alert("2026-12-27 05:00:00"), alert("2026-12-28 04:00:00")], ["", ""]);
+    assert_contains(
+        &alert("2026-12-28 05:00:00"),
+        &["overdue: report, period 2026-12-28: missed", "succeeded at 2026-12-27T02:", " by web-1"],
+    );
+    assert_contains(&alert("2026-12-29 04:00:00"), &["period 2026-12-28: missed", "pending"]);
+
+    machine.run("report --once-per day --also-after-failure", "exit 7");
+    assert_contains(&alert("2026-12-29 05:00:00"), &["2026-12-29  failed with exit code 7"]);
+    machine.attempt("report --once-per day --force");
+    assert_eq!(alert("2026-12-29 05:00:00"), "");
+
+    // A lease on the marker's name is no marker, but an operator's hold is.
+    assert_eq!(run(&proxy, &["acquire", "report@2026-12-30", "--ttl", "4m"]).code, DONE);
+    assert_contains(&alert("2026-12-30 05:00:00"), &["period 2026-12-30: missed"]);
+    assert_eq!(run(&proxy, &["hold", "report@2026-12-31", "--for", "50h"]).code, DONE);
+    assert_eq!(alert("2026-12-31 05:00:00"), "");
+}
+
+#[tokio::test]
+async fn without_a_due_time_the_previous_period_is_checked() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let (machine, args) = (Machine::new(&proxy), "report --once-per day");
+    machine.at("2026-12-27 22:10:00").attempt(&format!("{args} --owner web-1"));
+    assert_eq!(machine.job(args).code, CONFLICT, "a later success does not hide a missed day");
+
+    assert_eq!(run(&proxy, &["hold", "report", "--for", "1h", "--reason", "audit"]).code, DONE);
+    let checked = machine.at("2026-12-28 08:00:00").job(&format!("{args} -o json"));
+    let object = &objects(&checked)[0];
+    assert_eq!(
+        crate::cli::fields(object),
+        ["outcome", "name", "checked", "previous", "current", "holder"]
+    );
+    let (previous, current) = (&object["previous"], &object["current"]);
+    assert_eq!(
+        [&object["outcome"], &object["checked"], &previous["owner"], &current["state"]],
+        ["ok", "2026-12-27", "web-1", "pending"]
+    );
+    assert!(previous["ended_at"].as_str().unwrap().starts_with("2026-12-27T22:1"), "{previous}");
+    assert_contains(&machine.job(args).stdout, &["paused by", ": audit"]);
+    assert_eq!((checked.code, machine.attempt(args)), (DONE, String::new()));
+}
+
+#[tokio::test]
+async fn a_marker_lasts_a_further_period_as_far_as_max_hold_allows() {
+    let (cluster, access) = (Cluster::start(1), AccessFixture::new());
+    access.write(&[("public", "lock = [\"*\"]"), ("worker", "lock = [\"*\"]\nmax_hold = \"30h\"")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let machine = Machine::new(&proxy);
+    let token = |caller| format!("--token-file {}", access.token(caller).display());
+    for (caller, unit, hours) in [
+        ("public", "hour", 3),
+        ("public", "week", 14 * 24 + 1),
+        ("public", "month", 35 * 24),
+        ("worker", "day", 30),
+    ] {
+        let args = format!("report --once-per {unit} {}", token(caller));
+        let marker = format!("report@{}", machine.at("2027-01-31 23:00:00").attempt(&args));
+        let lock = access.run_as(&proxy, caller, &["get", &marker, "-o", "json"]);
+        assert_eq!(hours_left(&lock), hours, "{unit}");
+    }
+    // The marker of 31 January would have lasted for 30 hours too.
+    let check = |time| machine.at(time).job(&format!("report --once-per day {}", token("worker")));
+    assert_eq!(check("2027-01-31 23:00:00").code, CONFLICT);
+    let late = check("2027-02-01 12:00:00");
+    assert_eq!(late.code, DONE);
+    assert_contains(&late.stdout, &["2027-01-31  unknown: its marker may have expired"]);
+}
