@@ -1,53 +1,125 @@
-//! Starts a scheduled job in three regions at once, while nodes and proxies restart in turn. Every
-//! period must have one run, or an error that somebody can notice. `make prove-jobs` runs 1,000.
+//! Starts scheduled jobs in three regions at once, while nodes and proxies restart in turn.
+//!
+//! The machines have different time zones and share a rate limit, and half of the firings meet an
+//! outage. Every period must have exactly one run. `make prove-jobs` runs 1,000.
 
 use std::cell::Cell;
+use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
+use crate::api::access::permissions::AccessFixture;
 use crate::support::clock::FakeWallClock;
 use crate::support::fault_gate::{self, FaultGate, GateFaults};
 use crate::support::*;
 
 const REGIONS: usize = 3;
 
+/// The time zone of each region's machine.
+const TIME_ZONES: [&str; REGIONS] = ["UTC", "America/New_York", "Asia/Tokyo"];
+
 const ONE_WAY_DELAY: Duration = Duration::from_millis(20);
 
-/// The options of the jobs, which run side by side. `PERIOD` is replaced by the period's number.
-const JOBS: [&str; 4] = [
+/// The machines' requests per second at each proxy. One firing needs more than twice as many.
+const RATE: u32 = 10;
+
+/// The options of the jobs, which fire together. `PERIOD` is replaced by the firing's number.
+const JOBS: [&str; 5] = [
     "--once-per minute report",
     "--once-per minute --and stock orders",
     "--at-most-every 4m sync-PERIOD",
     "--at-most-every 22h backup-PERIOD",
+    NIGHTLY_JOB,
 ];
+
+/// The job with a start time. Its time zone has no daylight saving time.
+const NIGHTLY_JOB: &str = "--once-per day --time-zone Asia/Kolkata --not-before 03:00 nightly";
+
+/// The Unix time of the first firing, which is 03:00 in Kolkata. Each later one is a day later.
+const FIRST_FIRING: i64 = 1_800_048_600;
 
 /// One proxy in each region, next to that region's node.
 struct Regions {
     cluster: Cluster,
     proxies: Vec<Proxy>,
-    _gates: Vec<Arc<Vec<FaultGate>>>,
+    /// The requests that the rate limit refused at proxies that have since been killed.
+    refused: f64,
+}
+
+/// The connections of one region, which an outage interrupts.
+struct Network {
+    /// The gates between the region's proxy and each node.
+    to_nodes: Arc<Vec<FaultGate>>,
+    /// The gate between all machines and the region's proxy.
+    to_proxy: FaultGate,
+}
+
+impl Network {
+    fn restore(&self, region: usize) {
+        self.to_proxy.open();
+        for (node, gate) in self.to_nodes.iter().enumerate() {
+            let delay = if node == region { Duration::ZERO } else { ONE_WAY_DELAY };
+            gate.set(GateFaults { delay, ..GateFaults::default() });
+        }
+    }
+}
+
+/// What an outage does in every region.
+#[derive(Clone, Copy, Debug)]
+enum Outage {
+    NodesRefuse,
+    NodesAreSilent,
+    ProxiesRefuse,
+    ProxiesAreSilent,
+}
+
+impl Outage {
+    const ALL: [Self; 4] =
+        [Self::NodesRefuse, Self::NodesAreSilent, Self::ProxiesRefuse, Self::ProxiesAreSilent];
+
+    async fn last(self, length: Duration, networks: &[Network]) {
+        for network in networks {
+            match self {
+                Self::NodesRefuse => network.to_nodes.iter().for_each(FaultGate::refuse),
+                Self::NodesAreSilent => network.to_nodes.iter().for_each(FaultGate::hold_requests),
+                Self::ProxiesRefuse => network.to_proxy.refuse(),
+                Self::ProxiesAreSilent => network.to_proxy.hold_requests(),
+            }
+        }
+        tokio::time::sleep(length).await;
+        networks.iter().enumerate().for_each(|(region, network)| network.restore(region));
+    }
+}
+
+async fn refused_requests(proxy: &Proxy) -> f64 {
+    proxy.metric_sum("redlock_requests_total", "resource_exhausted").await
 }
 
 impl Regions {
-    async fn start() -> Self {
-        let (cluster, mut proxies, mut all_gates) =
+    async fn start(access_file: &Path) -> (Self, Vec<Network>) {
+        let (cluster, mut proxies, mut networks) =
             (Cluster::start(REGIONS), Vec::new(), Vec::new());
         for region in 0..REGIONS {
-            let gates =
+            let to_nodes =
                 fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-            for (_, gate) in gates.iter().enumerate().filter(|(node, _)| *node != region) {
-                gate.set(GateFaults { delay: ONE_WAY_DELAY, ..GateFaults::default() });
-            }
-            let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
-            proxies.push(Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await);
-            all_gates.push(gates);
+            let urls = Vec::from_iter(to_nodes.iter().map(FaultGate::url));
+            let flags = ["--access-file", access_file.to_str().unwrap()];
+            let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &flags).await;
+            let network =
+                Network { to_nodes, to_proxy: FaultGate::in_front_of(proxy.grpc.port()).await };
+            network.restore(region);
+            networks.push(network);
+            proxies.push(proxy);
         }
-        let regions = Self { cluster, proxies, _gates: all_gates };
+        let regions = Self { cluster, proxies, refused: 0.0 };
         regions.wait_for_votes().await;
-        regions
+        (regions, networks)
     }
 
     async fn wait_for_votes(&self) {
@@ -75,6 +147,7 @@ impl Regions {
                 })
                 .await;
             } else {
+                self.refused += refused_requests(&self.proxies[region]).await;
                 self.proxies[region].process.kill();
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 self.proxies[region].restart().await;
@@ -86,16 +159,10 @@ impl Regions {
     }
 }
 
-/// The outcome of one firing on all machines.
-struct Firing {
-    runs: usize,
-    has_error: bool,
-}
-
 /// Waits until no running node stores a lock that `options` names.
 ///
-/// A killed proxy can leave a key behind for one TTL. A real minute outlasts that key, but the
-/// minutes of this test pass in about a second.
+/// A killed proxy can leave a key behind for one TTL. A real period outlasts that key, but the
+/// periods of this test pass in seconds.
 async fn wait_for_leftover_keys(options: &str, node_ports: &[u16]) {
     let keys = Vec::from_iter(options.split(' ').map(|word| format!("lock:{word}")));
     let has_key = |port: &u16| {
@@ -112,79 +179,118 @@ async fn wait_for_leftover_keys(options: &str, node_ports: &[u16]) {
     .await;
 }
 
-/// Fires one job `periods` times. Each machine prefers the proxy in its own region.
-async fn fire(
-    options: &str,
-    periods: usize,
-    servers: &[String],
-    node_ports: &[u16],
-) -> Vec<Firing> {
-    let (clock, log, mut firings) =
-        (FakeWallClock::new(), tempfile::NamedTempFile::new().unwrap(), Vec::new());
-    let messages = tempfile::NamedTempFile::new().unwrap();
-    let command = |region: usize, period: usize| -> Command {
-        let servers =
-            Vec::from_iter((0..REGIONS).map(|next| servers[(region + next) % REGIONS].as_str()))
-                .join(",");
-        let mut command = redlockd();
-        command.envs(clock.environment()).args(["run", "-E", "0", "--server", &servers]);
-        command.args(options.replace("PERIOD", &period.to_string()).split(' '));
-        command.args(["--", "sh", "-c", "echo >> \"$0\""]).arg(log.path()).stdin(Stdio::null());
-        command.stderr(std::fs::File::options().append(true).open(messages.path()).unwrap());
-        command
-    };
-    for period in 0..periods {
-        wait_for_leftover_keys(options, node_ports).await;
-        // Each firing starts a new minute on the machines' clock.
+/// The machines of all regions.
+struct Machines<'a> {
+    clock: FakeWallClock,
+    servers: Vec<String>,
+    token_file: &'a Path,
+}
+
+/// The outcome of one job's firing on all machines.
+struct Firing {
+    runs: usize,
+    has_error: bool,
+    messages: String,
+}
+
+impl Machines<'_> {
+    fn set_clocks(&self, unix_time: i64) {
         let now_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
-        clock.set_offset(
-            (1_800_000_000 + 60 * period as i64) * 1_000_000 - i64::try_from(now_us).unwrap(),
-        );
-        [&log, &messages].map(|file| std::fs::write(file, "")).into_iter().for_each(Result::unwrap);
-        let mut machines =
-            Vec::from_iter((0..REGIONS).map(|region| Process::spawn(&mut command(region, period))));
-        let has_error = join_all(machines.iter_mut().map(Process::wait_for_exit))
-            .await
-            .iter()
-            .any(|status| !status.success());
-        let runs = std::fs::read(log.path()).unwrap().len();
-        if runs != 1 {
-            println!(
-                "`{options}`, period {period}: {runs} runs\n{}",
-                std::fs::read_to_string(messages.path()).unwrap()
-            );
-        }
-        firings.push(Firing { runs, has_error });
+        self.clock.set_offset(unix_time * 1_000_000 - i64::try_from(now_us).unwrap());
     }
-    firings
+
+    /// Starts one job on every machine. Each machine prefers the proxy in its own region.
+    async fn fire(&self, options: String) -> Firing {
+        let [log, messages] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        let mut machines = Vec::from_iter((0..REGIONS).map(|region| {
+            let servers = [&self.servers[region..], &self.servers[..region]].concat().join(",");
+            let mut command = redlockd();
+            command.envs(self.clock.environment()).env("TZ", TIME_ZONES[region]);
+            command.args(["run", "-E", "0", "--server", &servers, "--token-file"]);
+            command.arg(self.token_file).args(options.split(' '));
+            command.args(["--", "sh", "-c", "echo >> \"$0\""]).arg(log.path()).stdin(Stdio::null());
+            command.stderr(std::fs::File::options().append(true).open(messages.path()).unwrap());
+            Process::spawn(&mut command)
+        }));
+        let statuses = join_all(machines.iter_mut().map(Process::wait_for_exit)).await;
+        Firing {
+            runs: std::fs::read(log.path()).unwrap().len(),
+            has_error: statuses.iter().any(|status| !status.success()),
+            messages: std::fs::read_to_string(messages.path()).unwrap(),
+        }
+    }
+}
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_runs_once_in_every_period() {
-    let periods: usize = std::env::var("PERIODS").map_or(40, |periods| periods.parse().unwrap());
-    let (mut regions, is_done) = (Regions::start().await, Cell::new(false));
-    let servers = Vec::from_iter(regions.proxies.iter().map(Proxy::url));
+    let (periods, longest_outage) = variable("PERIODS").map_or((10, 1_000), |count| (count, 5_000));
+    let seed = variable("SEED").unwrap_or_else(rand::random);
+    let (mut random, access) = (StdRng::seed_from_u64(seed), AccessFixture::new());
+    access.write(&[("worker", &format!("lock = [\"*\"]\nrate = {RATE}"))]);
+    let mut file = std::fs::File::options().append(true).open(access.file()).unwrap();
+    writeln!(file, "[anybody]\noperate = true").unwrap();
+
+    let ((mut regions, networks), is_done) =
+        (Regions::start(&access.file()).await, Cell::new(false));
     let node_ports = Vec::from_iter(regions.cluster.nodes.iter().map(|node| node.port));
+    let machines = Machines {
+        clock: FakeWallClock::new(),
+        servers: networks.iter().map(|network| network.to_proxy.address.to_string()).collect(),
+        token_file: &access.token("worker"),
+    };
+    let (mut firings, mut outages) = (Vec::new(), 0);
     let jobs = async {
-        let firings = join_all(
-            JOBS.map(|options| fire(options, periods.div_ceil(JOBS.len()), &servers, &node_ports)),
-        )
-        .await;
+        for number in 0..periods.div_ceil(JOBS.len() as u64) {
+            wait_for_leftover_keys(&JOBS.join(" "), &node_ports).await;
+            let time = FIRST_FIRING + 86_400 * i64::try_from(number).unwrap();
+            machines.set_clocks(time - 600 * random.random_range(1..=18));
+            let early = machines.fire(NIGHTLY_JOB.to_owned()).await;
+            assert_eq!((early.runs, early.has_error), (0, false), "{}", early.messages);
+
+            // The outage starts as the machines connect, acquire the lock or store the marker.
+            let outage = (number % 2 == 0).then(|| {
+                let [delay, length] = [1_500, longest_outage]
+                    .map(|most| Duration::from_millis(random.random_range(0..=most)));
+                let delay = if random.random() { Duration::ZERO } else { delay };
+                (Outage::ALL[random.random_range(0..Outage::ALL.len())], delay, length)
+            });
+            let interrupt = async {
+                if let Some((outage, delay, length)) = outage {
+                    tokio::time::sleep(delay).await;
+                    outage.last(length, &networks).await;
+                    outages += 1;
+                }
+            };
+            machines.set_clocks(time);
+            let fire = |job: &str| machines.fire(job.replace("PERIOD", &number.to_string()));
+            let ((), results) = tokio::join!(interrupt, join_all(JOBS.map(fire)));
+            for (job, firing) in JOBS.iter().zip(&results) {
+                if firing.runs != 1 || firing.has_error {
+                    let Firing { runs, messages, .. } = firing;
+                    println!("`{job}`, firing {number}, {outage:?}: {runs} runs\n{messages}");
+                }
+            }
+            firings.extend(results);
+        }
         is_done.set(true);
-        firings
     };
-    let (firings, restarts) = tokio::join!(jobs, regions.restart_in_turn(&is_done));
-    let count = |matches: fn(&Firing) -> bool| {
-        firings.iter().flatten().filter(|firing| matches(firing)).count()
-    };
-    let (all, once, twice) =
-        (count(|_| true), count(|firing| firing.runs == 1), count(|firing| firing.runs > 1));
-    let unnoticed = count(|firing| firing.runs == 0 && !firing.has_error);
+    let ((), restarts) = tokio::join!(jobs, regions.restart_in_turn(&is_done));
+    let refused = join_all(regions.proxies.iter().map(refused_requests)).await;
+    let refused = regions.refused + refused.iter().sum::<f64>();
+    let count =
+        |matches: fn(&Firing) -> bool| firings.iter().filter(|firing| matches(firing)).count();
+    let (twice, never) = (count(|firing| firing.runs > 1), count(|firing| firing.runs == 0));
     println!(
-        "{all} periods, {restarts} restarts: {once} with one run, {} with an error",
+        "SEED={seed}: {} periods, {restarts} restarts, {outages} outages, {refused} requests over \
+         the rate limit, {} periods with an error on a machine",
+        firings.len(),
         count(|firing| firing.has_error)
     );
-    println!("periods with two runs: {twice}\nperiods with no run and no error: {unnoticed}");
-    assert_eq!((twice, unnoticed), (0, 0));
-    assert!(once * 2 > all, "most periods must have a run");
+    println!("periods with two runs: {twice}\nperiods with no run: {never}");
+    assert_eq!((twice, never), (0, 0));
+    assert!(periods < 100 || refused > 0.0, "the machines never reached the rate limit");
 }
