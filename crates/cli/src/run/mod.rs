@@ -58,6 +58,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least time that `--at-most-every` allows for acquiring the lock.
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How often a `--once-per` attempt acquires its lock, if it loses it before the command starts.
+const MAX_GRANTS: u32 = 3;
+
 /// Arguments of `redlockd run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -312,26 +315,36 @@ async fn acquire(
             request = request.reason(marker::run_reason(&job.period));
         }
     }
-    let timeout = args.start_timeout();
-    let outcome = tokio::select! {
-        biased;
-        () = until(timeout.and_then(|timeout| started.checked_add(timeout))) => {
-            return Err(too_late(args, timeout.unwrap_or_default()));
-        }
-        outcome = request.acquire() => outcome,
-        never = wait_notice::print_holder(args) => match never {},
-    };
-    match (outcome, periodic) {
-        (Ok(lease), Some(job)) => Ok(job.is_due(client, &lease).await?.then_some(lease)),
-        (Ok(lease), None) => Ok(Some(lease)),
-        (Err(AcquireError::Contended(by)), _) => {
-            if let Some(job) = periodic {
-                job.check_holder().await?;
+    let (timeout, mut grants) = (args.start_timeout(), 0);
+    loop {
+        let outcome = tokio::select! {
+            biased;
+            () = until(timeout.and_then(|timeout| started.checked_add(timeout))) => {
+                return Err(too_late(args, timeout.unwrap_or_default()));
             }
-            report_holder(args, &by).await;
-            Ok(None)
+            outcome = request.clone().acquire() => outcome,
+            never = wait_notice::print_holder(args) => match never {},
+        };
+        let lease = match outcome {
+            Ok(lease) => lease,
+            Err(AcquireError::Contended(by)) => {
+                if let Some(job) = periodic {
+                    job.check_holder().await?;
+                }
+                report_holder(args, &by).await;
+                return Ok(None);
+            }
+            Err(error) => return Err(failure(&error)),
+        };
+        let Some(job) = periodic else { return Ok(Some(lease)) };
+        let is_due = job.is_due(client, &lease).await;
+        grants += 1;
+        if lease.is_valid() || matches!(is_due, Ok(false)) || grants == MAX_GRANTS {
+            return Ok(is_due?.then_some(lease));
         }
-        (Err(error), _) => Err(failure(&error)),
+        // The lost lease has turned the other machines away, so this one must start over. The keys
+        // of that lease can remain for one TTL.
+        request = request.wait(args.lock_wait().max(args.ttl));
     }
 }
 
