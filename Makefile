@@ -77,7 +77,7 @@ Long checks
   prove-upgrade    Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74')
   prove-failover   Check that 1,000 leases survive the failure of their proxy
   prove-run        Check that `redlockd run` stops its command before the lease expires
-  prove-jobs       Fire a job in three regions while nodes and proxies restart (PERIODS=1000)
+  prove-jobs       Fire jobs in three regions during restarts and outages (PERIODS=1000)
   prove-groups     Migrate prefixes while nodes and proxies restart (DURATION=30m)
   prove-cluster    Test Redis Cluster and Sentinel, then fail over and reshard under load (DURATION=30m)
   prove-client     Build an external program against redlock-client and take a lock
@@ -246,7 +246,7 @@ test-page:
 
 # Builds the package as `make deb` does, from a binary that is faster to compile.
 test-packages:
-	@tools/need curl=curl dh=debhelper mmdebstrap=mmdebstrap redis-server=redis-server
+	@tools/need cc=gcc curl=curl dh=debhelper mmdebstrap=mmdebstrap redis-server=redis-server systemd-analyze=systemd
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	rm -rf target/deb/test
 	tools/deb $(BUILT)/redlockd target/deb/test
@@ -412,7 +412,7 @@ prove-upgrade:
 	  echo "== upgrade from $$commit"; \
 	  $(MAKE) --no-print-directory target/upgrade/$$commit/redlockd; \
 	  ROLLS=1 OLD_COMMIT=$$commit OLD=$(CURDIR)/target/upgrade/$$commit/redlockd \
-	    $(LONG_TEST) --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types; \
+	    $(LONG_TEST) --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types once_per::versions; \
 	done
 
 # Builds each commit once. All commits use the same options and, through the example, the same
