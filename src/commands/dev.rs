@@ -7,6 +7,7 @@ use redlockd_engine::membership::FencingCounterKind;
 
 use super::proxy_process::ProxyProcess;
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors};
+use crate::build_profile::IS_OPTIMIZED;
 use crate::commands::args::DevArgs;
 use crate::config::Origin;
 use crate::dev::redis_cluster::RedisCluster;
@@ -46,6 +47,12 @@ pub fn run(args: &DevArgs) -> ExitCode {
     layers.set_default("drain_delay", "0s".to_owned(), Origin::Dev);
     // Keep the startup summary readable: each node logs several lines at the info level.
     layers.set_default("log.level", "warn".to_owned(), Origin::Dev);
+    // An unoptimized proxy on a busy machine can miss the default timeouts by itself.
+    if !IS_OPTIMIZED {
+        for key in ["nodes.timeout", "fencing.timeout"] {
+            layers.set_default(key, "500ms".to_owned(), Origin::Dev);
+        }
+    }
     layers.set("nodes.urls", urls.clone(), Origin::Dev);
     if let Some(fence) = &cluster.fence {
         layers.set("fencing.url", fence.url(), Origin::Dev);

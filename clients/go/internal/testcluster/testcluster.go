@@ -98,7 +98,8 @@ func start(t testing.TB, onLine func(line string), arguments ...string) Process 
 		}
 	}
 	command := exec.CommandContext(ctx, program(t), append(arguments, "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0")...)
-	command.Env = append(os.Environ(), "TMPDIR="+t.TempDir())
+	// An unoptimized proxy on a busy machine can miss the default timeouts by itself.
+	command.Env = append(os.Environ(), "TMPDIR="+t.TempDir(), "REDLOCKD_NODES_TIMEOUT=500ms", "REDLOCKD_FENCING_TIMEOUT=500ms")
 	output, err := command.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)

@@ -67,6 +67,8 @@ final class TestCluster {
     address();
     List<String> arguments = new ArrayList<>(List.of("serve", "--log-level", "error"));
     arguments.addAll(List.of("--nodes-urls", String.join(",", NODES), "--fencing-url", counter));
+    // An unoptimized proxy on a busy machine can miss the default timeouts by itself.
+    arguments.addAll(List.of("--nodes-timeout", "500ms", "--fencing-timeout", "500ms"));
     arguments.addAll(List.of(flags));
     return start(arguments);
   }
