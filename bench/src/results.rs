@@ -8,7 +8,7 @@
 //! minimum and maximum. A ratio is the median of the ratios between adjacent windows. All other
 //! values aggregate all windows.
 
-use serde::{Deserialize, Deserializer};
+use serde::de::{Deserialize, Deserializer};
 use serde_derive::{Deserialize, Serialize};
 
 /// The format version of `results.json`. Increase it if an older reader would misinterpret the
