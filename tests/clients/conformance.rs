@@ -74,7 +74,9 @@ async fn run_commands() {
             "block" => drop(tasks.spawn(block(command))),
             // If the lock's task has ended, there is nothing to release.
             _ => {
-                drop(locks[&id].send(command).map_err(|gone| emit(&gone.0, "not_held", json!({}))))
+                if let Err(gone) = locks[&id].send(command) {
+                    emit(&gone.0, "not_held", json!({}));
+                }
             }
         }
     }

@@ -144,8 +144,8 @@ async fn only_releases_are_resent_after_a_reconnect() {
             leases.push(granted(&mut client, long_lease_request(&format!("new/{number}"))).await);
         }
         assert_eq!(release(&mut client, &old.lock_id).await, ReleaseOutcome::Released);
-        until("three SETs and a release to wait", || async {
-            (proxy.node(0).await.queued >= 1 + 4).then_some(())
+        until("a renewal, three SETs and a release to wait", || async {
+            (proxy.node(0).await.queued >= 5).then_some(())
         })
         .await;
         assert!(node.keys().contains(&"lock:old".to_owned()));
