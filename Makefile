@@ -7,10 +7,9 @@ CARGO_TEST = $(CARGO) test --locked --workspace
 # Builds binaries with the dependency features of the tests. --benches selects no further target,
 # but makes cargo include the dev-dependencies when it resolves features.
 CARGO_BUILD = $(CARGO) build --locked --workspace --benches
-# The long checks use optimized builds. TEST_PROFILE=dev reuses the build of `make test` instead.
-LONG_TEST = $(CARGO_TEST) --profile $(or $(TEST_PROFILE),prove)
-# One build serves the simulation and the mutation tests. A mutant is off until a test enables it.
-SIM_TEST = $(CARGO) test --locked --profile $(or $(TEST_PROFILE),sim) --package redlockd-sim --features mutants
+# The load tests and long checks need an optimized build. OPT_LEVEL=0 reuses the build of `make test`.
+OPT_LEVEL ?= 1
+LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
 PYTHON ?= python3
 VENV := target/venv
 # Cargo's output directory.
@@ -27,7 +26,7 @@ SHELL := /bin/bash
 define HELP
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
   test             Run the tests to pass before a commit; installs only Redis and curl
-  test-all         Also run the slow tests and those of all clients; installs their toolchains
+  test-all         Also run the slow tests and those of all clients, with an optimized build
   lint             Run rustfmt, clippy, rustdoc and the Python linters
   proto            Regenerate crates/proto after a change in proto/
   install          Build with optimization, and install redlockd and redlockd-bench
@@ -125,10 +124,9 @@ SLOW := faults:: examples:: noisy_neighbour:: resource_limits:: mass_loss:: acce
   node_failures::tokens:: node_operations::random:: cancelled_waiters_leak pipelined_requests_with_unread \
   no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait \
   a_scan_returns_all_stable_keys a_proxy_that_stops_terminates
-# The slow tests that need the whole machine to reach their minimum coverage.
-EXCLUSIVE := faults::random::run::
 
 test test-all: export RUST_TEST_THREADS = $(TEST_THREADS)
+test-all test-clients: export CARGO_PROFILE_DEV_OPT_LEVEL = $(OPT_LEVEL)
 
 test:
 	@tools/need curl=curl redis-server=redis-server
@@ -139,15 +137,14 @@ test-all: target/servers/default test $(VENV)/ready test-alerts
 	@tools/need etcd=etcd-server
 	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
 	@$(NEED_CLIENTS)
-	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW) --skip $(EXCLUSIVE) --test-threads 3
-	$(CARGO_TEST) --test servers -- $(EXCLUSIVE) --test-threads 1
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW)
 	$(CARGO_TEST) --bins --test api --test clients --test load --test topologies
 	$(CARGO_TEST) --doc
 	$(GENERATED_TEST)
 	$(MAKE) test-clients
 
 test-sim:
-	SIM_PERCENT=100 $(SIM_TEST) -- $(ARGS)
+	SIM_PERCENT=100 $(LONG_TEST) --test sim -- $(ARGS)
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
 NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
@@ -163,7 +160,7 @@ test-clients: $(VENV)/ready
 prove-balancers:
 	@$(NEED_CLIENTS) redis-server=redis-server
 	@for balancer in nginx haproxy; do \
-	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO_TEST) --test clients -- --skip double:: || exit 1; \
+	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test clients -- --skip double:: || exit 1; \
 	done
 
 prove-frameworks: $(VENV)/ready
@@ -448,14 +445,14 @@ prove-cluster: need-redis target/servers/ready
 	DURATION=$(DURATION) $(LONG_TEST) --test topologies soak -- --nocapture
 
 prove-sim:
-	SIM_PERCENT=100 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(SIM_TEST) -- --nocapture
+	SIM_PERCENT=100 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(LONG_TEST) --test sim -- --nocapture
 
 prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(SIM_TEST) -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
+	SWEEP="$(or $(SWEEP),all)" $(LONG_TEST) --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
 
 # Prints only the results.
 mutants:
-	@$(SIM_TEST) mutants -- --ignored --nocapture \
+	@$(LONG_TEST) --features redlockd-sim/mutants --test sim mutants -- --ignored --nocapture \
 	  | grep --line-buffered -E '^(caught|SURVIVED|[0-9]+/[0-9]+ caught)'
 
 FUZZ ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))

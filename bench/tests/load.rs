@@ -102,9 +102,10 @@ impl CommandOutcome {
         let output_text = self.combined_output();
         assert!(self.output.status.success(), "{output_text}");
         let results = self.results.unwrap();
-        // The proxy under test is built with the same profile as this test.
-        assert_eq!(results.run.unoptimized_proxy, cfg!(debug_assertions));
-        assert_eq!(output_text.contains("the proxy are unoptimized"), cfg!(debug_assertions));
+        let warns_about_proxy = ["the proxy is unoptimized", "the proxy are unoptimized"]
+            .iter()
+            .any(|warning| output_text.contains(warning));
+        assert_eq!(warns_about_proxy, results.run.unoptimized_proxy, "{output_text}");
         assert_eq!(
             (results.version, results.checks.violation_count()),
             (results::VERSION, 0),

@@ -200,6 +200,13 @@ fn the_summary_reports_an_unoptimized_build() {
 }
 
 #[tokio::test]
+async fn list_nodes_reports_an_unoptimized_build() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    assert_eq!(proxy.nodes().await.unoptimized_build, env!("BUILD_OPT_LEVEL") == "0");
+}
+
+#[tokio::test]
 async fn five_nodes_are_the_default_and_one_may_die() {
     let mut dev = DevProcess::start(&[]);
     assert_eq!(dev.nodes().len(), 5);

@@ -52,7 +52,7 @@ fn name(number: usize) -> String {
 /// Five thousand clients wait for held locks and cancel at random times.
 #[tokio::test]
 async fn cancelled_waiters_leak_no_keys_or_memory() {
-    const WAITERS: usize = 2_000;
+    const WAITERS: usize = 5_000;
     const CONNECTIONS: usize = 10;
     let mut rng = StdRng::seed_from_u64(rand::random());
     let cluster = Cluster::start(3);

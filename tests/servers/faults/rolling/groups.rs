@@ -68,8 +68,7 @@ async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
     }
     let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
     world.wait_until_healthy().await;
-    let pace = if std::env::var_os("DURATION").is_some() { 100 } else { SHORT_RUN_PACE };
-    let load = SteadyLoad::start(&world.proxies, &world.record, pace).await;
+    let load = SteadyLoad::start(&world.proxies, &world.record, 100).await;
     let (started, mut moves) = (Instant::now(), 0);
     while moves < 2 || started.elapsed() < duration {
         let (prefix, to) =

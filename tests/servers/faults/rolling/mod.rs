@@ -34,9 +34,6 @@ const ALWAYS_FSYNC: [&str; 6] =
 /// the next one stops.
 const CYCLES_PER_PHASE: usize = 50;
 
-/// The cycles per second of a short run. Unoptimized proxies must keep up with them.
-const SHORT_RUN_PACE: u32 = 50;
-
 /// Returns the number of restarts per process and the cycles per second. Both are small unless
 /// `ROLLS` is set.
 fn rolls_and_pace() -> (usize, u32) {
@@ -44,7 +41,7 @@ fn rolls_and_pace() -> (usize, u32) {
         Some(text) => {
             (text.parse().unwrap_or_else(|_| panic!("ROLLS={text} is not a number")), 500)
         }
-        None => (1, SHORT_RUN_PACE),
+        None => (1, 100),
     }
 }
 
