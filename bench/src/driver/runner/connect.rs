@@ -27,6 +27,9 @@ impl BenchRunner {
         proxies: &[String],
         clients: usize,
     ) -> Result<TargetRun<'a>, Error> {
+        if target.uses_proxy() {
+            self.results.run.unoptimized_proxy |= servers.has_unoptimized_proxy().await?;
+        }
         self.pools_created += 1;
         let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
         let workload =

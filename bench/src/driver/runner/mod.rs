@@ -108,7 +108,7 @@ impl BenchRunner {
         self.progress.line(text);
     }
 
-    /// Records the versions of redlockd, Redis, rslock and etcd, and the kind of proxy build.
+    /// Records the versions of redlockd, Redis, rslock and etcd in the results.
     pub async fn record_versions(
         &mut self,
         args: &ServersArgs,
@@ -130,7 +130,6 @@ impl BenchRunner {
             note("etcd", etcd::version(etcd));
         }
         self.results.run.versions = versions;
-        self.results.run.unoptimized_proxy = servers.has_unoptimized_proxy().await?;
         Ok(())
     }
 
