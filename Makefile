@@ -4,9 +4,9 @@
 CARGO ?= cargo
 # --workspace selects the same dependency features for every target, so cargo reuses their builds.
 CARGO_TEST = $(CARGO) test --locked --workspace
-# Builds binaries with the dependency features of the tests. --benches selects no further target,
-# but makes cargo include the dev-dependencies when it resolves features.
-CARGO_BUILD = $(CARGO) build --locked --workspace --benches
+# Builds binaries with the dependency features of the tests. --benches selects no target in these
+# packages, but makes cargo include their dev-dependencies when it resolves features.
+CARGO_BUILD = $(CARGO) build --locked --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
 # The load tests and long checks need an optimized build. OPT_LEVEL=0 reuses the build of `make test`.
 OPT_LEVEL ?= 1
 LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
