@@ -50,7 +50,7 @@ pub struct JobArgs {
     client: ClientArgs,
 }
 
-/// What is known about the job in one period.
+/// The state of a job in one period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PeriodState {
     Succeeded,

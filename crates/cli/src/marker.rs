@@ -1,4 +1,4 @@
-//! What `run --once-per` stores about a job, and how to read it back.
+//! Encodes and parses the records that `run --once-per` stores about a job.
 //!
 //! A period is recorded as done by a hold on a second lock, `NAME@PERIOD`, called the *marker*. The
 //! marker's reason states the result of the run. The reason of the job's own lock names the period

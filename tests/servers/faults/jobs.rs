@@ -70,7 +70,7 @@ impl Network {
     }
 }
 
-/// What an outage does in every region.
+/// The kind of outage, which affects every region.
 #[derive(Clone, Copy, Debug)]
 enum Outage {
     NodesRefuse,
