@@ -26,6 +26,8 @@ mod leases;
 mod membership;
 mod migration;
 mod migration_faults;
+#[cfg(feature = "mutants")]
+mod mutants;
 mod partial;
 mod random_runs;
 mod reconfiguration;
