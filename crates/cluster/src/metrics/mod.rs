@@ -12,11 +12,15 @@ use metrics_exporter_prometheus::formatting::sanitize_label_value;
 use metrics_exporter_prometheus::{
     BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
+#[cfg(not(target_os = "linux"))]
+use metrics_process as process;
 use parking_lot::Mutex;
 
 mod catalogue;
 mod labels;
 mod node;
+#[cfg(target_os = "linux")]
+mod process;
 
 use catalogue::describe;
 pub use catalogue::{CATALOGUE, MetricKind};
@@ -45,7 +49,7 @@ const SIZES: [f64; 10] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 51
 pub struct Registry {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
-    process: metrics_process::Collector,
+    process: process::Collector,
     /// The `node` labels whose series are rendered, or `None` for all.
     node_labels: Mutex<Option<Vec<String>>>,
 }
@@ -66,7 +70,7 @@ impl Registry {
         let registry = Self {
             recorder,
             handle,
-            process: metrics_process::Collector::default(),
+            process: process::Collector::default(),
             node_labels: Mutex::default(),
         };
         registry.with_recorder(|| {
