@@ -54,7 +54,7 @@ impl ScriptedScenario {
     ///
     /// With a long node timeout, only exclusion, tokens, recovery and session events are checked,
     /// because proxies then wait for nodes that are late or gone.
-    fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
+    pub fn violation(&self, seed: u64, verbose: bool) -> Option<Violation> {
         let judged = simulate(seed, self.size, Assumptions::Guarded, verbose, |world| async move {
             let stage = ScenarioDriver { world };
             // Wait until every proxy has connected.
@@ -70,7 +70,8 @@ impl ScriptedScenario {
     }
 }
 
-fn all() -> Vec<ScriptedScenario> {
+/// Returns every scripted scenario.
+pub fn all() -> Vec<ScriptedScenario> {
     let basic = [
         membership::scenarios(),
         counters::scenarios(),
@@ -90,7 +91,7 @@ fn all() -> Vec<ScriptedScenario> {
 }
 
 /// Returns the seed, name and violation of the first scenario that fails.
-pub fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
+fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
     let scenarios = all();
     // Most failures show with any seed, so every scenario runs once before any runs twice.
     let mut runs =
@@ -98,14 +99,6 @@ pub fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
     runs.find_map(|(scenario, seed)| {
         Some((seed, scenario.name, scenario.violation(seed, false)?.to_string()))
     })
-}
-
-/// Like [`first_failure`], but runs only the scenario with this name.
-#[cfg(feature = "mutants")]
-pub fn first_failure_of(name: &str, seeds: u64) -> Option<(u64, &'static str, String)> {
-    let scenario = all().into_iter().find(|scenario| scenario.name == name)?;
-    (1..=seeds)
-        .find_map(|seed| Some((seed, scenario.name, scenario.violation(seed, false)?.to_string())))
 }
 
 /// Runs all scripted scenarios. `SIM_STORY="one source node" SIM_SEED=3` runs a single one and

@@ -1,14 +1,12 @@
-//! Runs the sweep against mutants, for `make mutants`.
+//! Selects the cases of the sweep that must catch a mutant, for `make mutants`.
 
 use std::fmt::Display;
-use std::panic::RefUnwindSafe;
-
-use redlockd_engine::mutants::choose;
 
 use super::enumerate::all_cases;
 use super::execute::execute;
 use super::probes::Report;
-use super::{interrupted_changes, run_cases, seed_of, simultaneous_callers};
+use super::{interrupted_changes, seed_of, simultaneous_callers};
+use crate::mutants::trial::Trial;
 
 /// Each mutant with the invariant that it must break, and a filter that shortens the search.
 const MUTANTS: &[(&str, &str, &str)] = &[
@@ -40,53 +38,29 @@ const WITHOUT_WINNER: [(&str, &str); 3] = [
 /// The mutant that an interrupted change must detect, and the filter for its cases.
 const INTERRUPTED: (&str, &str) = ("commit-awaits-recovery", "nodes=2 change=Add restart=0");
 
-pub fn covers(mutant: &str) -> bool {
-    let mut names =
-        MUTANTS.iter().map(|(name, ..)| *name).chain(WITHOUT_WINNER.map(|(name, _)| name));
-    mutant == INTERRUPTED.0 || names.any(|name| name == mutant)
-}
-
-/// Returns the seed and violation of the first case that fails with the chosen mutant, provided
-/// that the case passes without it. Leaves no mutant chosen.
-pub fn first_failure(mutant: &str) -> Option<(u64, &'static str, String)> {
+/// Returns the cases for `mutant`, or `None` if the sweep does not have to catch it.
+pub fn trials(mutant: &str) -> Option<Vec<Trial>> {
     if mutant == INTERRUPTED.0 {
-        return search(
-            &interrupted_changes::matching_cases(INTERRUPTED.1),
-            interrupted_changes::execute,
-            "recovery",
-        );
+        let cases = interrupted_changes::matching_cases(INTERRUPTED.1);
+        return Some(to_trials(cases, interrupted_changes::execute, "recovery"));
     }
     if let Some((_, filter)) = WITHOUT_WINNER.iter().find(|(name, _)| *name == mutant) {
-        return search(
-            &simultaneous_callers::matching_cases(filter),
-            simultaneous_callers::execute,
-            "winner",
-        );
+        let cases = simultaneous_callers::matching_cases(filter);
+        return Some(to_trials(cases, simultaneous_callers::execute, "winner"));
     }
     let (_, invariant, filter) = MUTANTS.iter().find(|(name, ..)| *name == mutant)?;
-    search(
-        &Vec::from_iter(all_cases().into_iter().filter(|case| case.matches(filter))),
-        execute,
-        invariant,
-    )
+    let cases = all_cases().into_iter().filter(|case| case.matches(filter));
+    Some(to_trials(cases, execute, invariant))
 }
 
-fn search<C: Copy + Display + Send + Sync + RefUnwindSafe + 'static>(
-    cases: &[C],
+fn to_trials<C: Copy + Display + Sync + 'static>(
+    cases: impl IntoIterator<Item = C>,
     execute: fn(C, bool) -> Report,
-    invariant: &str,
-) -> Option<(u64, &'static str, String)> {
-    let violation = |report: &Report| {
-        report.violations.iter().find(|violation| violation.invariant == invariant).cloned()
+    invariant: &'static str,
+) -> Vec<Trial> {
+    let trial = |case| {
+        Trial::new(seed_of(&case), case, move || execute(case, false).violations)
+            .requiring(invariant)
     };
-    let reports = run_cases(cases, execute, |report| violation(report).is_some());
-    choose(None);
-    let (case, violation) =
-        reports.iter().find_map(|(case, report)| Some((*case, violation(report)?)))?;
-    // A new thread compiles the scripts again, without any earlier mutant.
-    let unmutated = std::thread::spawn(move || execute(case, false)).join().ok()?;
-    unmutated
-        .violations
-        .is_empty()
-        .then(|| (seed_of(&case), "sweep", format!("{violation} ({case})")))
+    cases.into_iter().map(trial).collect()
 }

@@ -1,0 +1,94 @@
+//! Lists the runs that may catch a mutant, the most promising first.
+
+use super::hints::Hint;
+use super::trial::Trial;
+use crate::faults::SevereFault;
+use crate::oracle::Assumptions;
+use crate::random_runs::{COUNTER_KINDS, RunVariant, env_number, run_one};
+use crate::scripted::{self, ScriptedScenario};
+
+/// The number of seeds after which a mutant has survived, unless `SIM_SEEDS` is set.
+const MAX_SEEDS: u64 = 200;
+
+/// The number of seeds for each scripted scenario, except the one that the hint names.
+const SCENARIO_SEEDS: u64 = 3;
+
+/// The number of random seeds that precede the scenarios if the hint names a random run.
+const EARLY_SEEDS: u64 = 30;
+
+/// The mutants that one type of random run must catch, each with the invariant that it must break.
+const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, &str)] = &[
+    ("old-primary-is-not-excluded", RunVariant::Deployments, "exclusion"),
+    ("no-failover-margin", RunVariant::Deployments, "exclusion"),
+    ("record-is-read-only-afterwards", RunVariant::Deployments, "exclusion"),
+    ("recovery-covers-one-prefix", RunVariant::Deployments, "exclusion"),
+];
+
+/// The number of seeds after which one of those mutants has survived.
+const MAX_RANDOM_RUN_SEEDS: u64 = 2_500;
+
+/// Returns all runs that `mutant` must pass to survive.
+pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
+    let required = RANDOM_RUN_MUTANTS.iter().find(|(name, ..)| *name == mutant);
+    let mut trials = if let Some(&(_, variant, invariant)) = required {
+        (1..=MAX_RANDOM_RUN_SEEDS)
+            .flat_map(|seed| random_trials(seed, variant))
+            .map(|trial| trial.requiring(invariant))
+            .collect()
+    } else {
+        crate::sweep::mutants::trials(mutant).unwrap_or_else(|| general_trials(hint))
+    };
+    if let Some(hint) = hint {
+        // A seed also selects the cluster and its faults, which a change of the protocol keeps.
+        let is_rare = hint.seed > SCENARIO_SEEDS;
+        trials.sort_by_key(|trial| match trial.seed == hint.seed {
+            true if trial.name == hint.name => 0,
+            true if is_rare => 1,
+            _ => 2,
+        });
+    }
+    trials
+}
+
+/// Returns the scripted scenarios and the random runs, starting with the kind that `hint` names.
+fn general_trials(hint: Option<&Hint>) -> Vec<Trial> {
+    let max_seeds = env_number("SIM_SEEDS").unwrap_or(MAX_SEEDS);
+    let (hinted, others): (Vec<_>, Vec<_>) = scripted::all()
+        .into_iter()
+        .partition(|scenario| hint.is_some_and(|hint| hint.name == scenario.name));
+    let early_seeds = if hint.is_some() && hinted.is_empty() { EARLY_SEEDS } else { 0 };
+    let (early, late): (Vec<_>, Vec<_>) =
+        all_random_trials(max_seeds).partition(|trial| trial.seed <= early_seeds);
+    scenario_trials(&hinted, max_seeds)
+        .chain(early)
+        .chain(scenario_trials(&others, SCENARIO_SEEDS))
+        .chain(late)
+        .collect()
+}
+
+/// Returns every scenario once before any twice, because most failures show with any seed.
+fn scenario_trials(scenarios: &[ScriptedScenario], seeds: u64) -> impl Iterator<Item = Trial> {
+    (1..=seeds).flat_map(move |seed| {
+        scenarios.iter().cloned().map(move |scenario| {
+            Trial::new(seed, scenario.name, move || Vec::from_iter(scenario.violation(seed, false)))
+        })
+    })
+}
+
+/// Returns each seed with baseline faults, with data loss or a clock step, and with migrations.
+fn all_random_trials(seeds: u64) -> impl Iterator<Item = Trial> {
+    let faults = SevereFault::ALL.into_iter().map(|(fault, _)| fault);
+    let guarded = faults.filter(|fault| fault.assumptions() == Assumptions::Guarded);
+    (1..=seeds).zip(guarded.cycle()).flat_map(|(seed, fault)| {
+        [RunVariant::Faults(None), RunVariant::Faults(Some(fault)), RunVariant::Migrations]
+            .into_iter()
+            .flat_map(move |variant| random_trials(seed, variant))
+    })
+}
+
+fn random_trials(seed: u64, variant: RunVariant) -> [Trial; 2] {
+    COUNTER_KINDS.map(|counter| {
+        let name = format!("{variant:?} {}", counter.as_str());
+        Trial::new(seed, name, move || run_one(seed, counter, variant).violations)
+    })
+}
