@@ -4,12 +4,16 @@
 CARGO ?= cargo
 # --workspace selects the same dependency features for every target, so cargo reuses their builds.
 CARGO_TEST = $(CARGO) test --locked --workspace
+# Lets rustc's allocator use huge pages. Tests must not inherit this, because Redis also reads it.
+HUGE_PAGES := MALLOC_CONF=thp:always,metadata_thp:always
 # Builds binaries with the dependency features of the tests. --benches selects no target in these
 # packages, but makes cargo include their dev-dependencies when it resolves features.
-CARGO_BUILD = $(CARGO) build --locked --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
+CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build --locked --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
 # The load tests and long checks need an optimized build. OPT_LEVEL=0 reuses the build of `make test`.
 OPT_LEVEL ?= 1
 LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
+# One build serves `test-sim` and `mutants`. The simulation uses little of the large server crate.
+SIM_TEST = $(LONG_TEST) --features redlockd-sim/mutants --config profile.dev.package.redlockd.opt-level=0 --test sim
 PYTHON ?= python3
 VENV := target/venv
 # Cargo's output directory.
@@ -21,7 +25,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help help-all run proto test test-all test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
@@ -39,7 +43,9 @@ endef
 define MORE_HELP
 
 Test one part
+  test-rust        Run the Rust tests of `make test-all`, except the simulation
   test-sim         Run the simulations of which `make test` runs a sample, with an optimized build
+  test-generated   Check that crates/proto matches proto/
   test-alerts      Test the Prometheus alert rules
   test-clients     Lint, type-check and test each client in clients/
   test-matrix      Compare the simulated node with Redis 6.2 to 8.8 and Valkey 9.1
@@ -55,6 +61,7 @@ Develop
   lint-tools       Lint and type-check the Python code in tools/
   record-api       Record the public Rust API of COMMIT=.. in tests/compatibility/api
   mutants          Check that the simulation detects each deliberate protocol bug
+  mutants-renew    Also store the run that detects each bug, which is then tried first
   micro            Compare the acquire path's instruction counts with the stored ones
   micro-renew      Store the current instruction counts
 
@@ -115,8 +122,9 @@ run: need-redis
 	$(CARGO_BUILD) --bin redlockd
 	$(TARGET)/debug/redlockd dev $(ARGS)
 
-# The test binaries of `make test`. Only `make test-all` builds the others.
-QUICK_BINARIES := --lib --test paused --test servers --test sim
+# The test binaries of `make test`, apart from the simulation. Only `make test-all` builds the others.
+QUICK_BINARIES := --lib --test paused --test servers
+OTHER_BINARIES := --bins --test api --test clients --test load --test topologies
 # The tests that need etcd, PostgreSQL, Prometheus or packages from PyPI.
 NEED_MORE_PROGRAMS := examples::fencing:: monitoring::dashboard:: api::interop:: python_client_authenticates
 # The tests that keep the processor busy: load, random faults and the example programs.
@@ -125,26 +133,42 @@ SLOW := faults:: examples:: noisy_neighbour:: resource_limits:: mass_loss:: acce
   no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait \
   a_scan_returns_all_stable_keys a_proxy_that_stops_terminates
 
-test test-all: export RUST_TEST_THREADS = $(TEST_THREADS)
-test-all test-clients: export CARGO_PROFILE_DEV_OPT_LEVEL = $(OPT_LEVEL)
+SKIP_SLOW := $(addprefix --skip ,$(NEED_MORE_PROGRAMS) $(SLOW))
+
+test test-rust: export RUST_TEST_THREADS = $(TEST_THREADS)
+
+# The targets that share the optimized build. `.ci/run` sets the same variables.
+OPTIMIZED := test-build test-rust test-generated test-clients test-sim mutants $(if $(filter dev,$(PROFILE)),micro micro-renew)
+$(OPTIMIZED): export CARGO_PROFILE_DEV_OPT_LEVEL = $(OPT_LEVEL)
+ifneq ($(OPT_LEVEL),0)
+$(OPTIMIZED): export RUSTC_WORKSPACE_WRAPPER = $(CURDIR)/tools/rustc-quick-tests
+endif
 
 test:
 	@tools/need curl=curl redis-server=redis-server
-	$(CARGO_TEST) $(QUICK_BINARIES) -- $(addprefix --skip ,$(NEED_MORE_PROGRAMS) $(SLOW))
+	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_BINARIES) --test sim --no-run
+	$(CARGO_TEST) $(QUICK_BINARIES) --test sim -- $(SKIP_SLOW)
+
+# `.ci/run` runs each of these.
+test-all: test-alerts test-rust test-generated test-clients test-sim
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
-test-all: target/servers/default test $(VENV)/ready test-alerts
-	@tools/need etcd=etcd-server
-	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
-	@$(NEED_CLIENTS)
+test-programs: target/servers/default $(VENV)/ready
+	@$(NEED_CLIENTS) curl=curl etcd=etcd-server promtool=prometheus redis-server=redis-server \
+	  $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql)
+
+test-build:
+	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_BINARIES) $(OTHER_BINARIES) --no-run
+	$(HUGE_PAGES) $(CARGO) build --locked --workspace --bins --examples
+
+test-rust: test-programs test-build
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(SKIP_SLOW)
 	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW)
-	$(CARGO_TEST) --bins --test api --test clients --test load --test topologies
+	$(CARGO_TEST) $(OTHER_BINARIES)
 	$(CARGO_TEST) --doc
-	$(GENERATED_TEST)
-	$(MAKE) test-clients
 
 test-sim:
-	SIM_PERCENT=100 $(LONG_TEST) --test sim -- $(ARGS)
+	SIM_PERCENT=100 $(SIM_TEST) -- $(ARGS)
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
 NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
@@ -241,16 +265,19 @@ test-page:
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	$(PYTHON) tests/external/browser/run $(BUILT)/redlockd
 
-# Builds the package as `make deb` does, from a binary that is faster to compile.
+# Builds the package as `make deb` does, but uncompressed and from a binary that is faster to compile.
 test-packages:
 	@tools/need cc=gcc curl=curl dh=debhelper mmdebstrap=mmdebstrap redis-server=redis-server systemd-analyze=systemd
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	rm -rf target/deb/test
-	tools/deb $(BUILT)/redlockd target/deb/test
+	DPKG_DEB_COMPRESSOR_TYPE=none tools/deb $(BUILT)/redlockd target/deb/test
 	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
 # Compares `crates/proto` with the code generated from the protobuf schema. WRITE=1 replaces it.
 GENERATED_TEST = $(CARGO_TEST) --features redlock-proto/regenerate --test generated
+
+test-generated:
+	$(GENERATED_TEST)
 
 proto:
 	WRITE=1 $(GENERATED_TEST)
@@ -263,11 +290,16 @@ lint-tools: $(VENV)/ready
 	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run
 	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py
 
-lint: lint-tools
+lint: lint-tools clippy doc
 	$(CARGO) fmt --all --check
+
+clippy:
 	$(CARGO) clippy --locked --workspace --all-features --all-targets --test clients -- -D warnings
 	$(CARGO) clippy --locked --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
+
+# The example and --all-features select the dependency features that `clippy` has already checked.
+doc:
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --all-features --lib --bin redlockd-bench --example leader
 
 install:
 	$(CARGO) install --locked --profile dist --path .
@@ -452,8 +484,11 @@ prove-sweep:
 
 # Prints only the results.
 mutants:
-	@$(LONG_TEST) --features redlockd-sim/mutants --test sim mutants -- --ignored --nocapture \
-	  | grep --line-buffered -E '^(caught|SURVIVED|[0-9]+/[0-9]+ caught)'
+	@$(SIM_TEST) mutants -- --ignored --nocapture \
+	  | grep --line-buffered -E '^(caught|SURVIVED|hints:|[0-9]+/[0-9]+ caught)'
+
+mutants-renew:
+	@WRITE=1 $(MAKE) --no-print-directory mutants
 
 FUZZ ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))
 FUZZ_SECONDS ?= 300
@@ -476,7 +511,7 @@ tests/fuzz/Cargo.lock: Cargo.lock
 	cp $< $@
 
 # The build profile for `micro` and the `test-*` targets. PROFILE=dev reuses the build of `make
-# test`.
+# test`, or for `micro` that of `make test-all`.
 PROFILE ?= release
 BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 
