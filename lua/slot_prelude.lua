@@ -1,4 +1,5 @@
--- Confines a script to one hash slot of a Redis Cluster. A slot node's scripts start with this file.
+-- Confines a script to one hash slot of a Redis Cluster. A slot node's scripts start with this file,
+-- after a line that defines `slot`.
 --
 -- KEYS   the script's keys and then `redlockd:absent`, each behind the slot's prefix
 -- ARGV   none of its own
@@ -27,6 +28,21 @@ do
     return unpack(names)
   end
 
+  -- Returns all keys that match `pattern`, an escaped prefix and a star, without visiting other
+  -- slots. Returns nil if the server refuses the command or the keys are too many for one call.
+  local function list_slot(pattern)
+    local max_keys, max_matches = 10000, 2000
+    local all = server.pcall('CLUSTER', 'GETKEYSINSLOT', slot, max_keys)
+    if all.err or #all == max_keys then return end
+    local start, found = prefix .. string.gsub(sub(pattern, 1, -2), '\\(.)', '%1'), {}
+    for _, key in ipairs(all) do
+      -- Unlike SCAN, the command also returns expired keys.
+      if sub(key, 1, #start) == start and server.call('PTTL', key) ~= -2 then found[#found + 1] = key end
+      if #found > max_matches then return end
+    end
+    return {'0', found}
+  end
+
   local function in_slot(run)
     return function(command, first, ...)
       if command == 'MGET' or command == 'DEL' then return run(command, prefixed(first, ...)) end
@@ -37,7 +53,7 @@ do
       if command == 'INFO' then return run(command, first) end
       if command ~= 'SCAN' then error('slot_prelude.lua does not know the keys of ' .. command, 0) end
       local _, pattern, _, count = ...
-      local page = run(command, first, 'MATCH', prefix .. pattern, 'COUNT', count)
+      local page = first == '0' and list_slot(pattern) or run(command, first, 'MATCH', prefix .. pattern, 'COUNT', count)
       for i, key in ipairs(page[2] or {}) do page[2][i] = sub(key, from) end
       return page
     end

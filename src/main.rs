@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{FromArgMatches, Subcommand};
 use redlock_types::text;
-use redlockd::commands::args::{AddedCommand, Cli, Command, command_line, ignore_empty_variables};
+use redlockd::commands::args::{
+    AddedCommand, AddedServerCommand, Cli, Command, command_line, ignore_empty_variables,
+};
 use redlockd::commands::{self, USAGE};
 use redlockd_cli::CliError;
 use redlockd_cli::output;
@@ -20,12 +22,15 @@ fn main() -> ExitCode {
     let parsed = ignore_empty_variables(command_line())
         .long_version(git_commit::version())
         .try_get_matches();
-    let ran = parsed.and_then(|matches| {
-        match matches.subcommand_name().is_some_and(AddedCommand::has_subcommand) {
-            true => AddedCommand::from_arg_matches(&matches)
-                .map(|command| run_client_command(command.run())),
-            false => Cli::from_arg_matches(&matches).map(|cli| run(cli.command)),
+    let ran = parsed.and_then(|matches| match matches.subcommand_name() {
+        Some(name) if AddedServerCommand::has_subcommand(name) => {
+            AddedServerCommand::from_arg_matches(&matches).map(AddedServerCommand::run)
         }
+        Some(name) if AddedCommand::has_subcommand(name) => {
+            AddedCommand::from_arg_matches(&matches)
+                .map(|command| run_client_command(command.run()))
+        }
+        _ => Cli::from_arg_matches(&matches).map(|cli| run(cli.command)),
     });
     ran.unwrap_or_else(|error| report_parse_error(&error))
 }

@@ -49,7 +49,7 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
                 .map(|number| number as u32);
         let (not_ready, settings) = (
             groups.group_problems(group),
-            group.stored_settings().map(|settings| stored_settings(&settings, &group.name)),
+            group.stored_settings().map(|settings| stored_settings(&settings, group)),
         );
         statuses.push(proto::GroupStatus {
             name: group.name.to_string(),
@@ -67,6 +67,7 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
         voting: weakest.voting() as u32,
         groups: statuses,
         routes: groups.routes().iter().map(|(prefix, place)| route(prefix, place)).collect(),
+        rejected_config: groups.rejected_config().unwrap_or_default(),
         unoptimized_build: !IS_OPTIMIZED,
     }
 }

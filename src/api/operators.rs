@@ -235,6 +235,8 @@ pub(crate) fn node_status(
         group: String::new(),
         primary: String::new(),
         name: String::new(),
+        recovering: condition == ServerHealth::Quarantined
+            && matches!(status.vote_status, Some(VoteStatus::Seating { .. })),
         standby,
     }
 }

@@ -9,7 +9,10 @@ use humantime::format_duration;
 use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::membership::{SettingChangeBlocker, SettingsError, StoredSettings};
+use redlockd_engine::membership::{
+    MembershipView, SettingChangeBlocker, SettingsError, StoredSettings,
+};
+use redlockd_engine::node_identity::DataLossPolicy;
 use redlockd_engine::permissions::Permission;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use serde_json::json;
@@ -18,21 +21,40 @@ use super::acquire_options::MAX_REASON;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
 use super::handle::{Api, RequestContext};
-use crate::config::stored_settings::differences;
+use crate::config::stored_settings::{differences, policy_difference};
 use crate::proto::{self, proto_duration};
 
 impl Api {
-    /// Handles `SetNodes`: starts changing which Redis nodes belong to a node group.
+    /// Handles `SetNodes`: starts changing which Redis nodes belong to a node group, or changes its
+    /// data loss policy.
     pub async fn set_nodes(
         &self,
         message: proto::SetNodesRequest,
         context: RequestContext,
     ) -> Result<proto::SetNodesResponse, ApiError> {
         context.authorizer.may(Permission::Operate, "")?;
-        let proto::SetNodesRequest { nodes, group, dry_run, reason } = message;
+        let proto::SetNodesRequest { nodes, group, dry_run, reason, on_data_loss } = message;
         check_reason(&reason)?;
         let group = self.node_group(&group)?;
         let before = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
+        if !on_data_loss.is_empty() {
+            let policy = DataLossPolicy::parse(&on_data_loss).filter(|_| nodes.is_empty());
+            let problem = "the policy must be `wait` or `resume`, and `nodes` must be empty";
+            let policy = policy.ok_or_else(|| invalid_field("on_data_loss", problem.to_owned()))?;
+            if !dry_run {
+                let fields = vec![
+                    ("group", json!(*group.name)),
+                    ("on_data_loss", json!(on_data_loss)),
+                    ("reason", json!(reason)),
+                ];
+                context.authorizer.log_event_confirmed("set_on_data_loss", fields).await?;
+                group.set_data_loss_policy(policy).await.map_err(unconfirmed)?;
+            }
+            return Ok(proto::SetNodesResponse {
+                stored: texts(&before.nodes),
+                ..Default::default()
+            });
+        }
         let target = nodes
             .iter()
             .map(|node| node_name("nodes", node, group, &before))
@@ -187,7 +209,10 @@ fn texts(names: &[Arc<str>]) -> Vec<String> {
 }
 
 /// Converts a group's stored settings to their protobuf message.
-pub(super) fn stored_settings(settings: &StoredSettings, group: &str) -> proto::StoredSettings {
+pub(super) fn stored_settings(
+    settings: &StoredSettings,
+    group: &NodeGroup,
+) -> proto::StoredSettings {
     let pending = |wait: &SettingChangeBlocker| proto::PendingChange {
         waiting_for: wait.to_string(),
         left: if let SettingChangeBlocker::Leases(left) = wait {
@@ -204,6 +229,8 @@ pub(super) fn stored_settings(settings: &StoredSettings, group: &str) -> proto::
         ends_in: settings.last_step_in().map(proto_duration),
         ..pending(wait)
     });
+    let cluster_id = group.read_membership(MembershipView::cluster_id).flatten();
+    let policy = group.read_membership(MembershipView::data_loss_policy).unwrap_or_default();
     proto::StoredSettings {
         nodes: texts(&settings.nodes),
         pinned_nodes: texts(settings.pinned_nodes.as_deref().unwrap_or_default()),
@@ -212,8 +239,11 @@ pub(super) fn stored_settings(settings: &StoredSettings, group: &str) -> proto::
         grant_limit: Some(proto_duration(settings.grant_limit)),
         list_change,
         max_ttl_change: settings.max_ttl_change.as_ref().map(pending),
-        differences: differences(settings, group)
+        cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
+        on_data_loss: policy.as_str().to_owned(),
+        differences: differences(settings, &group.name)
             .into_iter()
+            .chain(group.read_membership(|view| policy_difference(view, &group.name)).flatten())
             .map(|(difference, remedy)| format!("{difference}. {remedy}"))
             .collect(),
     }

@@ -56,10 +56,28 @@ impl AddedCommand {
     }
 }
 
-/// Returns the whole command line: [`Cli`] with the subcommands of [`AddedCommand`].
+// The added subcommands that connect to the Redis servers instead of a proxy.
+#[doc(hidden)]
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum AddedServerCommand {
+    /// Move a Redis server to this cluster, or give a copied cluster its own ID
+    Reassign(ReassignArgs),
+}
+
+impl AddedServerCommand {
+    /// Runs the command.
+    pub fn run(self) -> std::process::ExitCode {
+        let Self::Reassign(args) = self;
+        super::reassign::run(&args)
+    }
+}
+
+/// Returns the whole command line: [`Cli`] with the added subcommands.
 #[doc(hidden)]
 pub fn command_line() -> ClapCommand {
     let root = AddedCommand::augment_subcommands(Cli::command());
+    let root = AddedServerCommand::augment_subcommands(root);
     let template = help::template(&root);
     root.help_template(template)
 }
@@ -185,6 +203,38 @@ pub struct BootstrapArgs {
     pub wait: std::time::Duration,
     #[command(flatten)]
     keys: ConfigKeyFlags<true>,
+}
+
+/// Arguments of `redlockd reassign`.
+#[doc(hidden)]
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Each server stores the ID of its cluster and its node name, and a proxy refuses \
+        any other server. This command connects to the servers in the configuration and changes \
+        those values. A reassigned server recovers as after a data loss.\n\nExit codes: 0 done, 1 a \
+        proxy still uses the server, 64 invalid configuration or argument, 69 a server failed."
+)]
+pub struct ReassignArgs {
+    /// Name of the node whose configured server joins the cluster of the other nodes
+    #[arg(required_unless_present = "new_cluster")]
+    pub(super) node: Option<String>,
+    /// Give all configured servers a new cluster ID, for example after restoring a copy
+    #[arg(long, conflicts_with = "node")]
+    new_cluster: bool,
+    /// Node group to change
+    #[arg(long, default_value = "default")]
+    pub(super) group: String,
+    /// Read the proxy configuration from this TOML file
+    #[arg(long, env = "REDLOCKD_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    keys: ConfigKeyFlags<true>,
+}
+
+impl ReassignArgs {
+    pub(super) fn layers(&self) -> Layers {
+        layers(self.config.as_ref(), &self.keys.0)
+    }
 }
 
 /// Arguments of `redlockd dev`.

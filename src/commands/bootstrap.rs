@@ -8,6 +8,7 @@ use std::time::Duration;
 use redlockd_cli::output;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
+use redlockd_engine::membership::MembershipView;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -27,7 +28,7 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
-    match runtime(1).block_on(until_all_vote(&config, layers.extra(), args.wait)) {
+    match runtime(1).block_on(until_all_vote(&config, &layers.extra(), args.wait)) {
         Ok(nodes) => output_exit_code(output::lines(&format!(
             "{nodes} of {nodes} nodes can vote: the cluster is ready to grant locks"
         ))),
@@ -40,7 +41,7 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
 
 async fn until_all_vote(
     config: &Config,
-    extra: ExtraConfig,
+    extra: &ExtraConfig,
     wait: Duration,
 ) -> Result<usize, proxy::StartError> {
     preflight::must_be_safe_to_bootstrap(config, extra).await?.iter().for_each(output::note);
@@ -70,5 +71,13 @@ fn missing(groups: &NodeGroupRouter) -> Vec<String> {
         groups.iter().flat_map(NodeGroup::nodes).map(|node| (node.condition().1, node.address));
     let nodes =
         nodes.filter(|(why, _)| !why.is_empty()).map(|(why, address)| format!("{address}: {why}"));
-    nodes.chain(groups.problems().into_iter().flat_map(|(_, reasons)| reasons)).collect()
+    let problems =
+        Vec::from_iter(nodes.chain(groups.problems().into_iter().flat_map(|(_, reasons)| reasons)));
+    let lacks_id = |group: &NodeGroup| {
+        group.read_membership(MembershipView::is_cluster_id_stored) == Some(false)
+    };
+    match problems.is_empty() && groups.iter().any(lacks_id) {
+        true => vec!["not every node has stored the cluster ID".to_owned()],
+        false => problems,
+    }
 }

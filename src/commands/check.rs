@@ -19,7 +19,7 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         Ok(expiry_warning) => expiry_warning.iter().for_each(output::note),
         Err(exit_code) => return exit_code,
     }
-    match runtime(1).block_on(Report::with_extra(&config, layers.extra())) {
+    match runtime(1).block_on(Report::with_extra(&config, &layers.extra())) {
         Ok(report) => {
             if let Err(error) = report.print(args.output) {
                 output::note(error);

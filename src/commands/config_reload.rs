@@ -1,4 +1,5 @@
-//! Reloads the configuration of a running proxy when its file changes, and on SIGHUP.
+//! Reloads the configuration of a running proxy when its file or a password file changes, and on
+//! SIGHUP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
-use super::preflight;
+use super::{password_files, preflight};
 use crate::config::{Config, Layers};
 use crate::proxy::{AddressReloader, StartError};
 
@@ -40,39 +41,48 @@ pub(super) struct ConfigReloader {
 impl ConfigReloader {
     /// Watches the configuration and applies its changes to `proxy`. Never returns.
     pub(super) async fn run(self, mut proxy: AddressReloader) {
-        let (mut tried, mut last_read) = (self.initial.clone(), self.initial.clone());
-        let (mut last_error, mut polls) = (None, 0);
+        let mut tried = (self.initial.clone(), password_files::read(proxy.running()));
+        let (mut last_read, mut last_error, mut polls) = (tried.clone(), None, 0);
         loop {
             let is_requested = timeout(POLL_INTERVAL, self.requested.notified()).await.is_ok();
-            if !is_requested && !self.source.has_file {
-                continue;
-            }
-            let layers = (self.source.read)();
-            let is_stable = layers.is_same_as(&std::mem::replace(&mut last_read, layers.clone()));
-            let is_new = is_requested || (is_stable && !layers.is_same_as(&tried));
+            let layers = match is_requested || self.source.has_file {
+                true => (self.source.read)(),
+                false => tried.0.clone(),
+            };
+            let passwords = password_files::read(proxy.running());
+            let is_stable = layers.is_same_as(&last_read.0) && passwords == last_read.1;
+            let is_retry = !is_requested && layers.is_same_as(&tried.0);
+            let is_new = is_requested || (is_stable && (!is_retry || passwords != tried.1));
+            last_read = (layers.clone(), passwords);
             polls = (polls + 1) % POLLS_PER_RETRY;
             if !(is_new || (is_stable && last_error.is_some() && polls == 0)) {
                 continue;
             }
-            let error = self.apply(&layers, &mut proxy).await.err().map(|why| why.to_string());
+            let error =
+                self.apply(&layers, &mut proxy, is_retry).await.err().map(|why| why.to_string());
             if is_new || error != last_error {
                 proxy.report(error.as_deref());
                 self.log_result(&layers, error.as_deref());
             }
-            (tried, last_error, polls) = (layers, error, 0);
+            (tried, last_error, polls) = (last_read.clone(), error, 0);
         }
     }
 
-    async fn apply(&self, layers: &Layers, proxy: &mut AddressReloader) -> Result<(), StartError> {
+    async fn apply(
+        &self,
+        layers: &Layers,
+        proxy: &mut AddressReloader,
+        is_retry: bool,
+    ) -> Result<(), StartError> {
         let file = layers.resolve().map_err(|errors| {
             errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
         })?;
         let next = proxy.running().with_addresses_of(&file)?;
+        password_files::verify(&next).await?;
         let mut groups = proxy.running().each_group().into_iter().zip(next.each_group());
         if !groups.all(|(old, new)| old.has_addresses_of(&new)) {
-            proxy.check(&next)?;
-            preflight::must_be_safe_to_serve(&next, self.initial.extra()).await?;
-            proxy.apply(&next).await?;
+            preflight::must_be_safe_to_serve(&next, &self.initial.extra()).await?;
+            proxy.apply(&next, is_retry).await?;
         }
         (self.set_log_filter)(&file);
         Ok(())

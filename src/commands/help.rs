@@ -9,7 +9,7 @@ use clap::builder::StyledStr;
 
 /// The sections of the help page in display order, each with its heading and its commands.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Run a proxy", &["serve", "dev", "check", "bootstrap"]),
+    ("Run a proxy", &["serve", "dev", "check", "bootstrap", "reassign"]),
     ("Use locks", &["run", "acquire", "renew", "release", "hold", "unhold"]),
     ("Inspect locks", &["get", "list", "waits", "watch", "history", "top", "job"]),
     ("Operate a cluster", &["nodes", "limits", "groups", "revoke"]),

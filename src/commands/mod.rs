@@ -21,8 +21,10 @@ mod config_reload;
 pub mod dev;
 mod help;
 pub mod man_and_completions;
+mod password_files;
 pub mod preflight;
 mod proxy_process;
+mod reassign;
 pub mod serve;
 
 /// Exit code for usage and configuration errors, as in `sysexits.h`.

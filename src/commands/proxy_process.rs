@@ -111,7 +111,7 @@ impl ProxyProcess {
         let (ready, is_ready) = tokio::sync::oneshot::channel();
         match dev_servers {
             None => {
-                preflight::must_be_safe_to_serve(&config, extra).await?;
+                preflight::must_be_safe_to_serve(&config, &extra).await?;
                 announce(addresses, &config);
             }
             // Announce `dev` only once it can grant locks, because users paste the suggested

@@ -25,7 +25,7 @@ use super::{Config, Fencing, Nodes};
 /// tables.
 ///
 /// A group's other keys default to the values in those tables.
-const PER_GROUP_KEYS: [&str; 3] = ["nodes.urls", "nodes.names", "fencing.url"];
+const PER_GROUP_KEYS: [&str; 4] = ["nodes.urls", "nodes.cluster_id", "nodes.names", "fencing.url"];
 
 /// Configuration keys that must be the same for all node groups.
 const GLOBAL_KEYS: [&str; 2] = ["nodes.key_prefix", "nodes.drift_factor"];
@@ -102,7 +102,7 @@ impl Layers {
 
     /// Returns the effective settings of a node group: the top-level settings, overridden by the
     /// group's own.
-    fn for_group(&self, group: &RawGroupSettings) -> Self {
+    pub(super) fn for_group(&self, group: &RawGroupSettings) -> Self {
         let mut values = self.values.clone();
         PER_GROUP_KEYS.iter().for_each(|path| drop(values.remove(path)));
         values.extend(group.layers.values.clone());
@@ -193,6 +193,7 @@ impl ConfigValidator<'_> {
         let layers = self.layers.for_group(group);
         let mut reader = ConfigValidator { layers: &layers, errors: Vec::new() };
         let (nodes, fencing) = (reader.nodes(), reader.fencing());
+        let nodes = reader.recovery().and(nodes);
         let errors = reader
             .errors
             .into_iter()

@@ -221,6 +221,20 @@ pub const KEYS: &[Key] = &[
          replica",
     ),
     key(
+        "nodes.on_data_loss",
+        "wait",
+        ConfigValueKind::Text,
+        "Policy for a node that may have lost locks and cannot be resynced. `wait` stops locking for limits.max_ttl. \
+         `resume` continues at once, and can grant a lost lock twice. A first start stores it on the nodes",
+    ),
+    key(
+        "nodes.cluster_id",
+        "",
+        ConfigValueKind::Text,
+        "Refuse every server with another cluster ID than this one, which `redlockd nodes` shows. By default, the \
+         proxy learns the ID when it starts",
+    ),
+    key(
         "nodes.bootstrap",
         "wait",
         ConfigValueKind::Text,

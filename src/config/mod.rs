@@ -4,6 +4,7 @@
 //! reports all errors at once. Flags override variables, variables override the file, and the file
 //! overrides the defaults. All defaults are defined in this module.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
 use redlockd_engine::membership::{
     ClusterConfig, DEFAULT_FAILOVER_MARGIN, FencingCounterKind, NodeGroupConfig,
 };
+use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::validity::DriftFactor;
 use tracing_subscriber::filter::Targets;
@@ -81,12 +83,22 @@ pub struct Config {
 }
 
 /// Settings that cannot be added to [`Config`], because new fields would break its public API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExtraConfig {
     /// The longest `hold_for` duration that a request may specify (`limits.max_hold`).
     ///
     /// `hold_for` keeps a lock unavailable even after its lease has ended.
     pub max_hold: Duration,
+    /// The settings of each node group by name. The default group's name is empty.
+    groups: BTreeMap<Arc<str>, GroupRecovery>,
+}
+
+/// One node group's settings for the recovery of its nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct GroupRecovery {
+    /// The value of `nodes.cluster_id`, or `None` to learn the ID from the nodes.
+    pub cluster_id: Option<ClusterId>,
+    pub on_data_loss: DataLossPolicy,
     /// Upper bound on how long an old Redis primary keeps accepting writes after a failover
     /// (`nodes.failover_margin`).
     pub failover_margin: Duration,
@@ -94,7 +106,18 @@ pub(crate) struct ExtraConfig {
 
 impl Default for ExtraConfig {
     fn default() -> Self {
-        Self { max_hold: DEFAULT_MAX_HOLD, failover_margin: DEFAULT_FAILOVER_MARGIN }
+        Self { max_hold: DEFAULT_MAX_HOLD, groups: BTreeMap::new() }
+    }
+}
+
+impl ExtraConfig {
+    /// Returns the settings of `group`, an element of [`Config::each_group`].
+    pub(crate) fn of(&self, group: &Config) -> GroupRecovery {
+        self.groups.get(&group.group).copied().unwrap_or(GroupRecovery {
+            cluster_id: None,
+            on_data_loss: DataLossPolicy::Wait,
+            failover_margin: DEFAULT_FAILOVER_MARGIN,
+        })
     }
 }
 

@@ -1,10 +1,10 @@
 //! Compares this proxy's configuration with the settings that are in effect, which the Redis nodes
-//! store: the node list and `max_ttl`.
+//! store: the node list, `max_ttl` and the data loss policy.
 
 use std::sync::Arc;
 
 use humantime::format_duration;
-use redlockd_engine::membership::StoredSettings;
+use redlockd_engine::membership::{MembershipView, StoredSettings};
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 /// Returns a description and a remedy for each setting of `group` whose value in effect differs
@@ -15,6 +15,19 @@ pub(crate) fn differences(settings: &StoredSettings, group: &str) -> Vec<(String
     nodes.into_iter().chain(max_ttl).collect()
 }
 
+/// Returns a description and a remedy if the data loss policy in effect is not the configured one.
+pub(crate) fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, String)> {
+    let (configured, option) = (view.overridden_policy()?.as_str(), group_option(group));
+    Some((
+        describe("on_data_loss", false, view.data_loss_policy().as_str(), configured),
+        format!("Correct the file, or run `redlockd nodes on-data-loss {option}{configured}`"),
+    ))
+}
+
+fn group_option(group: &str) -> String {
+    if ["", DEFAULT_GROUP].contains(&group) { String::new() } else { format!("--group {group} ") }
+}
+
 fn describe(setting: &str, is_changing: bool, target: &str, configured: &str) -> String {
     let verb = if is_changing { "is changing to" } else { "is" };
     format!("the {setting} in effect {verb} {target}, but this proxy's file has {configured}")
@@ -23,10 +36,7 @@ fn describe(setting: &str, is_changing: bool, target: &str, configured: &str) ->
 fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, String) {
     let is_changing = settings.pinned_nodes.is_some() && settings.steps_left() > 0;
     let (target, configured) = (settings.target_nodes(), settings.configured_nodes.join(","));
-    let option = match ["", DEFAULT_GROUP].contains(&group) {
-        true => String::new(),
-        false => format!("--group {group} "),
-    };
+    let option = group_option(group);
     let command = format!("run `redlockd nodes set {option}{configured}`");
     let remedy = match names_after_replacement(target, &settings.configured_nodes) {
         _ if is_changing => "Update nodes.urls when the change is complete".to_owned(),

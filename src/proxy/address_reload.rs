@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_cluster::groups::{AddressChangeError, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
-use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::tls::TlsError;
-use redlockd_engine::address_change::{AddressChangeError, NamedAddress};
 use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -15,7 +13,7 @@ use tracing::info;
 use super::node_groups::start_group;
 use super::reload::audit_proxy_event;
 use crate::access::authorization::AccessRules;
-use crate::config::{Config, ExtraConfig, Nodes};
+use crate::config::{Config, ExtraConfig};
 
 /// The handle that changes the Redis addresses of a running proxy.
 pub(crate) struct AddressReloader {
@@ -45,20 +43,14 @@ impl AddressReloader {
         &self.running
     }
 
-    /// Checks that the proxy may switch to the addresses of `next`, without connecting to them.
-    pub(crate) fn check(&self, next: &Config) -> Result<(), AddressReloadError> {
-        let configs = self.running.each_group().into_iter().zip(next.each_group());
-        for (group, (old, new)) in self.router.iter().zip(configs) {
-            group.check_addresses(named_addresses(old.nodes), &named_addresses(new.nodes))?;
-        }
-        Ok(())
-    }
-
     /// Switches each node group whose addresses differ to those of `next`. Stops at the first group
-    /// that fails, which keeps its addresses.
-    pub(crate) async fn apply(&mut self, next: &Config) -> Result<(), AddressReloadError> {
+    /// that fails, which keeps its addresses. `is_retry` is whether `next` was rejected before.
+    pub(crate) async fn apply(
+        &mut self,
+        next: &Config,
+        is_retry: bool,
+    ) -> Result<(), AddressReloadError> {
         while self.background.try_join_next().is_some() {}
-        self.check(next)?;
         self.hide_unused_servers();
         let router = self.router.clone();
         let configs = self.running.each_group().into_iter().zip(next.each_group());
@@ -69,13 +61,13 @@ impl AddressReloader {
             };
             let group = start_group(
                 &self.threads,
-                (&new, self.extra),
+                (&new, &self.extra),
                 &self.registry,
                 &mut self.background,
                 router.client_activity(),
                 Some(previous),
             )?;
-            router.replace_group(group).await?;
+            router.replace_group(group, is_retry).await?;
             self.running.set_group_servers(&new);
             self.hide_unused_servers();
             let addresses: Vec<String> = new.nodes.addresses.iter().map(|it| it.label()).collect();
@@ -97,7 +89,7 @@ impl AddressReloader {
     /// Records the result of a reload in the metrics and the audit log. `error` is `None` if the
     /// configuration file was accepted.
     pub(crate) fn report(&self, error: Option<&str>) {
-        self.router.metrics().config_rejected(error.is_some());
+        self.router.set_rejected_config(error);
         let outcome = json!(error.unwrap_or("in force"));
         audit_proxy_event(
             &self.rules,
@@ -105,14 +97,4 @@ impl AddressReloader {
             vec![("file", json!("config")), ("outcome", outcome)],
         );
     }
-}
-
-/// Returns the name and address of each node. Another database counts as another server.
-fn named_addresses(nodes: Nodes) -> Vec<NamedAddress> {
-    let address = |url: &RedisAddress| match url.database {
-        0 => url.label().into(),
-        database => format!("{}/{database}", url.label()).into(),
-    };
-    let named = nodes.names.into_iter().zip(&nodes.addresses);
-    named.map(|(name, url)| NamedAddress { name, address: address(url) }).collect()
 }

@@ -98,7 +98,7 @@ pub(crate) async fn serve_with(
     let registry = Arc::new(Registry::new()?);
     let mut background = JoinSet::new();
     let threads = ServerThreads::start(config.threads)?;
-    let coordinator = start_on(threads.all(), (&config, extra), &registry, &mut background)?;
+    let coordinator = start_on(threads.all(), (&config, &extra), &registry, &mut background)?;
     let limits = &config.limits;
     let admission = AdmissionControl::new(
         limits.max_inflight,
@@ -231,7 +231,7 @@ pub fn start(
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
-    start_on(&[Handle::current()], (config, ExtraConfig::default()), registry, background)
+    start_on(&[Handle::current()], (config, &ExtraConfig::default()), registry, background)
 }
 
 /// Starts the OTLP tracer if a collector endpoint is configured.

@@ -12,6 +12,7 @@ use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCou
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
 use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
 use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::discovery::SharedMemberList;
 use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
 use redlockd_cluster::node::redis::RedisNode;
@@ -29,7 +30,7 @@ use crate::config::{Config, ExtraConfig};
 /// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
 pub(crate) fn start_on(
     threads: &[Handle],
-    (config, extra): (&Config, ExtraConfig),
+    (config, extra): (&Config, &ExtraConfig),
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
@@ -48,7 +49,7 @@ pub(crate) fn start_on(
 /// group that they are to replace, if any.
 pub(super) fn start_group(
     threads: &[Handle],
-    (config, extra): (&Config, ExtraConfig),
+    (config, extra): (&Config, &ExtraConfig),
     registry: &Registry,
     background: &mut JoinSet<()>,
     activity: &Arc<ClientActivity>,
@@ -57,7 +58,7 @@ pub(super) fn start_group(
     let tls = config.tls()?;
     let start = |(index, thread): (usize, &Handle)| {
         let _runtime_guard = thread.enter();
-        let previous = previous.map(|group| &*group.shards[index].coordinator);
+        let previous = previous.map(|group| &group.shards[index]);
         let shard = start_shard((config, extra), &tls, registry, background, previous, index == 0);
         WorkerConnections { coordinator: shard.coordinator.with_client_activity(activity), ..shard }
     };
@@ -67,11 +68,11 @@ pub(super) fn start_group(
 
 /// Starts the coordinator of one node group on the current thread, with its Redis connections.
 fn start_shard(
-    (config, extra): (&Config, ExtraConfig),
+    (config, extra): (&Config, &ExtraConfig),
     tls: &Option<Arc<NodeTls>>,
     registry: &Registry,
     background: &mut JoinSet<()>,
-    previous: Option<&Coordinator>,
+    previous: Option<&WorkerConnections>,
     is_first: bool,
 ) -> WorkerConnections {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
@@ -79,6 +80,7 @@ fn start_shard(
     let metrics = shard_metrics(config, registry);
     let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
 
+    let members = SharedMemberList::default();
     let link = |index,
                 address: &RedisAddress,
                 timeout,
@@ -88,7 +90,8 @@ fn start_shard(
             look: nodes.probe_interval,
             ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
         };
-        let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some());
+        let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some())
+            .sharing(&members);
         let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
         let observer: Box<dyn LinkObserver> = if is_first {
             Box::new(NodeObserver::new(events))
@@ -101,10 +104,10 @@ fn start_shard(
     let addresses = nodes.addresses.iter().enumerate();
     let membership =
         SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
-    membership.set_failover_margin(extra.failover_margin);
-    if previous.is_some() {
-        membership.set_read_only(true);
-    }
+    let recovery = extra.of(config);
+    membership.set_failover_margin(recovery.failover_margin);
+    let replaced = previous.and_then(|previous| previous.membership.as_deref());
+    membership.check_identities(recovery.cluster_id, recovery.on_data_loss, replaced);
     let links: Vec<Arc<NodeLink>> = addresses
         .map(|(i, address)| {
             let handle = MembershipHandle::new(&membership, i);
@@ -148,6 +151,7 @@ fn start_shard(
     );
     tasks.push(Box::pin(recovery.run()));
     let settings = coordinator_settings(config);
+    let previous = previous.map(|previous| &*previous.coordinator);
     let coordinator = Coordinator::to_replace(previous, settings, links, counter, env, metrics);
     for node in 0..coordinator.quorum().nodes() {
         tasks.push(Box::pin(coordinator.clone().run_subscription(node)));

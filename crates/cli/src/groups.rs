@@ -211,6 +211,8 @@ fn settings_json(settings: &StoredSettings) -> JsonObject {
         .optional("list_change", settings.list_change.as_ref().map(change_json))
         .optional("max_ttl_change", settings.max_ttl_change.as_ref().map(change_json))
         .field("differences", settings.differences.as_slice())
+        .unless_default("cluster_id", settings.cluster_id.clone())
+        .unless_default("on_data_loss", settings.on_data_loss.clone())
 }
 
 fn route_json(route: &Route) -> JsonObject {
@@ -251,6 +253,8 @@ mod tests {
     fn settings_json_is_stable() {
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let settings = StoredSettings {
+            cluster_id: String::new(),
+            on_data_loss: String::new(),
             nodes: vec!["a".into()],
             pinned_nodes: vec!["b".into()],
             max_ttl: seconds(3),

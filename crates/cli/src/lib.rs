@@ -29,6 +29,7 @@ use crate::output::WriteOutcome;
 pub mod acquire;
 mod calendar;
 mod confirm_primary_stopped;
+mod data_loss_policy;
 pub mod duration_flag;
 pub mod format;
 pub mod get;

@@ -11,6 +11,7 @@ use redlock_proto::{
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, wall_clock};
 use crate::confirm_primary_stopped::{self, ConfirmStoppedArgs};
+use crate::data_loss_policy::{self, OnDataLossArgs};
 use crate::format::duration::{format_proto_duration, from_proto};
 use crate::format::health::{state_name, word};
 use crate::format::settings;
@@ -23,6 +24,9 @@ use crate::settings::{SetNodesArgs, set_nodes};
 pub struct NodesArgs {
     #[command(subcommand)]
     action: Option<NodesSubcommand>,
+    /// Exit with 69 if a node group has no quorum
+    #[arg(long)]
+    require_quorum: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -33,6 +37,8 @@ enum NodesSubcommand {
     Set(SetNodesArgs),
     /// Confirm that a node's old server is stopped after a failover
     ConfirmStopped(ConfirmStoppedArgs),
+    /// Choose whether locking waits or resumes after a data loss
+    OnDataLoss(OnDataLossArgs),
 }
 
 /// Prints the state of each Redis server that the proxy uses to store locks or issue fencing
@@ -43,21 +49,32 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
         Some(NodesSubcommand::ConfirmStopped(args)) => {
             return confirm_primary_stopped::run(args).await;
         }
+        Some(NodesSubcommand::OnDataLoss(args)) => return data_loss_policy::run(args).await,
         None => {}
     }
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let response =
         OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
+    let has_quorum = response.voting >= response.quorum
+        && response.groups.iter().all(|group| group.voting >= group.quorum);
+    let code =
+        if args.require_quorum && !has_quorum { ExitCode::UNAVAILABLE } else { ExitCode::DONE };
     if args.client.output == OutputFormat::Json {
         let with_settings = |node: &NodeStatus| {
             let group = response.groups.iter().find(|group| group.name == node.group);
             let settings = group.and_then(|group| group.settings.as_ref()).map(settings_json);
-            node_json(node).optional("settings", settings).into()
+            node_json(node)
+                .optional("settings", settings)
+                .unless_default("rejected_config", response.rejected_config.clone())
+                .into()
         };
         let written = output::objects(response.nodes.iter().map(with_settings));
-        return written.map(|_| ExitCode::DONE).map_err(CliError::output);
+        return written.map(|_| code).map_err(CliError::output);
     }
-    output::lines(&nodes_text(&response)).map(|_| ExitCode::DONE).map_err(CliError::output)
+    let lines = Vec::from_iter(
+        [nodes_text(&response)].into_iter().chain(settings::rejected_config(&response)),
+    );
+    output::lines(&lines.join("\n")).map(|_| code).map_err(CliError::output)
 }
 
 const TABLE: Table = Table::wrapping(&[
@@ -158,6 +175,7 @@ fn node_json(node: &NodeStatus) -> JsonObject {
     json.unless_default("primary", node.primary.clone())
         .unless_default("name", node.name.clone())
         .unless_default("standby", node.standby)
+        .unless_default("recovering", node.recovering)
 }
 
 /// Converts the settings that are in effect in a node group to JSON.
@@ -169,6 +187,8 @@ fn settings_json(settings: &StoredSettings) -> JsonObject {
         .field("target_nodes", change.map(|_| settings.pinned_nodes.as_slice()))
         .field("change_ends_in_ms", change.and_then(|change| change.ends_in).map(millis))
         .field("differences", settings.differences.as_slice())
+        .unless_default("cluster_id", settings.cluster_id.clone())
+        .unless_default("on_data_loss", settings.on_data_loss.clone())
 }
 
 /// Returns how far the node's clock is ahead of the proxy's clock, in milliseconds. The value is
@@ -230,6 +250,7 @@ mod tests {
             primary: "p".into(),
             name: "m".into(),
             standby: true,
+            recovering: false,
         };
         assert_json(
             node_json(&node),

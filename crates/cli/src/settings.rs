@@ -93,6 +93,7 @@ pub(crate) async fn set_nodes(
     let request = SetNodesRequest {
         nodes,
         group: group.clone(),
+        on_data_loss: String::new(),
         dry_run: change.dry_run,
         reason: change.reason.clone(),
     };

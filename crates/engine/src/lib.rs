@@ -56,8 +56,6 @@
 #[macro_use]
 pub mod mutants;
 
-#[doc(hidden)]
-pub mod address_change;
 pub mod attempt_backlog;
 pub mod backoff;
 pub mod clock_step;
@@ -80,6 +78,8 @@ pub mod membership;
 pub mod membership_record;
 pub mod migration;
 pub mod multi_key;
+#[doc(hidden)]
+pub mod node_identity;
 pub mod node_incarnation;
 mod operator_overrides;
 pub mod permissions;

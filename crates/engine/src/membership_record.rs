@@ -82,6 +82,11 @@ impl IncarnationId {
         Self { micros: now_us.max(seen.micros.saturating_add(1)), random }
     }
 
+    /// Returns the time at which the ID was created, in Unix milliseconds.
+    pub(crate) fn unix_ms(self) -> u64 {
+        self.micros / 1_000
+    }
+
     /// Parses the `Display` form. Returns `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         if text == "0" {

@@ -223,7 +223,9 @@ impl fmt::Display for NodeErrorKind {
             }
             Self::MailboxFull => write!(f, "the proxy's request queue for this node is full"),
             Self::ServerError(what) => write!(f, "error from the server: {what}"),
-            Self::NotAwaited => write!(f, "no answer before the attempt ended"),
+            Self::NotAwaited => {
+                write!(f, "not awaited: the attempt ended before this node replied")
+            }
         }
     }
 }

@@ -3348,6 +3348,9 @@ pub struct ListNodesResponse {
     /// Whether the proxy was built without optimization, which makes benchmarks of it meaningless.
     #[prost(bool, tag = "8")]
     pub unoptimized_build: bool,
+    /// Reason why the proxy has rejected its changed configuration or password file. Empty if it has not.
+    #[prost(string, tag = "9")]
+    pub rejected_config: ::prost::alloc::string::String,
 }
 /// Status of one Redis server.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3414,6 +3417,9 @@ pub struct NodeStatus {
     /// Whether the node is configured but not in the node list. `state` is then NODE_STATE_UNFIT.
     #[prost(bool, tag = "19")]
     pub standby: bool,
+    /// Whether the node is recovering without a quarantine. `state` is then NODE_STATE_QUARANTINED.
+    #[prost(bool, tag = "20")]
+    pub recovering: bool,
 }
 /// Request for a summary of the held locks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3582,6 +3588,9 @@ pub struct SetNodesRequest {
     /// Reason for the change, recorded in the audit log: at most 256 bytes.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// Data loss policy to store, `wait` or `resume`, in place of a new list. `nodes` must then be empty.
+    #[prost(string, tag = "5")]
+    pub on_data_loss: ::prost::alloc::string::String,
 }
 /// The steps from the stored node list to the requested one.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3651,6 +3660,12 @@ pub struct StoredSettings {
     /// Human-readable differences from this proxy's configuration, each with its remedy.
     #[prost(string, repeated, tag = "8")]
     pub differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Cluster ID of the group, as 16 hex digits. Empty until all its nodes have voted at once.
+    #[prost(string, tag = "9")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// Data loss policy in effect: `wait` or `resume`.
+    #[prost(string, tag = "10")]
+    pub on_data_loss: ::prost::alloc::string::String,
 }
 /// State of a change to a stored setting.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
+use redlockd_cluster::node::identity::ConnectedServer;
 use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, LockEvent};
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
@@ -12,6 +13,7 @@ use redlockd_cluster::node::{
 };
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::{FencingCounterKind, listed_key_prefixes};
+use redlockd_engine::node_identity::{IdentityReading, IdentityUpdate};
 use redlockd_engine::preflight::{MembershipStatus, ServerProperties};
 use redlockd_engine::reply::Reply;
 use tokio::sync::Semaphore;
@@ -37,6 +39,13 @@ pub(super) struct ObservedServerState {
     pub replies: BatchReplies,
     /// The server's `repl-backlog-ttl`, or `None` if it is not reported.
     pub backlog_ttl: Option<Duration>,
+    /// The identity of a lock node, or `None` if it could not be read.
+    pub identity: Option<IdentityReading>,
+    /// Whether `maxmemory` is set, or is not reported.
+    pub has_memory_limit: bool,
+    pub reports_evictions: bool,
+    /// Whether `min-replicas-to-write` is in effect.
+    pub requires_replicas: bool,
 }
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
@@ -45,13 +54,14 @@ pub(super) struct ObservedServerState {
 /// `placement`.
 pub(super) async fn inspect_server(
     node: &RedisNode,
+    label: &str,
     config: &Config,
     votes: bool,
     placement: &mut Option<DiscoveredPrimary>,
 ) -> Result<Inspection, String> {
     let (connection, (mut server, observed)) = within_timeout(async {
         let connection = node.connect().await?;
-        let inspection = inspect_connection(&*connection, config, votes).await;
+        let inspection = inspect_connection(&*connection, label, config, votes).await;
         *placement = connection.placement().cloned();
         match placement.as_ref().and_then(|placement| placement.problem) {
             Some(problem) => Err(ConnectionError::Closed(problem.to_string().into())),
@@ -90,6 +100,7 @@ async fn within_timeout<T>(
 
 async fn inspect_connection(
     connection: &dyn Connection,
+    label: &str,
     config: &Config,
     votes: bool,
 ) -> Result<Inspection, ConnectionError> {
@@ -114,10 +125,19 @@ async fn inspect_connection(
         if refused.is_empty() {
             refused = check_other_prefixes(connection, config, &replies.record).await;
         }
+        let server = ConnectedServer::new(connection, label, &probe.run_id);
+        let identity = match votes {
+            true => server.exchange(connection, &IdentityUpdate::default()).await.ok(),
+            false => None,
+        };
         observed = Some(ObservedServerState {
             info: probe.clone(),
             replies,
             backlog_ttl: connection.backlog_ttl(),
+            identity: identity.map(|(reading, _)| reading),
+            has_memory_limit: connection.info_field("maxmemory") != Some("0"),
+            reports_evictions: connection.info_field("evicted_keys").is_some(),
+            requires_replicas: connection.info_field("min_slaves_good_slaves").is_some(),
         });
     }
     let ServerInfo { run_id, version, role, cluster, settings, replication, .. } = probe;

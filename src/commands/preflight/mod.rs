@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use redlockd_cli::format::text_width::pad;
@@ -16,21 +15,24 @@ use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
 use redlockd_cluster::tls::TlsError;
-use redlockd_engine::clock_step::ClockSample;
-use redlockd_engine::membership::{ClusterConfig, MembershipView, VoteStatus, listed_key_prefixes};
+use redlockd_engine::membership::{MembershipView, listed_key_prefixes};
+use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
 use redlockd_engine::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
 };
-use redlockd_engine::quorum::Quorum;
 use serde_json::{Value, json};
 
-use crate::config::stored_settings::differences;
+use crate::config::stored_settings::{differences, policy_difference};
 use crate::config::{Config, ExtraConfig};
 
 mod inspection;
+mod maintenance;
+mod membership;
 mod topology;
 
 use inspection::{INSPECT_TIMEOUT, Inspection, ObservedServerState, inspect_server};
+use maintenance::SINGLE_NODE;
+use membership::StoredMembership;
 use topology::InspectedNode;
 
 /// The result of the preflight checks on all configured servers.
@@ -50,6 +52,10 @@ pub struct Report {
     prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
     /// The location of the current primary of each Redis Cluster or Sentinel node, by node name.
     placements: BTreeMap<Arc<str>, DiscoveredPrimary>,
+    /// The cluster ID that each lock node stores, by node address.
+    cluster_ids: BTreeMap<Arc<str>, ClusterId>,
+    /// Whether a group has the `wait` policy, so that its first start needs a bootstrap.
+    needs_bootstrap: bool,
     /// The problems found. Empty if all checks passed.
     pub findings: Vec<PreflightFinding>,
 }
@@ -70,11 +76,11 @@ impl Report {
     /// Runs the preflight checks on all configured Redis servers. Fails only if the TLS files
     /// cannot be loaded.
     pub async fn of(config: &Config) -> Result<Self, TlsError> {
-        Self::with_extra(config, ExtraConfig::default()).await
+        Self::with_extra(config, &ExtraConfig::default()).await
     }
 
     /// Runs the checks like [`Self::of`], with the additional settings in `extra`.
-    pub(super) async fn with_extra(config: &Config, extra: ExtraConfig) -> Result<Self, TlsError> {
+    pub(super) async fn with_extra(config: &Config, extra: &ExtraConfig) -> Result<Self, TlsError> {
         let mut all = Self {
             servers: Vec::new(),
             has_spare_servers: true,
@@ -82,6 +88,8 @@ impl Report {
             standby: Vec::new(),
             prefixes: BTreeMap::new(),
             placements: BTreeMap::new(),
+            needs_bootstrap: false,
+            cluster_ids: BTreeMap::new(),
             findings: Vec::new(),
         };
         for group in config.each_group() {
@@ -104,9 +112,10 @@ impl Report {
             let node = RedisNode::new(address, tls.clone(), INSPECT_TIMEOUT, votes)
                 .with_small_buffer()
                 .ignoring_eviction();
-            let (address, mut placement) = (Arc::from(address.label()), None);
+            let (address, mut placement) = (Arc::<str>::from(address.label()), None);
             async move {
-                let inspection = inspect_server(&node, config, votes, &mut placement).await;
+                let inspection =
+                    inspect_server(&node, &address, config, votes, &mut placement).await;
                 ((address, votes, inspection.map_err(Arc::from)), placement)
             }
         };
@@ -124,23 +133,24 @@ impl Report {
         Ok(servers)
     }
 
-    async fn add_group(&mut self, config: &Config, extra: ExtraConfig) -> Result<(), TlsError> {
+    async fn add_group(&mut self, config: &Config, extra: &ExtraConfig) -> Result<(), TlsError> {
         let inspected = self.inspect_group(config).await?;
-        let (markers, members) = marker_states(
-            &config.cluster(),
-            config.nodes.quorum,
-            inspected.iter().map(|(.., inspected)| inspected.as_ref().ok()),
-        );
+        let recovery = extra.of(config);
+        let observed = inspected.iter().filter(|(_, votes, _)| *votes);
+        let observed =
+            Vec::from_iter(observed.map(|(.., result)| result.as_ref().ok()?.1.as_ref()));
+        let stored = StoredMembership::of(config, recovery, &observed);
+        let (markers, members) = (&stored.markers, &stored.view);
         let undetectable: Vec<PreflightFinding> =
             inspected.iter().filter_map(undetectable_failover).collect();
-        let servers =
-            inspected.into_iter().enumerate().map(|(index, (address, votes, inspected))| {
-                let server = inspected.map(|(server, _)| ServerProperties {
+        let servers = inspected.iter().enumerate().map(|(index, (address, votes, inspected))| {
+            let server =
+                inspected.as_ref().map_err(Arc::clone).map(|(server, _)| ServerProperties {
                     marker: markers.get(index).cloned().unwrap_or_default(),
-                    ..server
+                    ..server.clone()
                 });
-                ServerProbe { address, votes, server }
-            });
+            ServerProbe { address: address.clone(), votes: *votes, server }
+        });
         let servers: Vec<ServerProbe> = servers.collect();
         let mut findings =
             [preflight::findings(&servers, config.nodes.timeout), undetectable].concat();
@@ -148,11 +158,40 @@ impl Report {
         let nodes = config.nodes.addresses.iter().zip(&servers).map(|(address, probe)| {
             InspectedNode { address, probe, placement: self.placements.get(&probe.address) }
         });
-        topology::adapt_findings(&mut findings, &nodes.collect::<Vec<_>>(), extra.failover_margin);
-        self.add_stored_settings(config, &members, &mut findings);
-        self.stored.extend(single_node_note(config, extra, &members));
+        topology::adapt_findings(
+            &mut findings,
+            &nodes.collect::<Vec<_>>(),
+            recovery.failover_margin,
+        );
+        stored.adapt_findings(&mut findings, &servers);
+        // A replica is the only spare that a single node has.
+        let is_single = members.quorum().listed() == 1;
+        findings.retain(|finding| finding.name != "replicas" || !is_single);
+        let is_only_protection = is_single && members.data_loss_policy() == DataLossPolicy::Wait;
+        for (ServerProbe { address, .. }, server) in servers.iter().zip(observed) {
+            let Some(server) = server else { continue };
+            findings.retain_mut(|it| {
+                it.name != "eviction"
+                    || it.node != *address
+                    || maintenance::adapt_eviction(it, server)
+            });
+            findings.extend(maintenance::min_replicas_finding(
+                address,
+                server,
+                self.placements.get(address),
+                is_only_protection,
+            ));
+            let id = server.identity.as_ref().and_then(|reading| reading.identity.cluster);
+            self.cluster_ids.extend(id.map(|id| (address.clone(), id)));
+        }
+        findings.extend(maintenance::empty_prefix_finding(config, members));
+        self.add_stored_settings(config, members, &mut findings);
+        if servers.iter().any(|server| server.server.is_ok()) {
+            self.stored.push(maintenance::outage_note(config, recovery, members));
+        }
         let standby = (0..markers.len()).filter(|node| members.is_standby(*node));
         self.standby.extend(standby.map(|node| servers[node].address.clone()));
+        self.needs_bootstrap |= recovery.on_data_loss == DataLossPolicy::Wait;
         self.has_spare_servers &= preflight::works_without_unusable_servers(&servers);
         self.servers.extend(servers);
         self.findings.extend(findings);
@@ -179,8 +218,15 @@ impl Report {
             let (nodes, max_ttl) =
                 (settings.nodes.join(","), humantime::format_duration(settings.max_ttl));
             add_line(format!("node list in effect: {nodes}; max_ttl in effect: {max_ttl}"));
-            let differences =
-                differences(&settings, &config.group).into_iter().filter(|_| !is_foreign);
+            let id = members.cluster_id().map_or("none yet".to_owned(), |id| id.to_string());
+            add_line(format!(
+                "cluster ID: {id}; on_data_loss in effect: {}",
+                members.data_loss_policy().as_str()
+            ));
+            let differences = differences(&settings, &config.group)
+                .into_iter()
+                .chain(policy_difference(members, &config.group))
+                .filter(|_| !is_foreign);
             findings.extend(differences.map(|(value, advice)| PreflightFinding {
                 name: "settings",
                 severity: FindingSeverity::Warning,
@@ -219,6 +265,9 @@ impl Report {
                     );
                     if let Some(placement) = self.placements.get(&facts.address) {
                         json["primary"] = json!(*placement.primary);
+                    }
+                    if let Some(id) = self.cluster_ids.get(&facts.address).filter(|_| facts.votes) {
+                        json["cluster_id"] = json!(id.to_string());
                     }
                     json
                 });
@@ -286,7 +335,7 @@ impl Report {
             1 => "1 finding".to_owned(),
             count => format!("{count} findings"),
         };
-        if preflight::has_no_records(&self.servers) {
+        if preflight::has_no_records(&self.servers) && self.needs_bootstrap {
             text.push_str(
                 "; no node holds redlockd's cluster membership data, so the cluster is new or has lost all its \
                  data. If it is new, run `redlockd bootstrap`",
@@ -300,13 +349,13 @@ impl Report {
 ///
 /// Problems listed in `allow_unsafe` are tolerated. Every problem is logged as a warning.
 pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    must_be_safe_to_serve(config, ExtraConfig::default()).await
+    must_be_safe_to_serve(config, &ExtraConfig::default()).await
 }
 
 /// Runs the checks of [`must_be_safe`], with the additional settings in `extra`.
 pub(super) async fn must_be_safe_to_serve(
     config: &Config,
-    extra: ExtraConfig,
+    extra: &ExtraConfig,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Report { findings, has_spare_servers, .. } = Report::with_extra(config, extra).await?;
     Ok(refuse_unsafe(config, &findings, has_spare_servers)?)
@@ -316,41 +365,11 @@ pub(super) async fn must_be_safe_to_serve(
 /// configured server to be reachable. Returns informational notes to print.
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &Config,
-    extra: ExtraConfig,
+    extra: &ExtraConfig,
 ) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
     let Report { findings, stored, .. } = Report::with_extra(config, extra).await?;
     refuse_unsafe(config, &findings, false)?;
     Ok(stored.into_iter().filter(|line| line.starts_with(SINGLE_NODE)).collect())
-}
-
-/// The label that starts the report's note about a group with only one node.
-const SINGLE_NODE: &str = "single-node";
-
-/// Returns a note about the downtime of a single-node group, or `None` for other groups.
-///
-/// The note states how long locking stops after a restart or failover. It is not a finding, because
-/// `redlockd check` must succeed for a correct single-node setup.
-fn single_node_note(
-    config: &Config,
-    extra: ExtraConfig,
-    members: &MembershipView,
-) -> Option<String> {
-    let [node] = &config.nodes.addresses[..] else { return None };
-    let configured = config.limits.ttl.longest.as_duration();
-    let max_ttl = members.stored_settings().map_or(configured, |settings| settings.max_ttl);
-    let after_failover = humantime::format_duration(max_ttl + extra.failover_margin);
-    let outage = match node.topology() {
-        Some(_) => format!("{after_failover} after a restart or failover"),
-        None => format!(
-            "{} after a restart, and for {after_failover} after a failover",
-            humantime::format_duration(max_ttl)
-        ),
-    };
-    Some(format!(
-        "{SINGLE_NODE} {}: locking stops for {outage}. To shorten that, lower the maximum TTL with \
-         `redlockd limits set`",
-        node.label()
-    ))
 }
 
 /// Returns a finding if the proxy might not detect a failover of this Redis server.
@@ -394,8 +413,11 @@ fn refuse_unsafe(
         findings.iter().filter(is_unsafe).map(|finding| finding.name).collect();
     names.sort_unstable();
     names.dedup();
-    let effects: Option<Vec<&str>> =
-        names.iter().map(|name| preflight::override_effect(name, has_spare_servers)).collect();
+    // Allowing evictions also turns their detection off, so the error does not suggest it.
+    let effect = |name: &&str| {
+        preflight::override_effect(name, has_spare_servers).filter(|_| *name != "eviction")
+    };
+    let effects: Option<Vec<&str>> = names.iter().map(effect).collect();
     let alternative = effects.map_or(String::new(), |mut effects| {
         effects.dedup();
         format!(
@@ -408,46 +430,6 @@ fn refuse_unsafe(
         "{}\nrefusing to start because locks would not be safe; fix these findings{alternative}",
         refused.join("\n")
     ))
-}
-
-/// Returns each inspected node's membership status, as a running proxy would determine it.
-///
-/// Also returns the membership view from which the statuses were derived.
-fn marker_states<'a>(
-    cluster: &ClusterConfig,
-    quorum: Quorum,
-    inspected: impl Iterator<Item = Option<&'a Inspection>>,
-) -> (Vec<MembershipStatus>, MembershipView) {
-    // Judge the replies as if the wait for unreachable nodes were over.
-    let (mut members, now) =
-        (MembershipView::new(cluster.clone(), quorum, 0), Duration::from_secs(60));
-    let observed: Vec<_> =
-        inspected.take(quorum.nodes()).map(|inspected| inspected?.1.as_ref()).collect();
-    for (node, ObservedServerState { info: probe, replies, .. }) in
-        observed.iter().enumerate().filter_map(|(node, observed)| Some((node, (*observed)?)))
-    {
-        members.on_connected(node, probe.run_id.clone(), probe.replication.clone(), Duration::ZERO);
-        let sample = ClockSample { sent: now, received: now, node_us: replies.time.micros };
-        members.on_batch(node, &replies.record, &replies.block, sample);
-    }
-    members.review();
-    let state = |(node, observed): (usize, &Option<&ObservedServerState>)| match members
-        .vote_status(node, now)
-    {
-        // The `settings` finding covers standby nodes.
-        _ if members.is_standby(node) => MembershipStatus::Member,
-        _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
-            MembershipStatus::None
-        }
-        VoteStatus::Foreign(why) => MembershipStatus::Foreign(why.to_string()),
-        VoteStatus::Votes
-        | VoteStatus::Unread
-        | VoteStatus::Raising
-        | VoteStatus::Listing
-        | VoteStatus::Elsewhere => MembershipStatus::Member,
-        status => MembershipStatus::Joining(status.to_string()),
-    };
-    (observed.iter().enumerate().map(state).collect(), members)
 }
 
 fn role(facts: &ServerProbe) -> &'static str {

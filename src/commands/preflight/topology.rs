@@ -82,6 +82,15 @@ fn adapt(
         ("unreachable", _, Some(problem)) => {
             (finding.name, finding.severity, finding.advice) = explain(problem, node, all, scheme);
         }
+        ("unreachable", Some(_), _)
+            if finding.value.starts_with("primary ") && !finding.value.contains("auth:") =>
+        {
+            finding.advice =
+                "The cluster or the Sentinels announced this address: make it reachable \
+                 from the proxy, or correct their announce settings. With TLS, they announce the \
+                 TLS port only with tls-cluster yes or tls-replication yes"
+                    .to_owned();
+        }
         ("unreachable", Some(Topology::Sentinel { .. }), _)
             if finding.value.starts_with(DiscoveredPrimary::NO_SENTINEL_MAJORITY) =>
         {
@@ -118,7 +127,15 @@ fn explain(
             let slots = node.placement.map_or(&[][..], |placement| &placement.one_slot_per_primary);
             // A start would store these slots on a new cluster, which could then not choose others.
             let severity = if has_quorum && !is_new { warning } else { unsafe_ };
-            ("same-shard", severity, same_shard_advice(is_new.then_some(slots)))
+            (
+                "same-shard",
+                severity,
+                if is_new {
+                    new_slots_advice(slots)
+                } else {
+                    added_slot_advice(slots.len() > distinct.len(), slots)
+                },
+            )
         }
         HashSlotProblem::Migrating => (
             "migrating",
@@ -139,27 +156,34 @@ fn explain(
     }
 }
 
-/// Returns the advice for two lock nodes that share one Redis Cluster primary.
-///
-/// `slots` lists alternative hash slots, one per primary. It is `None` if the lock nodes are
-/// already in use. Changing slots is then unsafe, because the old and new slots could grant the
-/// same lock at once.
-fn same_shard_advice(slots: Option<&[u16]>) -> String {
+/// Returns the advice for a new cluster whose slots share a primary. `slots` has the highest slot of
+/// each primary, which a rebalance moves last.
+fn new_slots_advice(slots: &[u16]) -> String {
     match slots {
-        None => "Move the hash slot to a primary that hosts no other configured slot. Otherwise \
-             one more failure stops locking. Do not change ?slots= in the URL"
-            .to_owned(),
-        Some([first, second, third, ..]) => {
+        [first, second, third, ..] => {
             format!(
                 "End the URL with ?slots={first},{second},{third}, which are on three primaries"
             )
         }
-        Some(_) => {
-            "Each of the three Redis nodes needs its own shard. Add shards, or end the URL with \
-             ?slots=5000 to use a single node"
-                .to_owned()
-        }
+        _ => "Each of the three Redis nodes needs its own shard. Add shards, or end the URL with \
+              ?slots=16383 to use a single node"
+            .to_owned(),
     }
+}
+
+/// Returns the advice for slots in use that share a primary. Replacing them in the URL would start a
+/// second lock service.
+fn added_slot_advice(has_free_primary: bool, slots: &[u16]) -> String {
+    let slots = Vec::from_iter(slots.iter().map(u16::to_string)).join(", ");
+    let remedy = match has_free_primary {
+        true => format!(
+            "Move the hash slot to a primary that hosts no other configured slot. Or add a slot of \
+             that primary (one of {slots}) to ?slots= on every proxy, and swap the two with \
+             `redlockd nodes set`"
+        ),
+        false => "Add a shard, and move the hash slot to it".to_owned(),
+    };
+    format!("{remedy}. Otherwise one more failure stops locking. Keep every slot in use in ?slots=")
 }
 
 /// Returns a finding if one machine runs the Redis primaries of enough nodes to form a quorum.
@@ -213,7 +237,8 @@ fn settings_findings(
                 "every scan for locks must visit the primary's {} keys",
                 placement.keys_per_scan
             ),
-            "Expect a slow recovery and a slow `redlockd list`, or use Redis or Valkey 8+".into(),
+            "Grant +cluster|getkeysinslot, or expect a slow recovery and a slow `redlockd list`"
+                .into(),
         );
     }
     if placement.unlisted_sentinels > 0 {

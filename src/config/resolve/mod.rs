@@ -8,6 +8,7 @@ use std::time::Duration;
 use redlock_types::text;
 use redlockd_engine::lease::{Ttl, TtlBounds};
 use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
+use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
 use redlockd_engine::preflight::UNSAFE_FINDINGS;
 use redlockd_engine::validity::ceil_millis;
 
@@ -16,8 +17,8 @@ use super::layers::{ConfigError, Layers, Origin, RawConfigValue};
 use super::log_filter;
 use super::trace_export::{ENDPOINT, RATIO, check_endpoint, ratio};
 use super::{
-    AccessRules, AuditRules, Config, ExtraConfig, FrontEndConfig, Limits, Log, LogFormat,
-    ServerTlsFiles, Tracing, WaitQueueLimits,
+    AccessRules, AuditRules, Config, ExtraConfig, FrontEndConfig, GroupRecovery, Limits, Log,
+    LogFormat, ServerTlsFiles, Tracing, WaitQueueLimits,
 };
 
 mod servers;
@@ -36,6 +37,10 @@ impl Layers {
     /// If a value is invalid, this returns the defaults. [`Self::resolve`] reports the error.
     pub(crate) fn extra(&self) -> ExtraConfig {
         ConfigValidator { layers: self, errors: Vec::new() }.extra().unwrap_or_default()
+    }
+
+    fn recovery(&self) -> Option<GroupRecovery> {
+        ConfigValidator { layers: self, errors: Vec::new() }.recovery()
     }
 
     /// Returns a warning if `limits.max_hold` uses the unit `M`, which means months, not minutes.
@@ -216,19 +221,48 @@ impl ConfigValidator<'_> {
         }
     }
 
-    fn extra(&mut self) -> Option<ExtraConfig> {
-        let mut duration = |path: &str, longest: Duration, expected: &str| {
-            let duration = humantime::parse_duration(&self.text(path))
-                .ok()
-                .filter(|duration| *duration <= longest);
-            duration.or_else(|| {
-                self.invalid(path, &format!("the value must be a duration such as {expected}"))
-            })
+    fn duration_up_to(
+        &mut self,
+        path: &str,
+        longest: Duration,
+        expected: &str,
+    ) -> Option<Duration> {
+        let duration = humantime::parse_duration(&self.text(path))
+            .ok()
+            .filter(|duration| *duration <= longest);
+        duration.or_else(|| {
+            self.invalid(path, &format!("the value must be a duration such as {expected}"))
+        })
+    }
+
+    pub(super) fn recovery(&mut self) -> Option<GroupRecovery> {
+        let margin = self.duration_up_to(
+            "nodes.failover_margin",
+            Duration::from_secs(3_600),
+            "30s, from 0s to 1h",
+        );
+        let policy = DataLossPolicy::parse(self.text("nodes.on_data_loss").trim())
+            .or_else(|| self.invalid("nodes.on_data_loss", "the value must be `wait` or `resume`"));
+        let cluster_id = match self.text("nodes.cluster_id").trim() {
+            "" => None,
+            text => Some(ClusterId::parse(text).or_else(|| {
+                self.invalid(
+                    "nodes.cluster_id",
+                    "the value must be the 16 hex digits that `redlockd nodes` shows",
+                )
+            })?),
         };
-        let max_hold = duration("limits.max_hold", MAX_HOLD_LIMIT, "25h or 35d, from 0s to 400d");
-        let failover_margin =
-            duration("nodes.failover_margin", Duration::from_secs(3_600), "30s, from 0s to 1h");
-        Some(ExtraConfig { max_hold: max_hold?, failover_margin: failover_margin? })
+        Some(GroupRecovery { cluster_id, on_data_loss: policy?, failover_margin: margin? })
+    }
+
+    fn extra(&mut self) -> Option<ExtraConfig> {
+        let max_hold =
+            self.duration_up_to("limits.max_hold", MAX_HOLD_LIMIT, "25h or 35d, from 0s to 400d");
+        let default_group = ("".into(), self.recovery()?);
+        let groups = self.layers.groups.iter().filter_map(|(name, group)| {
+            Some((name.clone(), self.layers.for_group(group).recovery()?))
+        });
+        Some(ExtraConfig { max_hold: max_hold?, groups: groups.chain([default_group]).collect() })
     }
 
     fn limits(&mut self) -> Option<Limits> {

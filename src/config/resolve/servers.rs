@@ -113,7 +113,9 @@ impl ConfigValidator<'_> {
         let mut topologies =
             groups.flat_map(|nodes| &nodes.addresses).filter_map(RedisAddress::topology);
         let has_sentinel = topologies.any(|topology| matches!(topology, Topology::Sentinel { .. }));
-        if has_sentinel && self.layers.extra().failover_margin < MIN_SENTINEL_MARGIN {
+        if has_sentinel
+            && self.layers.recovery().is_some_and(|it| it.failover_margin < MIN_SENTINEL_MARGIN)
+        {
             self.invalid::<()>(
                 "nodes.failover_margin",
                 &format!(

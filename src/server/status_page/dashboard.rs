@@ -173,6 +173,9 @@ fn servers(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
                 .for_each(|node| body.tag("tr", &[], |row| server(row, node)))
         });
     });
+    if let Some(warning) = settings::rejected_config(nodes) {
+        page.tag("p", &[("class", &"fair-text")], |paragraph| text_with_code(paragraph, &warning));
+    }
     for group in &nodes.groups {
         let label =
             if nodes.groups.len() > 1 { format!("Group {}: ", group.name) } else { String::new() };

@@ -118,7 +118,11 @@ fn urgency(node: &NodeStatus) -> u8 {
 /// Returns the word that all text output uses for the state of a server.
 #[doc(hidden)]
 pub fn state_name(node: &NodeStatus) -> &'static str {
-    if node.standby { "standby" } else { word(node.state()) }
+    match node.state() {
+        _ if node.standby => "standby",
+        _ if node.recovering => "recovering",
+        state => word(state),
+    }
 }
 
 /// Returns the lowercase name of a node state, as used in JSON output.
@@ -139,7 +143,7 @@ pub fn word(state: NodeState) -> &'static str {
 /// The state name is not repeated if the reason starts with it.
 fn wrong(node: &NodeStatus) -> String {
     let (word, role) = (
-        word(node.state()),
+        state_name(node),
         if node.role() == NodeRole::Fence { "The fencing counter " } else { "" },
     );
     let reason = node
@@ -183,9 +187,10 @@ fn step(node: &NodeStatus) -> String {
                 node.node,
                 format_duration(left)
             ),
-            None => {
+            None if node.recovering => {
                 format!("Wait for node {} to recover. It will vote again automatically.", node.node)
             }
+            None => format!("Run `redlockd nodes` to see what node {} is waiting for.", node.node),
         },
     }
 }

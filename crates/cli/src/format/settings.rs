@@ -1,7 +1,7 @@
 //! Describes the cluster settings stored on a node group's Redis nodes: the node list and
 //! `max_ttl`.
 
-use redlock_proto::{PendingChange, StoredSettings};
+use redlock_proto::{ListNodesResponse, PendingChange, StoredSettings};
 
 use super::duration::{format_proto_duration, from_proto};
 
@@ -57,5 +57,17 @@ fn progress(change: &PendingChange) -> String {
 /// Returns one line for each stored setting, and one for each difference from the configuration.
 pub fn lines(settings: &StoredSettings) -> Vec<String> {
     let warnings = settings.differences.iter().map(|difference| format!("warning: {difference}"));
-    [node_list(settings), max_ttl(settings)].into_iter().chain(warnings).collect()
+    // Older proxies report neither value.
+    let identity =
+        [("on_data_loss in effect", &settings.on_data_loss), ("cluster ID", &settings.cluster_id)];
+    let identity = identity.into_iter().filter(|(_, value)| !value.is_empty());
+    let identity = identity.map(|(label, value)| format!("{label}: {value}"));
+    [node_list(settings), max_ttl(settings)].into_iter().chain(identity).chain(warnings).collect()
+}
+
+/// Returns a warning if the proxy has rejected its changed configuration.
+#[doc(hidden)]
+pub fn rejected_config(nodes: &ListNodesResponse) -> Option<String> {
+    let why = &nodes.rejected_config;
+    (!why.is_empty()).then(|| format!("warning: this proxy has rejected its changed file: {why}"))
 }

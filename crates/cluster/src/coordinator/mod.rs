@@ -415,6 +415,13 @@ impl Coordinator {
                 None => String::new(),
             };
             reasons.push(format!("{voting} nodes can vote, {needed} are needed{waits}"));
+            reasons.extend(self.links.iter().filter(|link| link.is_up()).find_map(|link| {
+                Some(format!(
+                    "{} rejects writes: {}",
+                    link.address(),
+                    explain_refusal(&link.status().refuses?)
+                ))
+            }));
         }
         if let FencingCounter::Designated(fence) = &self.counter
             && !fence.link().can_serve()
@@ -424,6 +431,9 @@ impl Coordinator {
                 if fence.link().is_up() { "rejects writes" } else { "is unreachable" },
             );
             reasons.push(format!("the fencing counter at {address} {what}"));
+        }
+        if let FencingCounter::Designated(fence) = &self.counter {
+            reasons.extend(fence.conflict());
         }
         if self.shutdown_announced.load(Ordering::Relaxed) || self.draining.is_cancelled() {
             reasons.push("shutting down".to_owned());
@@ -442,6 +452,11 @@ impl Coordinator {
             metrics.up(link.can_serve());
             let vote_status = status.vote_status.filter(|_| link.is_up());
             vote_status.iter().for_each(|status| metrics.no_vote(no_vote_reason(status)));
+            metrics
+                .awaits_old_server(vote_status.as_ref().is_some_and(VoteStatus::awaits_old_server));
+            if link.has_wrong_server() {
+                metrics.no_vote(Some("foreign"));
+            }
             metrics.spare(has_all_addresses && vote_status.is_some_and(|it| it.is_standby()));
         }
         if let (FencingCounter::Designated(fence), Some(metrics)) =
@@ -583,12 +598,27 @@ impl ServerStatusSnapshot {
             (Reachability::Unfit(why), _) => (ServerHealth::Unfit, why.to_string()),
             (Reachability::Up, None | Some(VoteStatus::Votes)) => match &self.status.refuses {
                 None => (ServerHealth::Up, String::new()),
-                Some(why) => (ServerHealth::Unfit, format!("the server rejects writes: {why}")),
+                Some(why) => (
+                    ServerHealth::Unfit,
+                    format!("the server rejects writes: {}", explain_refusal(why)),
+                ),
             },
             (Reachability::Up, Some(status @ VoteStatus::Foreign(_))) => {
                 (ServerHealth::Unfit, status.to_string())
             }
-            (Reachability::Up, Some(status)) => (ServerHealth::Quarantined, status.to_string()),
+            (Reachability::Up, Some(status)) => {
+                let refusal = self.status.refuses.as_deref().map(explain_refusal);
+                let refusal = refusal.map(|why| format!("; the server rejects writes: {why}"));
+                (ServerHealth::Quarantined, format!("{status}{}", refusal.unwrap_or_default()))
+            }
         }
+    }
+}
+
+/// Adds the remedy to a server's error if `min-replicas-to-write` has caused it.
+fn explain_refusal(error: &str) -> String {
+    match error.contains("NOREPLICAS") {
+        true => format!("{error} (start a replica, or set min-replicas-to-write to 0)"),
+        false => error.to_owned(),
     }
 }

@@ -39,6 +39,20 @@ pub(super) fn no_vote_reason(status: &VoteStatus) -> Option<&'static str> {
     }
 }
 
+fn report_lossless_failover(metrics: &NodeMetrics) {
+    metrics.lossless_failover();
+    info!(node = metrics.address(), "the failover has lost no data, so the node keeps its vote");
+}
+
+fn report_resumption(metrics: &NodeMetrics) {
+    metrics.resumed();
+    warn!(
+        node = metrics.address(),
+        "node resumed without a quarantine, because nodes.on_data_loss is `resume`; any lock that \
+         it has lost can be granted again"
+    );
+}
+
 impl LinkObserver for NodeObserver {
     fn on_call(&self, operations: usize, took: Duration) {
         self.metrics.call(operations, took);
@@ -92,6 +106,14 @@ impl LinkObserver for NodeObserver {
         self.metrics.holds_restored(holds);
     }
 
+    fn on_lossless_failover(&self) {
+        report_lossless_failover(&self.metrics);
+    }
+
+    fn on_resumed(&self) {
+        report_resumption(&self.metrics);
+    }
+
     fn on_reach(&self, reach: &Reachability) {
         let node = self.metrics.address();
         match reach {
@@ -131,5 +153,13 @@ impl LinkObserver for RequestMetricsObserver {
 
     fn on_holds_restored(&self, holds: u64) {
         self.0.holds_restored(holds);
+    }
+
+    fn on_lossless_failover(&self) {
+        report_lossless_failover(&self.0);
+    }
+
+    fn on_resumed(&self) {
+        report_resumption(&self.0);
     }
 }

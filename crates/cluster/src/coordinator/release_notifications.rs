@@ -294,13 +294,16 @@ impl MessageHandler for NodeMessageHandler {
     }
 
     fn on_deaf(&self, why: &str) {
-        let node = &**self.coordinator.links[self.node].address();
-        info!(
-            node,
-            why,
-            "cannot subscribe to release notifications from other proxies; waiters may poll more \
+        let link = &self.coordinator.links[self.node];
+        // The link has already logged that the node is down.
+        if link.is_up() {
+            info!(
+                node = &**link.address(),
+                why,
+                "cannot subscribe to release notifications from other proxies; waiters may poll more \
              often"
-        );
+            );
+        }
         for (channel, wanted) in self.coordinator.channels.interests().iter_mut() {
             wanted.covered &= self.coordinator.subscription_count(*channel)
                 >= self.coordinator.needed_subscriptions();

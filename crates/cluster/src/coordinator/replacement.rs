@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::Coordinator;
+use super::{Coordinator, FencingCounter};
 
 /// The state of a coordinator's replacement by a newer one.
 pub(super) struct Replacement {
@@ -60,6 +60,18 @@ impl Coordinator {
         self.waits_end().await;
         if !self.is_replaced() {
             std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns whether the address of `node` leads to a server of another cluster or node.
+    pub(crate) fn has_wrong_server(&self, node: usize) -> bool {
+        self.links[node].has_wrong_server()
+    }
+
+    /// Lets other proxies move to another counter server, because this proxy's file names one too.
+    pub(crate) fn yield_counter(&self) {
+        if let FencingCounter::Designated(counter) = &self.counter {
+            counter.yield_server();
         }
     }
 

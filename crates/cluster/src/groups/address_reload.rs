@@ -6,7 +6,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use redlockd_engine::address_change::{self, AddressChangeError, NamedAddress, RunningNode};
+use redlockd_engine::membership::VoteStatus;
+use redlockd_engine::mutant;
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{ServerHealth, ServerStatusSnapshot};
@@ -57,25 +58,27 @@ impl GroupVersions {
     }
 }
 
-impl NodeGroup {
-    /// Checks that this group may switch from the node addresses `current` to `next`, without
-    /// connecting to them.
-    #[doc(hidden)]
-    pub fn check_addresses(
-        &self,
-        current: Vec<NamedAddress>,
-        next: &[NamedAddress],
-    ) -> Result<(), AddressChangeError> {
-        let running = |(node, server): (NamedAddress, ServerStatusSnapshot)| RunningNode {
-            node,
-            responds: matches!(server.status.reach, Reachability::Up | Reachability::Unfit(_)),
-            votes: server.condition().0 == ServerHealth::Up,
-        };
-        let running: Vec<RunningNode> =
-            current.into_iter().zip(self.nodes()).map(running).collect();
-        address_change::check(self.quorum(), &running, next)
-    }
+/// The reason why a proxy keeps its current node addresses. This type is not offered to users.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AddressChangeError {
+    /// The named node cannot be used at its new address. Also contains the cause.
+    #[error("node {0} does not work with its new URL: {1}")]
+    NodeFails(Arc<str>, String),
+    /// No new address is known to lead to the cluster in use.
+    #[error(
+        "the new URLs reach none of the nodes that are in use, so they could start a second lock \
+         service; another database number counts as another server. Replace one node at a time, \
+         and keep its name in nodes.names. To replace the only node, stop its old server, and then \
+         send SIGHUP to the proxy"
+    )]
+    NoKnownServer,
+    /// The proxy could not grant locks with the new addresses. Contains the reasons.
+    #[error("the proxy could not grant locks with the new node addresses: {}", .0.join("; "))]
+    NotReady(Vec<String>),
+}
 
+impl NodeGroup {
     fn named_nodes(&self) -> impl Iterator<Item = (Arc<str>, ServerStatusSnapshot)> {
         self.node_names().into_iter().zip(self.nodes())
     }
@@ -84,25 +87,45 @@ impl NodeGroup {
         self.coordinators().try_for_each(|coordinator| coordinator.ready())
     }
 
-    /// Checks that switching from `old` to this group would lose no working node, and no quorum.
-    fn check_works_like(&self, old: &Self) -> Result<(), AddressChangeError> {
-        let run_id = |server: &ServerStatusSnapshot| Some(server.status.probe.clone()?.run_id);
-        for (name, before) in old.named_nodes() {
-            let Some((_, server)) = self.named_nodes().find(|(other, _)| *other == name) else {
-                continue;
-            };
-            let why = match (server.condition(), server.address == before.address) {
-                _ if before.condition().0 != ServerHealth::Up => continue,
-                // A server at a new address needs a resync before it votes.
-                ((ServerHealth::Up | ServerHealth::Quarantined, _), false) => continue,
-                ((ServerHealth::Up, _), true) if run_id(&server) == run_id(&before) => continue,
-                // A cluster or Sentinel URL gives its nodes the same addresses on any servers.
-                ((ServerHealth::Up, _), true) => {
-                    "it leads to another server, while the current one still runs".to_owned()
+    /// Returns whether the host of every node refuses connections. Unlike silence, that shows that
+    /// the servers are stopped.
+    fn is_stopped(&self) -> bool {
+        // A stopped server removes its Unix socket.
+        let is_refusal =
+            |why: &str| why.contains("Connection refused") || why.contains("No such file");
+        self.nodes()
+            .iter()
+            .all(|node| matches!(&node.status.reach, Reachability::Down(why) if is_refusal(why)))
+    }
+
+    /// Checks that this group is the same cluster as `old`, and that a switch would lose no working
+    /// node and no quorum.
+    fn check_works_like(&self, old: &Self, is_retry: bool) -> Result<(), AddressChangeError> {
+        for (node, (name, server)) in self.named_nodes().enumerate() {
+            let before = old.named_nodes().find(|(other, _)| *other == name).map(|(_, it)| it);
+            let was_up = before.as_ref().is_some_and(|it| it.condition().0 == ServerHealth::Up);
+            let has_moved = before.map(|it| it.address != server.address);
+            let (health, why) = server.condition();
+            let is_acceptable = match (health, has_moved) {
+                (ServerHealth::Up, _) => true,
+                // A new server needs a recovery before it votes.
+                (ServerHealth::Quarantined, _) => {
+                    server.status.vote_status != Some(VoteStatus::Unread)
                 }
-                ((_, why), _) => why,
+                (_, None) => !self.first().has_wrong_server(node),
+                (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
+                (_, Some(false)) => !was_up && !why.starts_with("auth:"),
             };
-            return Err(AddressChangeError::NodeFails(name, why));
+            if !is_acceptable {
+                return Err(AddressChangeError::NodeFails(name, why));
+            }
+        }
+        let continues =
+            self.membership().zip(old.membership()).is_none_or(|(new, old)| new.continues(old));
+        // A retry could coincide with a restart of the old servers.
+        let replaces_all = !is_retry && old.is_stopped() && self.node_names() == old.node_names();
+        if !continues && !replaces_all && !mutant!("reload-needs-no-known-server") {
+            return Err(AddressChangeError::NoKnownServer);
         }
         match old.ready() {
             Ok(()) => self.ready().map_err(AddressChangeError::NotReady),
@@ -112,21 +135,43 @@ impl NodeGroup {
 }
 
 impl NodeGroupRouter {
+    /// Records why the configuration file was rejected, or `None` if it is in effect.
+    #[doc(hidden)]
+    pub fn set_rejected_config(&self, why: Option<&str>) {
+        self.metrics().config_rejected(why.is_some());
+        *self.rejected_config.lock() = why.map(str::to_owned);
+    }
+
+    /// Returns why the configuration file was rejected, or `None` if it is in effect.
+    #[doc(hidden)]
+    pub fn rejected_config(&self) -> Option<String> {
+        self.rejected_config.lock().clone()
+    }
+
     /// Replaces the group of the same name with `next`, once its connections work. On failure, the
     /// connections of `next` close and nothing changes.
     ///
-    /// `next` must have as many worker threads as that group. Calls must not overlap.
+    /// `next` must have as many worker threads as that group. `is_retry` is whether the same
+    /// configuration was rejected before. Calls must not overlap.
     #[doc(hidden)]
-    pub async fn replace_group(&self, next: NodeGroup) -> Result<(), AddressChangeError> {
+    pub async fn replace_group(
+        &self,
+        next: NodeGroup,
+        is_retry: bool,
+    ) -> Result<(), AddressChangeError> {
         let versions = self.all.iter().find(|versions| versions.group.name == next.name);
         let versions = versions.expect("the group must exist");
         let (old, env) = (versions.current(), self.env().clone());
         next.attach_routing(&self.routing);
         next.coordinators().for_each(|coordinator| coordinator.set_name(self.name().to_owned()));
+        let counter = |group: &NodeGroup| group.first().fence().map(|server| server.address);
+        if counter(old) != counter(&next) {
+            old.coordinators().for_each(|coordinator| coordinator.yield_counter());
+        }
         let deadline = env.now() + CONNECT_TIMEOUT;
         loop {
             env.sleep_until(env.now() + POLL_INTERVAL).await;
-            match next.check_works_like(old) {
+            match next.check_works_like(old, is_retry) {
                 Ok(()) => break,
                 Err(error) if env.now() >= deadline => {
                     next.coordinators().for_each(|coordinator| coordinator.stop());

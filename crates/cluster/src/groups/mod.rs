@@ -42,6 +42,8 @@ mod scatter_gather;
 mod stored_settings;
 mod watch;
 
+#[doc(hidden)]
+pub use address_reload::AddressChangeError;
 use address_reload::GroupVersions;
 pub use node_group::{NodeGroup, WorkerConnections};
 pub use watch::MultiGroupWatch;
@@ -62,6 +64,8 @@ pub struct NodeGroupRouter {
     table_observed: Mutex<(u64, Instant)>,
     /// The error of the last attempt to copy the long holds of a migration, if it failed.
     last_hold_error: Mutex<Option<NodeErrorKind>>,
+    /// The reason why the proxy has rejected its configuration file, if it has.
+    rejected_config: Mutex<Option<String>>,
 }
 
 impl NodeGroupRouter {
@@ -78,6 +82,7 @@ impl NodeGroupRouter {
             configured,
             table_observed: seen,
             last_hold_error: Mutex::default(),
+            rejected_config: Mutex::default(),
         })
     }
 

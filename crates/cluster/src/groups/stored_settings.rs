@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use redlockd_engine::lease::{Ttl, TtlBounds};
 use redlockd_engine::membership::{MembershipView, SettingsError, StoredSettings};
+use redlockd_engine::node_identity::DataLossPolicy;
 use redlockd_engine::quorum::NodeIndex;
 
 use super::{NodeGroup, NodeGroupRouter};
@@ -24,6 +25,21 @@ impl NodeGroup {
     /// Returns the settings that this group's nodes store, or `None` if they store none.
     pub fn stored_settings(&self) -> Option<StoredSettings> {
         self.shards[0].membership.as_ref()?.stored_settings()
+    }
+
+    /// Returns the result of `read` on this group's membership view, or `None` if it has none.
+    #[doc(hidden)]
+    pub fn read_membership<T>(&self, read: impl FnOnce(&MembershipView) -> T) -> Option<T> {
+        Some(self.settings_state().ok()?.update(|view| read(view)))
+    }
+
+    /// Stores the data loss policy on this group's nodes. This also works during a quarantine.
+    ///
+    /// After [`SettingsError::NoQuorum`], the change might still take effect.
+    #[doc(hidden)]
+    pub async fn set_data_loss_policy(&self, policy: DataLossPolicy) -> Result<(), SettingsError> {
+        self.settings_state()?.update(|view| view.set_data_loss_policy(policy));
+        self.wait_until(MembershipView::is_policy_stored).await
     }
 
     fn settings_state(&self) -> Result<&SharedMembershipState, SettingsError> {

@@ -220,6 +220,21 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Long holds that were copied to the node without a quorum, at the end of a quarantine.",
     ),
     (
+        "redlock_node_resumptions_total",
+        MetricKind::Counter,
+        "Times that this proxy let the node vote without a resync or a quarantine.",
+    ),
+    (
+        "redlock_node_lossless_failovers_total",
+        MetricKind::Counter,
+        "Failovers of the node that this proxy proved to have lost no data.",
+    ),
+    (
+        "redlock_node_awaiting_old_server",
+        MetricKind::Gauge,
+        "1 if the node's quarantine cannot start, because its old server may still grant locks.",
+    ),
+    (
         "redlock_node_clock_offset_seconds",
         MetricKind::Gauge,
         "Offset of a node's wall clock from the proxy's. Positive if the node is ahead.",

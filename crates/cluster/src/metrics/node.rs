@@ -19,6 +19,9 @@ pub struct NodeMetrics {
     quarantined: Vec<(&'static str, Gauge)>,
     votes_lost: Counter,
     holds_restored: Counter,
+    resumptions: Counter,
+    lossless_failovers: Counter,
+    awaits_old_server: Gauge,
     clock_offset: Gauge,
     clock_drift: Gauge,
     listening: Gauge,
@@ -83,6 +86,9 @@ impl NodeMetrics {
             quarantined: NO_VOTE_REASONS.into_iter().map(quarantined).collect(),
             votes_lost: counter!("redlock_node_votes_lost_total", vec![label()]),
             holds_restored: counter!("redlock_node_holds_restored_total", vec![label()]),
+            resumptions: counter!("redlock_node_resumptions_total", vec![label()]),
+            lossless_failovers: counter!("redlock_node_lossless_failovers_total", vec![label()]),
+            awaits_old_server: gauge!("redlock_node_awaiting_old_server", vec![label()]),
             clock_offset: gauge!("redlock_node_clock_offset_seconds", vec![label()]),
             clock_drift: gauge!("redlock_node_clock_drift_ratio", vec![label()]),
             listening: gauge!("redlock_node_listening", vec![label()]),
@@ -132,6 +138,18 @@ impl NodeMetrics {
     /// end of its recovery from data loss.
     pub(crate) fn holds_restored(&self, holds: u64) {
         self.holds_restored.increment(holds);
+    }
+
+    pub(crate) fn resumed(&self) {
+        self.resumptions.increment(1);
+    }
+
+    pub(crate) fn lossless_failover(&self) {
+        self.lossless_failovers.increment(1);
+    }
+
+    pub(crate) fn awaits_old_server(&self, is_waiting: bool) {
+        self.awaits_old_server.set(u8::from(is_waiting));
     }
 
     /// Sets the gauges for the node's clock offset, in seconds, and clock drift, in seconds per

@@ -12,6 +12,10 @@ use std::time::Duration;
 pub struct DiscoveredPrimary {
     /// The server's `host:port`.
     pub primary: Arc<str>,
+    /// Whether the node is a hash slot, as opposed to a Sentinel service.
+    pub is_slot: bool,
+    /// The `config-epoch` of the Sentinel service, or `None` if no Sentinel reports one.
+    pub config_epoch: Option<u64>,
     /// The problem that excludes this node from the quorum, if there is one.
     pub problem: Option<HashSlotProblem>,
     /// The highest hash slot of each primary in the Redis Cluster.

@@ -82,6 +82,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/end_lease.lua"),
     include_str!("../../../../lua/holds.lua"),
     include_str!("../../../../lua/migration_ballot.lua"),
+    include_str!("../../../../lua/identity.lua"),
     include_str!("../../../../lua/permissions.lua"),
     include_str!("../../../../lua/write_probe.lua"),
     include_str!("../../../../lua/batch_end.lua"),
@@ -171,6 +172,7 @@ fn opcode(op: &Op) -> &'static str {
         Operation::ReadTombstones { .. } => "f",
         Operation::TestPermissions { .. } => "p",
         Operation::ProbeWrites { .. } => "y",
+        Operation::Identity { .. } => "j",
         Operation::Ballot { .. } => "b",
         Operation::ReadHoldIndex { .. } => "i",
         Operation::UpdateHoldIndex { .. } => "g",
@@ -239,6 +241,7 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
         }
         Operation::TestPermissions { has_quorum_counter: text }
         | Operation::ReadTombstones { skip: text }
+        | Operation::Identity { packed_update: text }
         | Operation::Ballot { request: text }
         | Operation::ReadHoldIndex { cursor: text }
         | Operation::UpdateHoldIndex { packed_members: text }

@@ -16,6 +16,9 @@ use redlockd_engine::membership::{
     RecoveringNode, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
 };
 use redlockd_engine::mutant;
+use redlockd_engine::node_identity::{
+    ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, InUseEntry,
+};
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::reply::Reply;
@@ -51,6 +54,7 @@ pub struct SharedMembershipState {
     seen_route_changes: AtomicU64,
     /// Whether this view writes no membership records, because the proxy uses other addresses.
     is_read_only: AtomicBool,
+    checks_identity: AtomicBool,
 }
 
 struct ServerIdentity {
@@ -86,6 +90,7 @@ impl SharedMembershipState {
             routing: OnceLock::new(),
             seen_route_changes: AtomicU64::new(0),
             is_read_only: AtomicBool::new(false),
+            checks_identity: AtomicBool::new(false),
         })
     }
 
@@ -146,6 +151,30 @@ impl SharedMembershipState {
     #[doc(hidden)]
     pub fn set_failover_margin(&self, margin: Duration) {
         self.members().set_failover_margin(margin);
+    }
+
+    /// Makes the links check every server's identity. Call this before they run.
+    ///
+    /// `id` and `policy` are the configured values. `previous` is the state that this one is to
+    /// replace after a reload, which makes this one read-only until the switch.
+    #[doc(hidden)]
+    pub fn check_identities(
+        &self,
+        id: Option<ClusterId>,
+        policy: DataLossPolicy,
+        previous: Option<&Self>,
+    ) {
+        self.checks_identity.store(true, Ordering::Relaxed);
+        self.members().configure_identity(id, policy);
+        if let Some(previous) = previous {
+            self.members().inherit_identity(&previous.members());
+            self.set_read_only(true);
+        }
+    }
+
+    /// Returns whether this state reaches a server of the cluster that `previous` uses.
+    pub(crate) fn continues(&self, previous: &Self) -> bool {
+        self.members().continues(&previous.members())
     }
 
     /// Returns the lock key prefixes that proxies have registered on the nodes.
@@ -463,11 +492,40 @@ impl MembershipHandle {
         self.membership.identities.lock().remove(&self.node);
     }
 
-    /// Records that this node uses Redis Cluster or Sentinel, so a failover can change its server.
-    ///
-    /// See [`MembershipView::on_discovered`].
-    pub(super) fn on_discovered(&self) {
-        self.membership.members().on_discovered(self.node);
+    /// Runs `change` with the membership view and this node's index.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut MembershipView, NodeIndex) -> T) -> T {
+        self.membership.update(|view| change(view, self.node))
+    }
+
+    /// Converts `now` to the time scale of the membership view.
+    pub(super) fn elapsed(&self, now: Instant) -> Duration {
+        self.membership.since_epoch(now)
+    }
+
+    pub(super) fn checks_identity(&self) -> bool {
+        self.membership.checks_identity.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn on_identity(
+        &self,
+        reading: &IdentityReading,
+        sent: Instant,
+    ) -> Result<(), IdentityError> {
+        self.update(|view, node| view.on_identity(node, reading, self.elapsed(sent)))
+    }
+
+    pub(super) fn due_identity_update(&self, now: Instant) -> IdentityUpdate {
+        let mut update =
+            self.membership.members().due_identity_update(self.node, self.elapsed(now));
+        update.new.take_if(|_| self.membership.is_read_only());
+        update
+    }
+
+    pub(super) fn own_in_use_entries(&self, probe_interval: Duration) -> Vec<InUseEntry> {
+        match self.membership.is_read_only() {
+            true => Vec::new(),
+            false => self.membership.members().own_in_use_entries(probe_interval),
+        }
     }
 
     /// Records the server's `repl-backlog-ttl` setting. See [`MembershipView::on_backlog_ttl`].

@@ -17,12 +17,16 @@ use redlockd_engine::membership::{MembershipProof, ReplicationInfo};
 use redlockd_engine::reply::Reply;
 use tokio::time::Instant;
 
+mod accepted_passwords;
 mod acquire_transaction;
 pub mod address;
 mod data_loss_detection;
 mod discovered_primary;
 #[doc(hidden)]
 pub mod discovery;
+mod dns_watch;
+#[doc(hidden)]
+pub mod identity;
 pub mod link;
 pub mod lua_scripts;
 pub mod membership;
@@ -93,6 +97,30 @@ pub trait Connection: Send + Sync {
     #[doc(hidden)]
     fn placement(&self) -> Option<&DiscoveredPrimary> {
         None
+    }
+
+    /// Returns the server's resolved address and database, or `None` if the node's configured address
+    /// stands for them.
+    #[doc(hidden)]
+    fn endpoint(&self) -> Option<Arc<str>> {
+        None
+    }
+
+    /// Returns a field of the `INFO` reply that [`Connection::probe`] read first.
+    #[doc(hidden)]
+    fn info_field(&self, _name: &str) -> Option<&str> {
+        None
+    }
+
+    /// Records that the server has passed all checks, and that the connection is about to be used.
+    #[doc(hidden)]
+    fn on_accepted(&self) {}
+
+    /// Returns the `INFO` of a slot node's server, or that of its previous server with the given
+    /// `run_id`. Returns `None` after an error, and for other kinds of node.
+    #[doc(hidden)]
+    fn slot_server_info(&self, _previous: Option<Arc<str>>) -> BoxFuture<'_, Option<String>> {
+        Box::pin(std::future::ready(None))
     }
 
     /// Returns the server's `repl-backlog-ttl` as read by [`Connection::probe`], or `None` if it is

@@ -14,7 +14,7 @@ use redlockd_engine::long_hold::HoldWrite;
 use redlockd_engine::resync_writes::ResyncOp;
 
 use super::Op;
-use super::reserved_keys::RECORD_KEY;
+use super::reserved_keys::{IDENTITY_KEY, RECORD_KEY};
 
 /// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
 const TOMBSTONE_KEY: &str = "redlockd:ended";
@@ -76,6 +76,10 @@ pub(super) enum Operation<'a> {
     Ballot {
         request: &'a str,
     },
+    /// See [`super::identity::operation`].
+    Identity {
+        packed_update: &'a str,
+    },
     ReadHoldIndex {
         cursor: &'a str,
     },
@@ -112,6 +116,7 @@ impl Op {
             },
             Self::ReadNotes { key, keys } => match &**key {
                 TOMBSTONE_KEY => Operation::ReadTombstones { skip: keys },
+                IDENTITY_KEY => Operation::Identity { packed_update: keys },
                 BALLOT_KEY => Operation::Ballot { request: keys },
                 HOLD_INDEX_KEY => Operation::ReadHoldIndex { cursor: keys },
                 _ => Operation::Plain(self),

@@ -27,11 +27,11 @@ use crate::tls::nodes::NodeTls;
 
 use super::address::{Password, RedisAddress, Transport};
 use super::data_loss_detection::SharedDataLossState;
-use super::discovery::{Dialer, Discovery};
+use super::discovery::{Dialer, Discovery, SharedMemberList};
 use super::lua_scripts::Scripts;
 use super::socket::RedisConnection;
-use super::tcp_connect;
 use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
+use super::{accepted_passwords, tcp_connect};
 
 /// The capacity of the buffer for unread pub/sub messages. A subscriber that overflows it loses
 /// messages and reconnects.
@@ -102,6 +102,13 @@ impl RedisNode {
         Self { endpoint: SharedDataLossState::new(self.address.label().to_string(), false), ..self }
     }
 
+    /// Makes a slot node share the list of cluster members with the other slots of its URL.
+    #[doc(hidden)]
+    pub fn sharing(mut self, members: &SharedMemberList) -> Self {
+        self.discovery.iter_mut().for_each(|discovery| discovery.share(members));
+        self
+    }
+
     /// Uses a smaller pub/sub message buffer, which is enough for a short-lived subscriber.
     ///
     /// An idle proxy would retain the memory of a full-size buffer for a long time.
@@ -133,8 +140,9 @@ impl RedisNode {
             }
             Transport::Unix { path } => (ServerConfig::Unix { path: path.clone() }, false),
         };
-        let password =
-            self.address.password.as_ref().map(Password::read).transpose().map_err(broken)?;
+        let password = accepted_passwords::get(&self.address).map(Ok);
+        let password = password.or_else(|| self.address.password.as_ref().map(Password::read));
+        let password = password.transpose().map_err(broken)?;
         let password = password.or_else(|| self.address.username.is_some().then(Arc::default));
         Ok(Config {
             version: RespVersion::RESP3,
@@ -182,17 +190,16 @@ impl RedisNode {
     }
 
     async fn open_connection(&self) -> Result<Box<dyn Connection>, ConnectionError> {
-        Ok(Box::new(
-            RedisConnection::open(
-                &self.address,
-                self.tls.as_deref().map(NodeTls::config),
-                self.tcp_user_timeout(),
-                self.scripts.clone(),
-                self.is_lock_node,
-            )
-            .await?
-            .with_endpoint(self.endpoint.clone()),
-        ))
+        let (timeout, is_lock_node) = (self.tcp_user_timeout(), self.is_lock_node);
+        let settings = (self.address.clone(), self.tls.clone(), self.scripts.clone());
+        let open = move || {
+            let (address, tls, scripts) = settings.clone();
+            let tls = tls.as_deref().map(NodeTls::config);
+            async move { RedisConnection::open(&address, tls, timeout, scripts, is_lock_node).await }
+        };
+        let mut connection = open().await?.with_endpoint(self.endpoint.clone());
+        connection.watch_hostname(&self.address, open);
+        Ok(Box::new(connection))
     }
 }
 

@@ -12,3 +12,6 @@ pub const BLOCK_KEY: &str = "redlockd:fence:ceiling";
 
 /// The key of the Redis hash in which a node stores its fencing token counters.
 pub const COUNTERS_KEY: &str = "redlockd:fence:buckets";
+
+/// The Redis key of a server's cluster ID and node name (see `redlockd_engine::node_identity`).
+pub(super) const IDENTITY_KEY: &str = "redlockd:identity";

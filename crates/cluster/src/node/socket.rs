@@ -10,8 +10,9 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -22,15 +23,20 @@ use redlock_types::text;
 use rustls::ClientConfig;
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
 
-use super::address::{Password, RedisAddress};
+use super::address::{Password, RedisAddress, Transport};
 use super::data_loss_detection::{DataLossDetector, SharedDataLossState};
 use super::lua_scripts::{RespValue, Scripts};
 use super::pipeline::{CommandTransport, PipelinePlanner};
 use super::resp::{self, RespReply, format_error};
-use super::server_info::{SETTINGS, parse_info, settings};
+use super::server_info::{SETTINGS, field, parse_info, settings};
 use super::stream::{self, AsyncStream};
-use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo};
+use super::{
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo,
+    accepted_passwords, dns_watch,
+};
 use crate::tls::nodes::describe_io_error;
 
 /// The buffer space that is reserved before each read.
@@ -49,6 +55,12 @@ pub struct RedisConnection {
     pub(super) calls: tokio::sync::Mutex<()>,
     pub(super) planner: PipelinePlanner,
     backlog_ttl: Mutex<Option<Duration>>,
+    /// The peer address of a TCP connection to a fixed address.
+    peer: Option<SocketAddr>,
+    endpoint: Option<Arc<str>>,
+    /// The server's first reply to `INFO`.
+    info: Arc<OnceLock<String>>,
+    dns_watch: Option<AbortOnDropHandle<()>>,
 }
 
 struct SocketState {
@@ -81,7 +93,36 @@ impl RedisConnection {
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
         let socket = stream::connect(&address.transport, tls, tcp_user_timeout).await;
-        Self::over(socket.map_err(|error| closed(&error))?, address, scripts, is_lock_node).await
+        let (socket, peer) = socket.map_err(|error| closed(&error))?;
+        let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
+        Ok(Self {
+            peer,
+            endpoint: Some(endpoint),
+            ..Self::over(socket, address, scripts, is_lock_node).await?
+        })
+    }
+
+    /// Makes the connection close when the hostname in `address` moves to another server. `open`
+    /// connects to that hostname.
+    pub(super) fn watch_hostname<Opening>(
+        &mut self,
+        address: &RedisAddress,
+        open: impl Fn() -> Opening + Send + 'static,
+    ) where
+        Opening: Future<Output = Result<Self, ConnectionError>> + Send,
+    {
+        let (Transport::Tcp { host, .. }, Some(peer)) = (&address.transport, self.peer) else {
+            return;
+        };
+        if host.parse::<IpAddr>().is_ok() {
+            return;
+        }
+        let (host, info, state) = (host.clone(), self.info.clone(), self.state.clone());
+        self.dns_watch = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            dns_watch::moved(&host, peer, || field(info.get()?, "run_id").map(Arc::from), open)
+                .await;
+            lock(&state).close(format!("{host} now resolves to another server than {peer}").into());
+        })));
     }
 
     /// Authenticates on an open stream and selects the database, both as given in `address`.
@@ -107,6 +148,10 @@ impl RedisConnection {
             calls,
             planner: PipelinePlanner::new(scripts, is_lock_node),
             backlog_ttl: Mutex::default(),
+            peer: None,
+            endpoint: None,
+            info: Arc::default(),
+            dns_watch: None,
         };
         socket.log_in(address).await?;
         Ok(socket)
@@ -136,24 +181,44 @@ impl RedisConnection {
         lock(&self.state)
     }
 
-    /// Sends `AUTH` and `SELECT`, if the address requires them.
+    /// Logs in with the configured password. If a password file fails, tries the content that the
+    /// server last accepted.
     async fn log_in(&self, address: &RedisAddress) -> Result<(), ConnectionError> {
-        let password = address
-            .password
-            .as_ref()
-            .map(Password::read)
-            .transpose()
-            .map_err(|why| ConnectionError::Closed(why.into()))?;
+        let password = address.password.as_ref().map(Password::read).transpose();
+        let error = match &password {
+            Err(why) => ConnectionError::Closed(why.as_str().into()),
+            Ok(password) => match self.send_login(address, password.as_deref()).await {
+                Err(error) => error,
+                Ok(()) => {
+                    accepted_passwords::remember(address, password.clone());
+                    return Ok(());
+                }
+            },
+        };
+        let previous = accepted_passwords::get(address);
+        if previous.is_none()
+            || password.as_ref() == Ok(&previous)
+            || self.send_login(address, previous.as_deref()).await.is_err()
+        {
+            return Err(error);
+        }
+        warn!(node = address.label(), %error, "the password file fails; using its previous content");
+        Ok(())
+    }
+
+    /// Sends `AUTH` and `SELECT`, if the address requires them.
+    async fn send_login(
+        &self,
+        address: &RedisAddress,
+        password: Option<&str>,
+    ) -> Result<(), ConnectionError> {
         let database = address.database.to_string();
         let mut commands: Vec<Vec<&str>> = Vec::new();
         // A named user must authenticate even without a password.
         if address.username.is_some() || password.is_some() {
             let user = address.username.iter().map(String::as_str);
             commands.push(
-                std::iter::once("AUTH")
-                    .chain(user)
-                    .chain([password.as_deref().unwrap_or_default()])
-                    .collect(),
+                std::iter::once("AUTH").chain(user).chain([password.unwrap_or_default()]).collect(),
             );
         }
         if address.database > 0 {
@@ -216,6 +281,7 @@ impl RedisConnection {
         probe.cluster &= !serves_slot;
         probe.run_id = self.planner.bind_run_id(probe.run_id);
         self.planner.on_probe(&probe);
+        self.info.get_or_init(|| info.clone());
         if probe.unusable_reason().is_none() {
             self.planner.monitor.on_info(&info)?;
             if self.planner.monitor.needs_eviction_check() {
@@ -253,6 +319,14 @@ impl CommandTransport for RedisConnection {
 impl Connection for RedisConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
         Box::pin(self.probe_through(self, false))
+    }
+
+    fn endpoint(&self) -> Option<Arc<str>> {
+        self.endpoint.clone()
+    }
+
+    fn info_field(&self, name: &str) -> Option<&str> {
+        field(self.info.get()?, name)
     }
 
     fn backlog_ttl(&self) -> Option<Duration> {

@@ -1,6 +1,7 @@
 //! Opens the TCP, TLS and Unix byte streams to Redis servers.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,17 +24,20 @@ pub(super) fn boxed(stream: impl AsyncStream + 'static) -> Box<dyn AsyncStream> 
     Box::new(stream)
 }
 
-/// Connects to a server with a fixed address.
+/// Connects to a server with a fixed address. Also returns the peer address of a TCP connection.
 pub(super) async fn connect(
     transport: &Transport,
     tls: Option<ClientConfig>,
     tcp_user_timeout: Duration,
-) -> io::Result<Box<dyn AsyncStream>> {
+) -> io::Result<(Box<dyn AsyncStream>, Option<SocketAddr>)> {
     match transport {
-        Transport::Unix { path } => UnixStream::connect(path).await.map(boxed),
+        Transport::Unix { path } => Ok((boxed(UnixStream::connect(path).await?), None)),
         Transport::Tcp { host, port, tls: is_encrypted } => {
             let stream = connect_tcp(host, *port, tcp_user_timeout).await?;
-            if *is_encrypted { encrypt(stream, tls, host).await } else { Ok(boxed(stream)) }
+            let peer = stream.peer_addr().ok();
+            let stream =
+                if *is_encrypted { encrypt(stream, tls, host).await? } else { boxed(stream) };
+            Ok((stream, peer))
         }
     }
 }

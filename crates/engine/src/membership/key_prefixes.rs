@@ -28,6 +28,12 @@ const MAX_VOTING_AGE: u64 = 2 * DAY_SECONDS;
 /// Long holds can last longer, but a resync finds them through the hold index.
 const MAX_AGE: u64 = 3 * DAY_SECONDS;
 
+/// The time by which the entry of an empty prefix outlasts every lease, in seconds.
+///
+/// That entry prevents resyncs, so it is written with a date that makes it expire early. It gives a
+/// vote while this margin remains, is renewed below twice the margin, and starts with three times.
+const EMPTY_PREFIX_MARGIN: u64 = 600;
+
 /// A set of key prefixes, each with the time of its last use in Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeyPrefixes(BTreeMap<Arc<str>, u64>);
@@ -138,11 +144,21 @@ impl MembershipView {
             return;
         };
         self.prefixes.0.retain(|_, used| (earliest_ms / 1_000).saturating_sub(*used) < MAX_AGE);
-        if let Some(own) = self
-            .own_prefix()
-            .filter(|own| !self.prefixes.was_used_within(own, RENEWAL_AGE, latest_ms))
-        {
-            self.prefixes.0.insert(own.clone(), latest_ms / 1_000);
+        let Some(own) = self.own_prefix() else { return };
+        let [first_age, renewal_age, _] = self.entry_ages(own);
+        if !self.prefixes.was_used_within(own, renewal_age, latest_ms) {
+            self.prefixes.0.insert(own.clone(), (latest_ms / 1_000).saturating_sub(first_age));
+        }
+    }
+
+    /// Returns the ages in seconds at which the entry of `prefix` is written, is renewed, and stops
+    /// giving a vote.
+    fn entry_ages(&self, prefix: &str) -> [u64; 3] {
+        match prefix {
+            "" => [3, 2, 1].map(|margins| {
+                MAX_AGE.saturating_sub(self.quarantine().as_secs() + margins * EMPTY_PREFIX_MARGIN)
+            }),
+            _ => [0, RENEWAL_AGE, MAX_VOTING_AGE],
         }
     }
 
@@ -154,7 +170,8 @@ impl MembershipView {
         let known = &self.nodes[node];
         known.prefixes.0.is_empty()
             || self.own_prefix().is_none_or(|own| {
-                known.prefixes.was_used_within(own, MAX_VOTING_AGE, known.node_ms)
+                let [.., max_voting_age] = self.entry_ages(own);
+                known.prefixes.was_used_within(own, max_voting_age, known.node_ms)
             })
     }
 

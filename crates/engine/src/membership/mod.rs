@@ -28,6 +28,7 @@ use crate::cluster_clocks::ClusterClocks;
 use crate::fencing::TokenBlockEnd;
 use crate::lease::Ttl;
 use crate::membership_record::{IncarnationId, MembershipRecord};
+use crate::node_identity::{ClusterId, DataLossPolicy};
 use crate::node_incarnation::{KnownIncarnations, NodeSet};
 use crate::operator_overrides::OperatorOverrides;
 use crate::quorum::{NodeIndex, Quorum};
@@ -35,7 +36,11 @@ use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;
 use crate::validity::{DriftFactor, ceil_millis};
 
+mod data_loss_policy;
+mod displacement;
+mod identity;
 mod key_prefixes;
+mod lossless_failover;
 mod next_node_list;
 mod node_groups;
 mod node_list_change;
@@ -43,6 +48,7 @@ mod record_updates;
 mod recovery;
 mod redis_failover;
 mod replaced_server;
+mod servers_in_use;
 mod settings;
 mod standby;
 mod stored_list;
@@ -52,6 +58,8 @@ mod vote_status;
 use key_prefixes::KeyPrefixes;
 #[doc(hidden)]
 pub use key_prefixes::listed_key_prefixes;
+#[doc(hidden)]
+pub use lossless_failover::ReplicationReport;
 pub use node_groups::{NodeGroupConfig, ServedLockNames};
 pub use node_list_change::FencingCounterHandoff;
 pub use redis_failover::ReplicationInfo;
@@ -139,7 +147,7 @@ pub enum RecoveryAction {
     /// Let the node vote without copying any locks to it, because the cluster is new.
     Nothing,
     /// Restore the node's fencing counters, but not its locks: every lease that it might have lost
-    /// has expired by now.
+    /// has expired by now, or the data loss policy is `resume`.
     ///
     /// This applies when the locks could not be copied from other nodes.
     Counters,
@@ -170,9 +178,10 @@ struct NodeMembership {
     ///
     /// After a longer gap, the server might have been demoted and promoted again unnoticed.
     max_probe_gap: Duration,
-    /// Whether the node's address is discovered through Redis Cluster or Sentinel, so that its
-    /// server can change at any time.
-    is_discovered: bool,
+    kind: replaced_server::NodeKind,
+    server: identity::ServerIdentity,
+    in_use: servers_in_use::InUseEntries,
+    displacement: displacement::Displacement,
     reachable: bool,
     text: Arc<str>,
     record_state: MembershipRecordState,
@@ -187,6 +196,8 @@ struct NodeMembership {
     /// The node's clock in its last reply, in Unix milliseconds.
     node_ms: u64,
     last_reply_at: Duration,
+    /// The time at which the proxy sent the request of the last reply.
+    last_request_at: Duration,
     /// This node's copy of every node's incarnation ID, used to detect data loss.
     ///
     /// Each ID is paired with the time at which the proxy first saw it on this node.
@@ -252,6 +263,13 @@ enum BootstrapState {
 pub struct MembershipView {
     cluster: ClusterConfig,
     lists: NodeLists,
+    /// The cluster ID, which never changes once it is known.
+    cluster_id: Option<ClusterId>,
+    /// The latest known data loss policy, after its version. `None` means `wait`.
+    policy: Option<(u64, DataLossPolicy)>,
+    configured_policy: DataLossPolicy,
+    /// The configured address and the `run_id` of the counter server that this proxy relies on.
+    counter_in_use: Option<(Arc<str>, Arc<str>)>,
     /// The latest known settings that an operator has set with `nodes set` or `limits set`.
     pins: OperatorOverrides,
     /// The key prefixes that any proxy uses.
@@ -302,6 +320,7 @@ pub struct MembershipView {
     /// The pair is the number and its stored text. It is kept even if that node has since lost it.
     latest_block: (u64, Arc<str>),
     /// A random seed that staggers this proxy's recovery delays against those of other proxies.
+    /// It is also the ID that this proxy proposes for a new cluster.
     jitter_seed: u64,
 }
 
@@ -315,7 +334,10 @@ impl MembershipView {
             connected: Duration::ZERO,
             replication: ReplicationHistory::default(),
             max_probe_gap: MAX_PROBE_GAP,
-            is_discovered: false,
+            kind: Default::default(),
+            server: Default::default(),
+            in_use: Default::default(),
+            displacement: Default::default(),
             reachable: false,
             text: "".into(),
             record_state: MembershipRecordState::Unread,
@@ -324,6 +346,7 @@ impl MembershipView {
             is_uncommitted: false,
             node_ms: 0,
             last_reply_at: Duration::ZERO,
+            last_request_at: Duration::ZERO,
             recorded_ids: vec![(IncarnationId::NONE, Duration::MAX); nodes],
             incarnations: None,
             settled: false,
@@ -344,6 +367,10 @@ impl MembershipView {
         Self {
             clocks: ClusterClocks::new(cluster.drift, quorum),
             lists: NodeLists::new(&cluster.nodes, quorum),
+            cluster_id: None,
+            policy: None,
+            configured_policy: DataLossPolicy::Wait,
+            counter_in_use: None,
             pins: OperatorOverrides::default(),
             prefixes: KeyPrefixes::default(),
             failover_margin: DEFAULT_FAILOVER_MARGIN,
@@ -436,6 +463,7 @@ impl MembershipView {
         self.clocks.add_sample(node, sample);
         let known = &mut self.nodes[node];
         (known.node_ms, known.last_reply_at) = (sample.node_us / 1_000, sample.received);
+        known.last_request_at = sample.sent;
         if *known.block_text != *block {
             known.block_text = block.into();
             known.block_end = TokenBlockEnd::parse(block).map_or(0, |end| end.number);
@@ -565,6 +593,7 @@ impl MembershipView {
     pub fn review(&mut self) {
         self.review_max_ttl();
         self.choose_and_learn(None, self.last_reply());
+        self.review_displacements();
         self.review_max_ttl();
         self.review_prefixes();
         for node in 0..self.nodes.len() {

@@ -199,7 +199,7 @@ impl MembershipView {
     ///
     /// A proxy must not write if its configuration conflicts with the stored node list. To find
     /// out, it first reads the records of all reachable nodes.
-    fn may_write(&self, now: Duration) -> bool {
+    pub(super) fn may_write(&self, now: Duration) -> bool {
         let records = self.members().filter_map(|node| Some((node, self.record(node)?)));
         let lists = records.filter(|(node, record)| !self.must_join(*node, record)).map(
             |(node, record)| {
@@ -236,6 +236,7 @@ impl MembershipView {
             // A recovery stores the current list, so an added node waits until the change has
             // begun.
             _ if self.lists.is_proposal => return None,
+            _ if self.is_blocked(node) => return self.due_blocked_record(node, random),
             _ => return Some(self.recovery_record(node, RecoveryReason::Missing, random)),
         };
         if !self.is_of_our_group(record)
@@ -250,6 +251,9 @@ impl MembershipView {
         if self.lists.is_proposal && !self.is_intact(node) {
             return None;
         }
+        if self.is_blocked(node) {
+            return self.due_blocked_record(node, random);
+        }
         let is_recent = |joining: &RecordedRecovery| {
             known.node_ms.abs_diff(joining.seen_ms) < EVICTION_RETRY_INTERVAL_MS
         };
@@ -259,7 +263,10 @@ impl MembershipView {
         let should_rejoin = known
             .superseded_since
             .is_some_and(|since| now.saturating_sub(since) >= self.rejoin_delay(node));
-        if self.may_have_lost_data(node, record) || should_rejoin {
+        if self.may_have_lost_data(node, record)
+            || should_rejoin
+            || self.must_restart_recovery(node)
+        {
             return Some(self.recovery_record(node, RecoveryReason::Restarted, random));
         }
         if let Some(step) = self.clocks.step(node) {

@@ -26,8 +26,13 @@ impl MembershipView {
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
         let joining = record.joining.as_ref()?;
         let is_new = matches!(&self.bootstrap, BootstrapState::Confirmed(recovery_ids) if recovery_ids[node] == joining.mark);
-        let is_owned = is_new || known.owned_recovery.as_ref() == Some(&joining.mark);
+        // A resumption is short, so no proxy waits for the one that began it.
+        let is_owned = is_new
+            || (joining.ahead_ms.is_none() && self.may_resume(node))
+            || known.owned_recovery.as_ref() == Some(&joining.mark);
         let is_ready = known.reachable
+            && !self.is_blocked(node)
+            && !self.must_restart_recovery(node)
             && !self.clocks.is_untrusted(node)
             && !self.may_have_lost_data(node, record);
         (is_owned && is_ready && record.id >= self.latest[node] && self.is_list_committed())
@@ -69,6 +74,7 @@ impl MembershipView {
                 (Some(ms), _) => RecoveryAction::Lengthen { ms, over: passed_ms >= ms },
                 _ if is_new => RecoveryAction::Nothing,
                 (None, Some(source_nodes)) => RecoveryAction::Teach(source_nodes),
+                (None, None) if self.may_resume(node) => RecoveryAction::Counters,
                 (None, None) if self.must_restore_table() && !self.has_no_leases() => return None,
                 (None, None) if passed_ms >= self.longest_ms() && self.has_read_quorum() => {
                     RecoveryAction::Counters
@@ -184,7 +190,9 @@ impl MembershipView {
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
         record.joining.as_ref().filter(|joining| {
-            *joining.mark == *recovery_id && !self.may_have_lost_data(node, record)
+            *joining.mark == *recovery_id
+                && !self.may_have_lost_data(node, record)
+                && !self.must_restart_recovery(node)
         })?;
         let mut new = MembershipRecord { joining: None, ..self.updated_record(node, record) };
         if new.before.is_empty() {
@@ -193,7 +201,7 @@ impl MembershipView {
         // Only a default group without leases may write the first routing table. Without a table
         // all names belong to it, and they may be held there even if another group is new.
         let is_unused = matches!(self.bootstrap, BootstrapState::Confirmed(_))
-            || (self.must_restore_table() && self.has_no_leases());
+            || (self.must_restore_table() && (self.has_no_leases() || self.resumes()));
         if is_unused && self.cluster.group.name.is_empty() && new.routes.is_empty() {
             new.routes.clone_from(&self.cluster.group.first);
         }
@@ -216,8 +224,25 @@ impl MembershipView {
     /// newer Redis server has replaced the connected one.
     pub fn must_reconnect(&self, node: NodeIndex, now: Duration) -> bool {
         let known = &self.nodes[node];
-        let Some(since) = known.superseded_since else { return false };
-        known.connected < since || now.saturating_sub(known.connected) >= SUPERSEDED_REJOIN_DELAY.0
+        let is_due = now.saturating_sub(known.connected) >= SUPERSEDED_REJOIN_DELAY.0;
+        match known.superseded_since {
+            Some(since) => known.connected < since || is_due,
+            None => is_due && self.has_blocked_record(node),
+        }
+    }
+
+    /// Returns whether the node must receive no renewals, because it is in a quarantine after a data
+    /// loss. They could keep an ended lease from a snapshot alive until the node votes again.
+    #[doc(hidden)]
+    pub fn withholds_renewals(&self, node: NodeIndex) -> bool {
+        let has_lost_data = |record: &MembershipRecord| {
+            self.may_have_lost_data(node, record)
+                || record.joining.as_ref().is_some_and(|it| it.because != RecoveryReason::Clock)
+        };
+        self.record(node).is_some_and(has_lost_data)
+            && !self.has_other_voters(node)
+            && !self.resumes()
+            && !mutant!("quarantine-renews-stale-keys")
     }
 
     /// Records whether the fencing token counter is unused, to help verify that the cluster is new.

@@ -21,7 +21,18 @@ pub const DEFAULT_FAILOVER_MARGIN: Duration = Duration::from_secs(30);
 ///
 /// A quarantine is a node's wait before it votes again. As Unix milliseconds, this value is in the
 /// year 5138.
-const NOT_STARTED_MS: u64 = 100_000_000_000_000;
+pub(super) const NOT_STARTED_MS: u64 = 100_000_000_000_000;
+
+/// The way in which a proxy finds a node's server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum NodeKind {
+    #[default]
+    Plain,
+    Sentinel,
+    Slot,
+    /// A slot that has no vote, because another slot on the same primary has it.
+    SharedSlot,
+}
 
 impl RecordedRecovery {
     /// Returns whether the recovery is on hold because the node's old server might still vote.
@@ -39,15 +50,19 @@ impl MembershipView {
         self.failover_margin = margin;
     }
 
-    /// Records that the node's address is discovered through Redis Cluster or Sentinel (protocol
-    /// section 13).
+    /// Records that the node is the primary of a Sentinel service (protocol section 13).
     ///
-    /// After a failover, the old primary of such a node stops voting by itself within
-    /// `nodes.failover_margin`. The node's quarantine therefore always starts after exactly that
-    /// delay.
+    /// Proxies leave the old primary of such a node within `nodes.failover_margin`, so its
+    /// quarantine always starts after exactly that delay.
     #[doc(hidden)]
     pub fn on_discovered(&mut self, node: NodeIndex) {
-        self.nodes[node].is_discovered = true;
+        self.nodes[node].kind = NodeKind::Sentinel;
+    }
+
+    /// Records that the node is a hash slot, and whether another slot has its primary's vote.
+    #[doc(hidden)]
+    pub fn on_slot(&mut self, node: NodeIndex, shares_primary: bool) {
+        self.nodes[node].kind = if shares_primary { NodeKind::SharedSlot } else { NodeKind::Slot };
     }
 
     /// Records an operator's confirmation that the node's old server is stopped.
@@ -67,7 +82,7 @@ impl MembershipView {
         self.recovery_of(node).is_some_and(|joining| joining.since_ms > self.nodes[node].node_ms)
     }
 
-    fn recovery_of(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
+    pub(super) fn recovery_of(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
         self.record(node)?.joining.as_ref()
     }
 
@@ -76,14 +91,25 @@ impl MembershipView {
     /// The result is in Unix milliseconds on the node's clock. `id` is the node's new incarnation
     /// ID. If the node's previous recovery is unfinished, its delay carries over to the new one.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
-        if self.nodes[node].is_discovered {
+        let kind = self.nodes[node].kind;
+        if kind == NodeKind::Sentinel
+            || (kind == NodeKind::Slot && mutant!("slot-primary-is-not-excluded"))
+        {
             return self.latest_start_ms(node);
         }
         let earlier = self.recovery_of(node);
+        let confirmed = self.nodes[node].confirmed_recovery.as_ref();
+        if self.has_blocked_record(node) && earlier.map(|joining| &joining.mark) == confirmed {
+            return self.nodes[node].node_ms;
+        }
         if self.may_replace_running_server(node)
+            || self.must_restart_recovery(node)
             || earlier.is_some_and(RecordedRecovery::awaits_old_server)
         {
             return self.start_after_exclusion_ms(node, id);
+        }
+        if kind == NodeKind::Slot {
+            return self.latest_start_ms(node);
         }
         earlier
             .map_or(0, |joining| joining.since_ms)
@@ -148,15 +174,18 @@ impl MembershipView {
     ///
     /// A node that has failed over too does not count, because its own old server lacks `id`. If
     /// such nodes are a quorum, as in a single-node list, only the failover margin protects the
-    /// locks.
+    /// locks. A slot that shares its primary counts, because it has no vote to give the old server.
     fn excludes_old_server(&self, list: Quorum, node: NodeIndex, id: IncarnationId) -> bool {
-        let has_failed_over =
-            |other: &NodeIndex| *other == node || self.is_quarantine_delayed(*other);
+        let is_shared = |other: &NodeIndex| self.nodes[*other].kind == NodeKind::SharedSlot;
+        let is_usable = |other: &NodeIndex| !is_shared(other) && !self.is_blocked(*other);
+        let has_failed_over = |other: &NodeIndex| {
+            *other == node || (self.is_quarantine_delayed(*other) && is_usable(other))
+        };
         let stores_id = |other: &NodeIndex| {
             let stored = self.record(*other).filter(|record| record.id >= self.latest[*other]);
-            self.nodes[*other].reachable
-                && stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node]))
-                    == Some(id)
+            let stored = stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node]));
+            is_shared(other)
+                || (self.nodes[*other].reachable && is_usable(other) && stored == Some(id))
         };
         !list.includes(node)
             || list.reached(list.members().filter(has_failed_over).count())

@@ -142,7 +142,11 @@ impl fmt::Display for VoteStatus {
                  stopped, run `redlockd nodes confirm-stopped NODE`",
             ),
             Self::Quarantined { because, left: Some(left) } => {
-                write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())
+                write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())?;
+                match because {
+                    RecoveryReason::Clock => Ok(()),
+                    _ => f.write_str("; nodes.on_data_loss is `wait`"),
+                }
             }
             Self::OutNamed => f.write_str(
                 "superseded: the other nodes have recorded a newer server for this node. If this \
@@ -198,6 +202,14 @@ impl MembershipView {
             return VoteStatus::Quarantined { because: RecoveryReason::Clock, left: None };
         }
         let status = self.status_by_record(node);
+        if let VoteStatus::Quarantined { because, .. } = status {
+            if let Some(why) = self.blocked_message(node) {
+                return VoteStatus::Foreign(format!("unfit: {why}").into());
+            }
+            if self.resumes() && because != RecoveryReason::Clock {
+                return VoteStatus::Seating { because, read: known.progress };
+            }
+        }
         let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) =
             (&status, &known.record_state)
         else {
@@ -207,7 +219,7 @@ impl MembershipView {
         else {
             return status;
         };
-        if joining.ahead_ms.is_none() && self.can_scan_locks() && self.has_other_voters(node) {
+        if joining.ahead_ms.is_none() && self.can_resync(node) {
             return VoteStatus::Seating { because: *because, read: known.progress };
         }
         let ends_ms =

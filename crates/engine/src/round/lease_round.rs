@@ -167,7 +167,7 @@ pub(super) fn report(tally: &VoteTally<Option<Reply>>) -> Vec<String> {
                 ", but the node has no vote and may have lost the lease"
             }
             (Some(reply), VoterEligibility::Missing) if holds(reply) => {
-                ", but the node has no vote and may have outdated data"
+                ", but that does not count until it has recovered"
             }
             _ => "",
         };

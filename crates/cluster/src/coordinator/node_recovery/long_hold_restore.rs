@@ -70,19 +70,21 @@ impl NodeRecovery {
         }
     }
 
-    /// Copies the long holds to a node whose quarantine has ended.
+    /// Copies the long holds to a node whose quarantine has ended, or that `resumes` without one.
     ///
     /// Without the copy, the nodes that lost a hold would outvote the ones that kept it.
     pub(super) async fn restore_holds(
         &self,
         recovering: &RecoveringNode,
+        resumes: bool,
     ) -> Result<(), RecoveryError> {
-        let restored = self.copy_holds(recovering, QuarantineStage::Over).await?;
+        let stage = if resumes { QuarantineStage::Running } else { QuarantineStage::Over };
+        let restored = self.copy_holds(recovering, stage).await?;
         if restored > 0 {
             let link = &self.links[recovering.node];
             link.on_holds_restored(restored);
             warn!(node = %link.address(), holds = restored, "restored long holds without a quorum \
-                after a quarantine; cancelled holds may have reappeared, so check `redlockd list`");
+                after a data loss; cancelled holds may have reappeared, so check `redlockd list`");
         }
         Ok(())
     }

@@ -184,6 +184,8 @@ impl NodeRecovery {
         &self,
         recovering: &RecoveringNode,
     ) -> Result<Option<usize>, RecoveryError> {
+        let resumes = recovering.care == RecoveryAction::Counters
+            && self.membership.may_lack_leases(recovering, self.env.now());
         let locks = match recovering.care {
             RecoveryAction::Lengthen { ms, over } => {
                 let extended = self.extend_locks(recovering, ms).await?;
@@ -215,7 +217,7 @@ impl NodeRecovery {
                     .await?;
                 self.reseed_counters(recovering).await?;
                 if !mutant!("quarantine-drops-holds") {
-                    self.restore_holds(recovering).await?;
+                    self.restore_holds(recovering, resumes).await?;
                 }
                 0
             }
@@ -226,6 +228,9 @@ impl NodeRecovery {
             0
         };
         self.admit(recovering, now_us).await?;
+        if resumes {
+            self.links[recovering.node].on_resumed();
+        }
         Ok(Some(locks))
     }
 

@@ -52,6 +52,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long connection errors are retried after a reconnect to the counter server starts.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 
+/// How long a proxy lets another counter server take over. This outlasts the interval at which a
+/// rejected file is retried.
+const YIELD_TIME: Duration = Duration::from_secs(20);
+
 /// The number of fencing tokens to prefetch when a test injects the `token-before-quorum` bug.
 const MUTANT_SPARE_TOKENS: usize = 8;
 
@@ -109,6 +113,8 @@ struct TokenRequestQueue {
 struct TokenBlockState {
     allowance: TokenReservationLimiter,
     resolved_at: Option<Instant>,
+    /// The time until which this proxy does not mark its counter server as in use.
+    yields_until: Option<Instant>,
 }
 
 /// A batch of consecutive fencing tokens from the counter server, identified by its last token.
@@ -130,6 +136,7 @@ impl CounterServerClient {
         let state = TokenBlockState {
             allowance: TokenReservationLimiter::new(Duration::ZERO),
             resolved_at: None,
+            yields_until: None,
         };
         Arc::new(Self {
             link,
@@ -170,8 +177,17 @@ impl CounterServerClient {
         }
         let mut last_error = None;
         loop {
+            // A configuration that is not in use must not take the token block.
+            if self.membership.is_read_only() {
+                self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await;
+                continue;
+            }
             let error = self.probe().await.err().map(|why| (why, self.blocks.has_quorum()));
             let node = self.link.address();
+            let yields = self.state().yields_until.is_some_and(|until| self.env.now() < until);
+            let probe = self.link.status().probe.filter(|_| error.is_none() && !yields);
+            let in_use = probe.map(|probe| (node.clone(), probe.run_id));
+            self.membership.update(|view| view.set_counter_in_use(in_use));
             match error.as_ref().filter(|_| error != last_error) {
                 Some((why, true)) => {
                     warn!(%node, %why, "the fencing counter is unavailable; retrying")
@@ -186,6 +202,25 @@ impl CounterServerClient {
             last_error = error;
             self.env.sleep_until(self.env.now() + pause).await;
         }
+    }
+
+    /// Stops marking the counter server as in use, for [`YIELD_TIME`].
+    pub(crate) fn yield_server(&self) {
+        self.state().yields_until = Some(self.env.now() + YIELD_TIME);
+        self.membership.update(|view| view.set_counter_in_use(None));
+    }
+
+    /// Returns the reason why this proxy must not use its counter server, or `None` if it may.
+    ///
+    /// Two counter servers would keep invalidating each other's token blocks.
+    pub(crate) fn conflict(&self) -> Option<String> {
+        let (address, run_id) = (self.link.address(), self.link.status().probe?.run_id);
+        let other = self.membership.update(|view| view.other_counter_in_use(address, &run_id))?;
+        Some(format!(
+            "other proxies use the counter server at {}, not {address}; give every proxy the same \
+             fencing.url, or stop the old counter server",
+            redlock_types::text::visible(&other)
+        ))
     }
 
     /// Returns whether the counter has never been used. Retries until the server replies.
@@ -296,6 +331,9 @@ impl CounterServerClient {
     /// it first.
     async fn reserve_block(&self, run_id: &Arc<str>) -> Result<Option<u64>, NodeErrorKind> {
         let end = self.blocks.next().await?;
+        if let Some(why) = self.conflict() {
+            return Err(NodeErrorKind::ServerError(why.into()));
+        }
         let waits = self.state().allowance.take(self.env.now() - self.began).err();
         if let Some(after) = waits {
             return Err(self.rate_limit_error(run_id, after));

@@ -75,6 +75,14 @@ pub struct RedisAddress {
 }
 
 impl RedisAddress {
+    /// Appends the database number to `server`, unless it is 0.
+    pub(super) fn with_database(&self, server: String) -> Arc<str> {
+        match self.database {
+            0 => server.into(),
+            database => format!("{server}/{database}").into(),
+        }
+    }
+
     /// Parses a `redis://`, `rediss://` or `redis+unix://` URL.
     ///
     /// The accepted forms are `redis://[user[:password]@]host[:port][/database]`, the same with

@@ -1,6 +1,7 @@
 //! Finds the primary of a hash slot by asking the members of a Redis Cluster.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -61,6 +62,10 @@ impl SlotMap {
         self.0.iter().flat_map(|range| &range.servers)
     }
 
+    fn shares_server_with(&self, other: &Self) -> bool {
+        self.servers().any(|(id, _)| other.servers().any(|(known, _)| known == id))
+    }
+
     /// Returns the highest slot of each primary, in ascending order.
     pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {
         let mut highest = std::collections::BTreeMap::new();
@@ -95,16 +100,23 @@ fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerE
     Some((string(id), member.announced(&host, u16::try_from(*port).ok()?, hostname.as_deref())))
 }
 
+/// The members of the Redis Cluster in use, as the last accepted connection of any slot found them.
+#[derive(Clone, Debug, Default)]
+pub struct SharedMemberList(Arc<Mutex<Arc<SlotMap>>>);
+
 /// The known members of a Redis Cluster, which can be queried for the primary of a hash slot.
 pub(super) struct ClusterMembers {
     seeds: Vec<ServerEndpoint>,
+    pub known: SharedMemberList,
     state: Mutex<ClusterMembersState>,
 }
 
 #[derive(Default)]
 struct ClusterMembersState {
     /// The slot assignment that the latest lookup of the primary returned.
-    map: SlotMap,
+    map: Arc<SlotMap>,
+    /// The server of the last accepted connection.
+    accepted: Option<ServerEndpoint>,
     /// The primary that the latest lookup found.
     chosen: Option<HostPort>,
     discoveries: usize,
@@ -114,6 +126,7 @@ impl ClusterMembers {
     pub(super) fn new(seeds: Vec<HostPort>) -> Self {
         Self {
             seeds: seeds.into_iter().map(ServerEndpoint::configured).collect(),
+            known: SharedMemberList::default(),
             state: Mutex::default(),
         }
     }
@@ -122,8 +135,25 @@ impl ClusterMembers {
     ///
     /// This detects a former member whose address now belongs to another Redis Cluster.
     pub(super) fn is_same_cluster(&self, map: &SlotMap) -> bool {
-        let known = &self.state.lock().map;
-        map.servers().any(|(id, _)| known.servers().any(|(known, _)| known == id))
+        map.shares_server_with(&self.state.lock().map)
+    }
+
+    /// Records that the primary of the latest lookup has passed the identity checks. Only then do its
+    /// members count, so a lookup in another cluster leaves no trace.
+    pub(super) fn on_accepted(&self, primary: &ServerEndpoint) {
+        let state = &mut *self.state.lock();
+        state.accepted = Some(primary.clone());
+        *self.known.0.lock() = state.map.clone();
+    }
+
+    pub(super) fn accepted_primary(&self) -> Option<ServerEndpoint> {
+        self.state.lock().accepted.clone()
+    }
+
+    fn choose(&self, primary: ServerEndpoint, map: SlotMap) -> ServerEndpoint {
+        let state = &mut *self.state.lock();
+        (state.chosen, state.map) = (Some(primary.address.clone()), map.into());
+        primary
     }
 
     /// Returns the configured and the last seen cluster members, in the order in which to query
@@ -134,7 +164,7 @@ impl ClusterMembers {
     fn candidates(&self) -> Vec<ServerEndpoint> {
         let state = &mut *self.state.lock();
         let mut all = self.seeds.clone();
-        for (_, member) in state.map.servers() {
+        for (_, member) in self.known.0.lock().servers() {
             if all.iter().all(|known| known.address != member.address) {
                 all.push(member.clone());
             }
@@ -147,6 +177,9 @@ impl ClusterMembers {
     }
 
     /// Returns the primary of `slot`, according to the first member that reports one.
+    ///
+    /// The answer of another Redis Cluster counts only if no known member responds and most seeds
+    /// give it, as after the cluster was created again.
     pub(super) async fn find_primary(
         &self,
         slot: u16,
@@ -157,24 +190,37 @@ impl ClusterMembers {
             let answer = self.ask(&member, slot, dialer, login);
             let answer = timeout(dialer.discovery_timeout(), answer).await;
             let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
-            answer.map_err(|why| format!("{}: {why}", member.address))
+            (member.address, answer)
         };
         let mut remaining = self.candidates().into_iter();
         let (mut asked, mut errors) = (FuturesUnordered::new(), Vec::new());
+        let (known, mut of_other_cluster) = (self.known.0.lock().clone(), Vec::new());
+        let mut deadline = std::pin::pin!(sleep(dialer.discovery_timeout()));
         loop {
             asked.extend(remaining.next().map(ask));
             tokio::select! {
                 biased;
                 answer = asked.next() => match answer {
-                    Some(Ok(primary)) => {
-                        self.state.lock().chosen = Some(primary.address.clone());
-                        return Ok(primary);
+                    Some((member, Ok((primary, map)))) => {
+                        if known.0.is_empty() || map.shares_server_with(&known) {
+                            return Ok(self.choose(primary, map));
+                        }
+                        errors.push(format!("{member}: the server has left the cluster"));
+                        if self.seeds.iter().any(|seed| seed.address == member) {
+                            of_other_cluster.push((primary, map));
+                        }
                     }
-                    Some(Err(error)) => errors.push(error),
+                    Some((member, Err(why))) => errors.push(format!("{member}: {why}")),
                     None => break,
                 },
+                // Silent members must not use up the time for connecting to a new cluster.
+                () = &mut deadline, if 2 * of_other_cluster.len() > self.seeds.len() => break,
                 () = sleep(NEXT_MEMBER_DELAY), if remaining.len() > 0 => {}
             }
+        }
+        if 2 * of_other_cluster.len() > self.seeds.len() {
+            let (primary, map) = of_other_cluster.swap_remove(0);
+            return Ok(self.choose(primary, map));
         }
         // A constant text is logged once, however often the discovery fails.
         errors.sort();
@@ -191,25 +237,19 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &RedisAddress,
-    ) -> Result<ServerEndpoint, String> {
+    ) -> Result<(ServerEndpoint, SlotMap), String> {
         let socket = dialer.open(member, login).await.map_err(|error| error.to_string())?;
         let replies =
             socket.exchange(1, |out| resp::write_command(out, &["CLUSTER", "SLOTS"])).await;
         let reply = replies.map_err(|error| error.to_string())?.remove(0);
-        let is_seed = self.seeds.iter().any(|seed| seed.address == member.address);
         // The probe of this server reports that the URL is wrong.
-        if is_seed && reply.as_ref().is_err_and(|error| error.contains("cluster support disabled"))
-        {
-            return Ok(member.clone());
+        if reply.as_ref().is_err_and(|error| error.contains("cluster support disabled")) {
+            return Ok((member.clone(), SlotMap::default()));
         }
         let map = SlotMap::parse(reply, member)?;
-        if !is_seed && !self.is_same_cluster(&map) {
-            return Err("the server has left the cluster".to_owned());
-        }
         let primary =
             map.primary(slot).cloned().ok_or("no server owns the slot in the Redis Cluster")?;
-        self.state.lock().map = map;
-        Ok(primary)
+        Ok((primary, map))
     }
 }
 
@@ -243,7 +283,9 @@ mod tests {
     #[test]
     fn every_member_is_asked_first_in_turn_except_the_one_chosen_last() {
         let members = ClusterMembers::new(vec![address("a", 1)]);
-        members.state.lock().map = map(&[(0, 9, "a", 1), (10, 19, "b", 2), (20, 29, "c", 3)]);
+        members.state.lock().map =
+            map(&[(0, 9, "a", 1), (10, 19, "b", 2), (20, 29, "c", 3)]).into();
+        members.on_accepted(&members.seeds[0]);
         members.state.lock().chosen = Some(address("a", 1));
         let order =
             |()| members.candidates().into_iter().map(|member| member.address.host).collect();

@@ -16,8 +16,9 @@ use tokio_util::sync::CancellationToken;
 use super::address::RedisAddress;
 use super::address::topology::Topology;
 use super::data_loss_detection::SharedDataLossState;
+use super::lua_scripts::RespValue;
 use super::pipeline::CommandTransport;
-use super::resp::RespReply;
+use super::resp::{self, RespReply};
 use super::socket::RedisConnection;
 use super::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Op,
@@ -31,6 +32,7 @@ mod slot;
 mod slot_commands;
 mod subscriber;
 
+pub use cluster_members::SharedMemberList;
 pub(super) use dialer::Dialer;
 use dialer::ServerEndpoint;
 use sentinel::SentinelNode;
@@ -75,13 +77,20 @@ impl Discovery {
         }
     }
 
+    /// Replaces a slot node's own member list. Has no effect once a connection exists.
+    pub(super) fn share(&mut self, members: &SharedMemberList) {
+        if let Some(NodeKind::Slot(slot)) = Arc::get_mut(&mut self.kind) {
+            slot.members.known = members.clone();
+        }
+    }
+
     /// Finds the node's current server and opens a command connection to it.
     pub(super) async fn connect(
         &self,
         detection: Arc<SharedDataLossState>,
     ) -> Result<Box<dyn Connection>, ConnectionError> {
-        let server = match &*self.kind {
-            NodeKind::Slot(slot) => slot.find_primary(&self.dialer, &self.login).await?,
+        let (server, config_epoch) = match &*self.kind {
+            NodeKind::Slot(slot) => (slot.find_primary(&self.dialer, &self.login).await?, None),
             NodeKind::Sentinel(sentinel) => sentinel.find_primary().await?,
         };
         let socket = self.dialer.open(&server, &self.login).await.map_err(|error| {
@@ -90,6 +99,9 @@ impl Discovery {
         Ok(Box::new(DiscoveredConnection {
             socket: socket.with_endpoint(detection),
             kind: self.kind.clone(),
+            dialer: self.dialer.clone(),
+            login: self.login.clone(),
+            config_epoch,
             server,
             placement: OnceLock::new(),
             current: self.current.clone(),
@@ -124,6 +136,10 @@ struct DiscoveredConnection {
     socket: RedisConnection,
     kind: Arc<NodeKind>,
     server: ServerEndpoint,
+    dialer: Arc<Dialer>,
+    login: RedisAddress,
+    /// The Sentinel service's `config-epoch` under which `server` is the primary.
+    config_epoch: Option<u64>,
     placement: OnceLock<DiscoveredPrimary>,
     current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
     ended: CancellationToken,
@@ -133,7 +149,7 @@ impl DiscoveredConnection {
     async fn run_probe(&self) -> Result<ServerInfo, ConnectionError> {
         let placement = match &*self.kind {
             NodeKind::Slot(slot) => slot.inspect(&self.socket, &self.server).await?,
-            NodeKind::Sentinel(sentinel) => sentinel.placement(&self.server),
+            NodeKind::Sentinel(sentinel) => sentinel.placement(&self.server, self.config_epoch),
         };
         let is_usable = self.placement.get_or_init(|| placement).problem.is_none();
         let serves_slot = is_usable && matches!(*self.kind, NodeKind::Slot(_));
@@ -160,7 +176,9 @@ impl CommandTransport for DiscoveredConnection {
         let replies = match &*self.kind {
             NodeKind::Slot(slot) => slot.exchange(&self.socket, commands, write).await,
             NodeKind::Sentinel(sentinel) => {
-                sentinel.exchange(&self.socket, &self.server, commands, write).await
+                sentinel
+                    .exchange(&self.socket, (&self.server, self.config_epoch), commands, write)
+                    .await
             }
         };
         // The replies to overlapping calls must not count either.
@@ -175,6 +193,38 @@ impl Connection for DiscoveredConnection {
 
     fn placement(&self) -> Option<&DiscoveredPrimary> {
         self.placement.get()
+    }
+
+    fn endpoint(&self) -> Option<Arc<str>> {
+        // The Redis Cluster, not an address, decides which server has a slot.
+        matches!(*self.kind, NodeKind::Sentinel(_))
+            .then(|| self.login.with_database(self.server.address.to_string()))
+    }
+
+    fn on_accepted(&self) {
+        if let NodeKind::Slot(slot) = &*self.kind {
+            slot.members.on_accepted(&self.server);
+        }
+    }
+
+    fn slot_server_info(&self, previous: Option<Arc<str>>) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            let NodeKind::Slot(slot) = &*self.kind else { return None };
+            let socket = match previous {
+                Some(_) => {
+                    &self.dialer.open(&slot.members.accepted_primary()?, &self.login).await.ok()?
+                }
+                None => &self.socket,
+            };
+            match socket.exchange(1, |out| resp::write_command(out, &["INFO"])).await.ok()?.pop()? {
+                Ok(RespValue::Bytes(info)) => Some(String::from_utf8_lossy(&info).into_owned()),
+                _ => None,
+            }
+        })
+    }
+
+    fn info_field(&self, name: &str) -> Option<&str> {
+        self.socket.info_field(name)
     }
 
     fn backlog_ttl(&self) -> Option<Duration> {

@@ -40,10 +40,13 @@ pub(super) fn login(
     RedisAddress { transport: node.transport.clone(), database: 0, username, password }
 }
 
+/// A primary's address and the service's `config-epoch`, which changes with every failover.
+type Primary = (HostPort, Option<u64>);
+
 /// The latest result of querying one configured Sentinel.
 #[derive(Clone, Debug, Default)]
 struct SentinelState {
-    answer: Option<SentinelAnswer<HostPort>>,
+    answer: Option<SentinelAnswer<Primary>>,
     /// The number of other Sentinels that this one reports for the service.
     peers: usize,
     /// The error of the latest query, if it failed.
@@ -81,9 +84,11 @@ impl SentinelNode {
         Self { poll: Arc::new(poll), tasks: OnceLock::new() }
     }
 
-    /// Returns the primary that a majority of the Sentinels reports. Waits for those that have not
-    /// replied yet.
-    pub(super) async fn find_primary(&self) -> Result<ServerEndpoint, ConnectionError> {
+    /// Returns the primary that a majority of the Sentinels reports, and its `config-epoch`. Waits for
+    /// those that have not replied yet.
+    pub(super) async fn find_primary(
+        &self,
+    ) -> Result<(ServerEndpoint, Option<u64>), ConnectionError> {
         let poll = &self.poll;
         self.tasks.get_or_init(|| {
             (0..poll.sentinels.len()).map(|index| poll.clone().run(index)).collect()
@@ -96,14 +101,19 @@ impl SentinelNode {
         let limit = poll.dialer.discovery_timeout();
         let _ = timeout(limit, poll.states.subscribe().wait_for(is_decided)).await.is_ok();
         let states = poll.states.borrow();
-        let primary = poll.confirmed(&states).ok_or_else(|| poll.no_majority(&states))?;
-        Ok(poll.sentinels[0].announced(&primary.host, primary.port, None))
+        let (primary, epoch) = poll.confirmed(&states).ok_or_else(|| poll.no_majority(&states))?;
+        Ok((poll.sentinels[0].announced(&primary.host, primary.port, None), *epoch))
     }
 
-    pub(super) fn placement(&self, server: &ServerEndpoint) -> DiscoveredPrimary {
+    pub(super) fn placement(
+        &self,
+        server: &ServerEndpoint,
+        config_epoch: Option<u64>,
+    ) -> DiscoveredPrimary {
         let states = self.poll.states.borrow();
         let known = states.iter().map(|state| state.peers + 1).max().unwrap_or_default();
         DiscoveredPrimary {
+            config_epoch,
             unlisted_sentinels: known.saturating_sub(states.len()),
             ..DiscoveredPrimary::on(&server.address)
         }
@@ -116,7 +126,7 @@ impl SentinelNode {
     pub(super) async fn exchange(
         &self,
         socket: &RedisConnection,
-        server: &ServerEndpoint,
+        server: (&ServerEndpoint, Option<u64>),
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
@@ -125,11 +135,14 @@ impl SentinelNode {
         self.confirm(server).map(|()| replies)
     }
 
-    fn confirm(&self, server: &ServerEndpoint) -> Result<(), ConnectionError> {
+    fn confirm(
+        &self,
+        (server, epoch): (&ServerEndpoint, Option<u64>),
+    ) -> Result<(), ConnectionError> {
         let states = self.poll.states.borrow();
         match self.poll.confirmed(&states) {
-            Some(primary) if *primary == server.address => Ok(()),
-            Some(primary) => Err(ConnectionError::Closed(
+            Some((primary, current)) if *primary == server.address && *current == epoch => Ok(()),
+            Some((primary, _)) => Err(ConnectionError::Closed(
                 format!("the Sentinels have replaced the primary with {primary}").into(),
             )),
             None => Err(self.poll.no_majority(&states)),
@@ -142,7 +155,7 @@ impl SentinelQueries {
         SystemEnv.now() - self.epoch
     }
 
-    fn confirmed<'a>(&self, states: &'a [SentinelState]) -> Option<&'a HostPort> {
+    fn confirmed<'a>(&self, states: &'a [SentinelState]) -> Option<&'a Primary> {
         let answers = states.iter().filter_map(|state| state.answer.as_ref());
         confirmed_primary(answers, states.len(), self.elapsed())
     }
@@ -158,7 +171,7 @@ impl SentinelQueries {
                 (_, _, Some(twin)) => {
                     format!("{address} is the same as {}", self.sentinels[twin].address)
                 }
-                (_, Some(answer), _) => format!("{address} names {}", answer.primary),
+                (_, Some(answer), _) => format!("{address} names {}", answer.primary.0),
             }
         };
         let answers: Vec<String> = states.iter().enumerate().map(describe).collect();
@@ -209,10 +222,12 @@ impl SentinelQueries {
         };
         let port =
             port.parse().map_err(|_| "the Sentinel reports an invalid port for the primary")?;
-        let peers = details.chunks_exact(2).find(|pair| pair[0] == "num-other-sentinels");
+        let detail = |name: &str| Some(&details.chunks_exact(2).find(|pair| pair[0] == name)?[1]);
+        let epoch = detail("config-epoch").and_then(|epoch| epoch.parse().ok());
+        let primary = (HostPort { host: host.clone(), port }, epoch);
         Ok(SentinelState {
-            answer: Some(SentinelAnswer::new(id, HostPort { host: host.clone(), port }, sent_at)),
-            peers: peers.and_then(|pair| pair[1].parse().ok()).unwrap_or_default(),
+            answer: Some(SentinelAnswer::new(id, primary, sent_at)),
+            peers: detail("num-other-sentinels").and_then(|it| it.parse().ok()).unwrap_or_default(),
             error: None,
         })
     }

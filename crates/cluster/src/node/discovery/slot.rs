@@ -72,7 +72,7 @@ pub(super) struct SlotNode {
     slot: u16,
     /// All hash slots that the URL configures as lock nodes, each with its key prefix.
     slots: Vec<(u16, String)>,
-    members: ClusterMembers,
+    pub members: ClusterMembers,
     commands: SlotCommandRewriter,
     /// The `run_id` of the server on which this slot was seen migrating.
     ///
@@ -141,11 +141,15 @@ impl SlotNode {
         server: &ServerEndpoint,
     ) -> Result<DiscoveredPrimary, ConnectionError> {
         let mut replies = socket
-            .exchange(4 + self.slots.len(), |out| {
+            .exchange(5 + self.slots.len(), |out| {
                 resp::write_command(out, &["INFO"]);
                 resp::write_command(out, &["CLUSTER", "SLOTS"]);
                 resp::write_command(out, &["CONFIG", "GET", "cluster-require-full-coverage"]);
                 resp::write_command(out, &["CONFIG", "GET", "cluster-node-timeout"]);
+                resp::write_command(
+                    out,
+                    &["CLUSTER", "GETKEYSINSLOT", &self.slot.to_string(), "1"],
+                );
                 for (_, prefix) in &self.slots {
                     let [record, absent] =
                         [RECORD_KEY, ABSENT_KEY].map(|key| format!("{prefix}{key}"));
@@ -161,7 +165,8 @@ impl SlotNode {
             Ok(_) => return Err(closed("the reply to INFO is not a string")),
             Err(error) => return Err(closed(resp::format_error(&error))),
         };
-        let mut placement = DiscoveredPrimary::on(&server.address);
+        let mut placement =
+            DiscoveredPrimary { is_slot: true, ..DiscoveredPrimary::on(&server.address) };
         let version = field(&info, "valkey_version").or(field(&info, "redis_version"));
         let major = version.and_then(|version| version.split('.').next()?.parse::<u32>().ok());
         if field(&info, "cluster_enabled") != Some("1") {
@@ -183,8 +188,9 @@ impl SlotNode {
             config_value(next()).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
         let keys =
             field(&info, "db0").and_then(|line| line.strip_prefix("keys=")?.split(',').next());
+        let can_list_slot = next().is_ok();
         placement.keys_per_scan = keys
-            .filter(|_| major < Some(SLOT_SCAN_MAJOR_VERSION))
+            .filter(|_| major < Some(SLOT_SCAN_MAJOR_VERSION) && !can_list_slot)
             .and_then(|keys| keys.parse().ok())
             .unwrap_or_default();
         let run_id = field(&info, "run_id").unwrap_or_default();

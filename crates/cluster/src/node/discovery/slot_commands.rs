@@ -38,7 +38,7 @@ pub(super) struct SlotCommandRewriter {
 
 impl SlotCommandRewriter {
     pub(super) fn new(slot: u16, scripts: &Scripts) -> Self {
-        let mut prelude = PRELUDE.to_owned();
+        let mut prelude = format!("local slot = {slot}\n{PRELUDE}");
         if mutant!("slot-scans-keep-the-prefix") {
             prelude = prelude.replace("page[2][i] = sub(key, from)", "");
         }

@@ -128,8 +128,8 @@ enum OrderingConstraint {
 
 fn order_of(op: &Op) -> OrderingConstraint {
     // While a node is down, every release stores a tombstone. Only operations that run alone read
-    // them.
-    if let Operation::AddTombstones { .. } = op.view() {
+    // them. No other operation uses the identity.
+    if let Operation::AddTombstones { .. } | Operation::Identity { .. } = op.view() {
         return OrderingConstraint::Any;
     }
     match op {

@@ -114,7 +114,10 @@ impl NodeLink {
                     }
                     next_probe = self.queue_probe();
                 }
-                batch = next_batch, if may_send => {
+                mut batch = next_batch, if may_send => {
+                    if self.withholds_renewals.load(Ordering::Relaxed) {
+                        self.refuse_renewals(&mut batch);
+                    }
                     let (entries, sent_at) = (Arc::new(batch), self.env.now());
                     self.state().in_flight += entries.len();
                     open.calls.push(Box::pin(self.call(connection, entries.clone(), sent_at)));
@@ -139,6 +142,10 @@ impl NodeLink {
             Err(ConnectionError::Server(error)) => Err(error),
             Err(ConnectionError::Closed(why)) => return Err(why),
         };
+        let has_identity = match (&result, &open.sent[index]) {
+            (Ok(replies), batch) => self.check_identity(&batch.entries, replies, batch.sent_at)?,
+            (Err(_), _) => false,
+        };
         drop(open.calls.remove(index));
         let batch = open.sent.remove(index);
         self.state().in_flight -= batch.entries.len();
@@ -149,6 +156,9 @@ impl NodeLink {
                 self.fail_rejected_batch(&batch.entries, error);
                 open.rejected.append(&mut batch.into_entries());
             }
+        }
+        if has_identity {
+            self.store_identity_if_due(now);
         }
         Ok(())
     }

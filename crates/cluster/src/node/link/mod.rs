@@ -23,11 +23,14 @@ use crate::node::settings_in_use::SettingsInUseAnnouncer;
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
-use crate::node::{Connection, DiscoveredPrimary, Node, Op, ReplyMetadata, ServerInfo};
+use crate::node::{Node, Op, ReplyMetadata, ServerInfo};
 
 mod batch_execution;
 mod concurrent_batches;
 mod dispatch;
+mod failover_proof;
+mod identity_check;
+mod opening;
 mod reply_delivery;
 
 /// The default maximum number of operations queued for one node.
@@ -104,6 +107,12 @@ pub trait LinkObserver: Send + Sync + 'static {
     ///
     /// A long hold is a lock key that outlives its lease.
     fn on_holds_restored(&self, _holds: u64) {}
+    /// Reports that this proxy has proven a failover lossless.
+    #[doc(hidden)]
+    fn on_lossless_failover(&self) {}
+    /// Reports that this proxy has let the node vote without a resync or a quarantine.
+    #[doc(hidden)]
+    fn on_resumed(&self) {}
 }
 
 /// A snapshot of a node's connection, queue and vote status.
@@ -139,6 +148,7 @@ struct LinkState {
     probe: Option<ServerInfo>,
     /// The last known Redis Cluster or Sentinel primary, or `None` if the node has a fixed address.
     primary: Option<Arc<str>>,
+    is_slot: bool,
     /// The time at which the server's identity and settings were read, just after connecting.
     probed: Option<Instant>,
     last_reply: Option<Instant>,
@@ -170,6 +180,9 @@ pub struct NodeLink {
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
     announcer: SettingsInUseAnnouncer,
+    identity: Arc<identity_check::IdentityCheck>,
+    /// Whether the node may store ended leases, which a renewal must not extend.
+    withholds_renewals: AtomicBool,
     /// A signal that requests a new DNS lookup and a reconnect. Only the connection to the counter
     /// server uses it.
     ///
@@ -250,6 +263,8 @@ impl NodeLink {
             change,
             writes: Arc::default(),
             announcer: SettingsInUseAnnouncer::default(),
+            identity: Arc::default(),
+            withholds_renewals: AtomicBool::new(false),
             reconnect_request: Notify::new(),
             must_reconnect: AtomicBool::new(false),
             is_distant: AtomicBool::new(false),
@@ -416,6 +431,10 @@ impl NodeLink {
         self.observer.on_holds_restored(holds);
     }
 
+    pub(crate) fn on_resumed(&self) {
+        self.observer.on_resumed();
+    }
+
     /// Returns the current quorum of the node's group, or `None` for the counter server.
     pub(crate) fn quorum(&self) -> Option<Quorum> {
         self.membership.as_ref().map(MembershipHandle::quorum)
@@ -457,6 +476,7 @@ impl NodeLink {
                 }
                 Err(reach) => {
                     self.observer.on_error("connect");
+                    self.on_open_failed(&reach);
                     self.set_reach(reach);
                 }
             }
@@ -487,77 +507,6 @@ impl NodeLink {
         }
         let why = "the proxy has reloaded its node addresses; retry";
         self.mailbox.set_reach(Reachability::Down(why.into()), self.env.now());
-    }
-
-    /// Connects to the Redis server and checks that it can serve as a node. The error says whether
-    /// it is unreachable or unsuitable.
-    async fn open(&self) -> Result<Box<dyn Connection>, Reachability> {
-        let started = self.env.now();
-        let opening = async {
-            let connection = self
-                .node
-                .connect()
-                .await
-                .map_err(|error| Reachability::Down(error.to_string().into()))?;
-            let probe = connection
-                .probe()
-                .await
-                .map_err(|error| Reachability::Down(error.to_string().into()))?;
-            Ok((connection, probe))
-        };
-        let (connection, probe) = tokio::select! {
-            biased;
-            opened = opening => opened?,
-            () = self.env.sleep_until(started + self.timing.connect) => {
-                let ms = self.timing.connect.as_millis();
-                return Err(Reachability::Down(format!("the Redis connection attempt timed out after {ms} ms").into()));
-            }
-        };
-        self.membership
-            .iter()
-            .for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
-        connection.placement().map_or(Ok(()), |placement| self.validate_placement(placement))?;
-        self.validate_server(&probe, self.env.now() - started)?;
-        Ok(connection)
-    }
-
-    fn validate_placement(&self, placement: &DiscoveredPrimary) -> Result<(), Reachability> {
-        self.state().primary = Some(placement.primary.clone());
-        self.membership.iter().for_each(MembershipHandle::on_discovered);
-        match placement.problem {
-            None => Ok(()),
-            Some(problem) if problem.is_temporary() => {
-                Err(Reachability::Down(problem.to_string().into()))
-            }
-            Some(problem) => Err(Reachability::Unfit(problem.to_string().into())),
-        }
-    }
-
-    fn validate_server(&self, probe: &ServerInfo, took: Duration) -> Result<(), Reachability> {
-        let restarted = {
-            let mut state = self.state();
-            let restarted = state.probe.as_ref().is_some_and(|old| old.run_id != probe.run_id);
-            state.restarts += u64::from(restarted);
-            state.probe = Some(probe.clone());
-            (state.probed, state.last_reply) = (Some(self.env.now()), None);
-            restarted
-        };
-        self.observer.on_probe(probe, took, restarted);
-        if let Some(why) = probe.unusable_reason() {
-            return Err(Reachability::Unfit(why.into()));
-        }
-        let now = self.env.now();
-        match self.membership.as_ref().and_then(|membership| membership.on_connected(&self.address, probe, now)) {
-            Some(duplicate) => Err(Reachability::Unfit(
-                format!(
-                    "this node is the same server as {duplicate} (run_id {}) and would vote twice; list each server \
-                     only once",
-                    probe.run_id
-                )
-                .into(),
-            )),
-            None => Ok(()),
-        }
     }
 
     async fn probe_requested(&self) {
@@ -594,6 +543,7 @@ impl NodeLink {
             );
         }
         membership.review();
+        self.queue_identity_check(now);
         for op in self.announcer.due(now, self.timing.look, || membership.settings_in_use()) {
             self.mailbox.post(op, Arc::new(DiscardReplyHandler), now);
         }

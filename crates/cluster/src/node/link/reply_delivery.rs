@@ -94,6 +94,27 @@ impl NodeLink {
         }
     }
 
+    /// Fails the operations in `batch` that could extend a stored lease, and removes them.
+    pub(super) fn refuse_renewals(&self, batch: &mut Vec<QueuedOp>) {
+        let Some(membership) = &self.membership else { return };
+        let extends = |entry: &mut QueuedOp| {
+            matches!(
+                *entry.op,
+                Op::Renew { .. }
+                    | Op::Adopt { .. }
+                    | Op::Half { .. }
+                    | Op::Prolong { ttl: Some(_), .. }
+                    | Op::Swap { ttl: Some(_), .. }
+            )
+        };
+        for entry in batch.extract_if(.., extends) {
+            let kind = NodeErrorKind::NoVote(membership.vote_status(self.env.now()));
+            self.observer.on_error(kind.label());
+            let error = NodeError { kind, may_have_landed: false };
+            entry.reply_to.on_reply(self.index, Reply::Unknown(error), None);
+        }
+    }
+
     fn record_lost_vote(&self) {
         self.observer.on_vote_lost();
         self.state().votes_lost += 1;
@@ -115,6 +136,9 @@ impl NodeLink {
         let eligibility = membership.on_batch(replies, sent_at, now);
         self.must_reconnect.store(eligibility.must_reconnect, Ordering::Relaxed);
         let no_vote = eligibility.vote.as_ref().err();
+        let withholds =
+            no_vote.is_some() && membership.update(|view, node| view.withholds_renewals(node));
+        self.withholds_renewals.store(withholds, Ordering::Relaxed);
         let changed = {
             let mut known = self.state();
             let same = match (&known.no_vote, no_vote) {

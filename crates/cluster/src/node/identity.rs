@@ -1,0 +1,78 @@
+//! Encodes and decodes the operation that reads and updates a server's identity (`identity.lua`).
+//!
+//! This module is internal, and is not offered to users.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::node_identity::{IdentityReading, IdentityUpdate, InUseEntry, NodeIdentity};
+use redlockd_engine::reply::Reply;
+use redlockd_engine::validity::ceil_millis;
+
+use super::operation_codec::pack;
+use super::reserved_keys::IDENTITY_KEY;
+use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op};
+
+/// Builds the operation that applies `update` and reads the identity.
+pub fn operation(update: &IdentityUpdate) -> Op {
+    let head = [
+        update.expected.to_string(),
+        update.new.as_ref().map(ToString::to_string).unwrap_or_default(),
+        update.config_epoch.map(|epoch| epoch.to_string()).unwrap_or_default(),
+    ];
+    let entries =
+        update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);
+    let words: Vec<Arc<str>> = head.into_iter().chain(entries).map(Arc::from).collect();
+    Op::ReadNotes { key: IDENTITY_KEY.into(), keys: pack(&words) }
+}
+
+/// The server process at the other end of a connection.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectedServer {
+    run_id: Arc<str>,
+    endpoint: Arc<str>,
+}
+
+impl ConnectedServer {
+    /// Describes the server of `connection`. `address` is the node's configured address.
+    pub fn new(connection: &dyn Connection, address: &str, run_id: &Arc<str>) -> Self {
+        let endpoint = connection.endpoint().unwrap_or_else(|| address.into());
+        Self { run_id: run_id.clone(), endpoint }
+    }
+
+    /// Applies `update` in a call of its own. Returns the identity, and the whole reply.
+    pub async fn exchange(
+        &self,
+        connection: &dyn Connection,
+        update: &IdentityUpdate,
+    ) -> Result<(IdentityReading, BatchReplies), ConnectionError> {
+        let op = operation(update);
+        let replies = connection.call(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
+        Ok((self.decode(&replies, 0)?, replies))
+    }
+
+    /// Decodes the reply to the [`operation`] at `index` of a batch.
+    pub(super) fn decode(
+        &self,
+        replies: &BatchReplies,
+        index: usize,
+    ) -> Result<IdentityReading, ConnectionError> {
+        let notes = match replies.replies.get(index) {
+            Some(Reply::Notes(notes)) if !notes.is_empty() => notes,
+            Some(Reply::Unknown(error)) => {
+                return Err(ConnectionError::Server(error.kind.to_string().into()));
+            }
+            _ => return Err(ConnectionError::Server("the server returned no identity".into())),
+        };
+        let entry =
+            |(text, ms): &(Arc<str>, u64)| InUseEntry::parse(text, Duration::from_millis(*ms));
+        let mut reading = IdentityReading::default();
+        reading.text = notes[0].0.clone();
+        reading.identity = NodeIdentity::parse(&reading.text);
+        reading.record = MembershipRecord::parse(&replies.record);
+        reading.in_use = notes[1..].iter().filter_map(entry).collect();
+        (reading.run_id, reading.endpoint) = (self.run_id.clone(), self.endpoint.clone());
+        Ok(reading)
+    }
+}

@@ -1,0 +1,78 @@
+//! Queries the demoted primary of a slot node for the proof that its failover has lost nothing
+//! (protocol section 13).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redlockd_engine::membership::ReplicationReport;
+use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::reply::Reply;
+
+use super::NodeLink;
+use crate::node::lua_scripts::RECORD_KEY;
+use crate::node::membership::MembershipHandle;
+use crate::node::operation_queue::Reachability;
+use crate::node::{BatchRoundTripLimit, Connection, Op};
+
+/// The time for which a proxy waits for its own or another proxy's proof.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The shorter wait under the `resume` policy, where a missing proof stops no job.
+const RESUME_PROOF_TIMEOUT: Duration = Duration::from_millis(500);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+impl NodeLink {
+    /// Waits for a proof that the promoted server has all data of its predecessor. `text` is the
+    /// membership record on that server. Returns whether this proxy stored a proof.
+    pub(super) async fn await_failover_proof(
+        &self,
+        membership: &MembershipHandle,
+        connection: &dyn Connection,
+        mut text: Arc<str>,
+    ) -> Result<bool, Reachability> {
+        let deadline = self.env.now()
+            + match membership.update(|view, _| view.data_loss_policy()) {
+                DataLossPolicy::Resume => RESUME_PROOF_TIMEOUT,
+                _ => PROOF_TIMEOUT,
+            };
+        let report = async |server: Option<Arc<str>>| {
+            let sent = membership.elapsed(self.env.now());
+            let info = connection.slot_server_info(server).await?;
+            ReplicationReport::parse(&info, sent, membership.elapsed(self.env.now()))
+        };
+        while let Some(record) = MembershipRecord::parse(&text) {
+            let new = self.call_before_use(async { Ok(report(None).await) }).await?;
+            let Some(new) = new.filter(|new| new.may_succeed(&record)) else { break };
+            let old = tokio::select! {
+                biased;
+                () = self.env.sleep_until(deadline) => break,
+                old = report(Some(record.run_id)) => old,
+            };
+            let change = old.and_then(|old| {
+                membership
+                    .update(|view, node| view.prove_lossless_failover(node, &text, &old, &new))
+            });
+            if change.is_none() {
+                self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await;
+            }
+            // An empty call reads the record, which shows another proxy's proof.
+            let op = change.map(|change| Op::Record { key: RECORD_KEY.into(), change });
+            let batch = Vec::from_iter(&op);
+            let call = connection.call(&batch, BatchRoundTripLimit::OneRoundTrip);
+            let replies = self.call_before_use(call).await?;
+            match replies.replies.first() {
+                Some(Reply::Yes) => {
+                    self.observer.on_lossless_failover();
+                    return Ok(true);
+                }
+                // `min-replicas-to-write` refuses the write until the old primary is online.
+                Some(_) => self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await,
+                None => {}
+            }
+            text = replies.record;
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,100 @@
+//! Opens a link's connection, and checks that its server can be used.
+
+use std::time::Duration;
+
+use super::NodeLink;
+use crate::node::operation_queue::Reachability;
+use crate::node::{Connection, DiscoveredPrimary, HashSlotProblem, ServerInfo};
+
+impl NodeLink {
+    /// Connects to the Redis server and checks that it can serve as a node. The error says whether
+    /// it is unreachable or unsuitable.
+    pub(super) async fn open(&self) -> Result<Box<dyn Connection>, Reachability> {
+        let started = self.env.now();
+        let opening = async {
+            let connection = self
+                .node
+                .connect()
+                .await
+                .map_err(|error| Reachability::Down(error.to_string().into()))?;
+            let probe = connection
+                .probe()
+                .await
+                .map_err(|error| Reachability::Down(error.to_string().into()))?;
+            Ok((connection, probe))
+        };
+        let opened = tokio::select! {
+            biased;
+            opened = opening => opened,
+            () = self.env.sleep_until(started + self.timing.connect) => {
+                let ms = self.timing.connect.as_millis();
+                Err(Reachability::Down(format!("the Redis connection attempt timed out after {ms} ms").into()))
+            }
+        };
+        // An unreachable slot may have moved to a primary of its own.
+        if opened.is_err() && self.state().is_slot {
+            self.membership.iter().for_each(|it| it.update(|view, node| view.on_slot(node, false)));
+        }
+        let (connection, probe) = opened?;
+        self.membership
+            .iter()
+            .for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
+        connection.placement().map_or(Ok(()), |placement| self.validate_placement(placement))?;
+        self.validate_server(&probe, self.env.now() - started)?;
+        self.verify_identity(&*connection, &probe).await?;
+        self.register_server(&probe)?;
+        connection.on_accepted();
+        Ok(connection)
+    }
+
+    fn validate_placement(&self, placement: &DiscoveredPrimary) -> Result<(), Reachability> {
+        self.state().primary = Some(placement.primary.clone());
+        self.state().is_slot = placement.is_slot;
+        let is_shared = matches!(placement.problem, Some(HashSlotProblem::SharedPrimary { .. }));
+        if let Some(membership) = &self.membership {
+            membership.update(|view, node| match placement.is_slot {
+                true => view.on_slot(node, is_shared),
+                false => view.on_discovered(node),
+            });
+        }
+        match placement.problem {
+            None => Ok(()),
+            Some(problem) if problem.is_temporary() => {
+                Err(Reachability::Down(problem.to_string().into()))
+            }
+            Some(problem) => Err(Reachability::Unfit(problem.to_string().into())),
+        }
+    }
+
+    fn validate_server(&self, probe: &ServerInfo, took: Duration) -> Result<(), Reachability> {
+        let restarted = {
+            let mut state = self.state();
+            let restarted = state.probe.as_ref().is_some_and(|old| old.run_id != probe.run_id);
+            state.restarts += u64::from(restarted);
+            state.probe = Some(probe.clone());
+            (state.probed, state.last_reply) = (Some(self.env.now()), None);
+            restarted
+        };
+        // A refused server is tried again about once a second, which must not fill the log.
+        if restarted || !self.has_wrong_server() {
+            self.observer.on_probe(probe, took, restarted);
+        }
+        probe.unusable_reason().map_or(Ok(()), |why| Err(Reachability::Unfit(why.into())))
+    }
+
+    /// Passes the server to the membership view, unless another node is the same server.
+    fn register_server(&self, probe: &ServerInfo) -> Result<(), Reachability> {
+        let now = self.env.now();
+        match self.membership.as_ref().and_then(|membership| membership.on_connected(&self.address, probe, now)) {
+            Some(duplicate) => Err(Reachability::Unfit(
+                format!(
+                    "this node is the same server as {duplicate} (run_id {}) and would vote twice; list each server \
+                     only once",
+                    probe.run_id
+                )
+                .into(),
+            )),
+            None => Ok(()),
+        }
+    }
+}

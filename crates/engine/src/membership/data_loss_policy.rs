@@ -1,0 +1,96 @@
+//! Tracks the stored data loss policy, and decides when a node resumes instead of serving a
+//! quarantine (protocol section 6).
+
+use super::MembershipView;
+use crate::membership_record::RecoveryReason;
+use crate::node_identity::DataLossPolicy;
+use crate::quorum::NodeIndex;
+
+/// The time that the other groups have to show whether the routing table must be restored.
+const TABLE_RESTORE_TIMEOUT_MS: u64 = 2_500;
+
+impl MembershipView {
+    /// Returns the policy in effect.
+    #[doc(hidden)]
+    pub fn data_loss_policy(&self) -> DataLossPolicy {
+        self.policy.unwrap_or_default().1
+    }
+
+    /// Returns this proxy's `nodes.on_data_loss` if the nodes are known to have another policy.
+    #[doc(hidden)]
+    pub fn overridden_policy(&self) -> Option<DataLossPolicy> {
+        let configured = self.configured_policy;
+        self.policy.filter(|(_, stored)| *stored != configured).map(|_| configured)
+    }
+
+    /// Starts storing an operator's policy on the nodes.
+    #[doc(hidden)]
+    pub fn set_data_loss_policy(&mut self, policy: DataLossPolicy) {
+        let now_ms = self.nodes.iter().map(|known| known.node_ms).max().unwrap_or_default();
+        let version = now_ms.max(self.policy.unwrap_or_default().0.saturating_add(1));
+        self.learn_policy(Some((version, policy)));
+    }
+
+    /// Returns whether a quorum of the nodes stores the policy in effect.
+    #[doc(hidden)]
+    pub fn is_policy_stored(&self) -> bool {
+        let stores = |node: &NodeIndex| {
+            self.nodes[*node].reachable
+                && self.reading(*node).is_some_and(|it| it.identity.policy == self.policy)
+        };
+        self.list_quorum().reached(self.members().filter(stores).count())
+    }
+
+    /// Merges the policy that an accepted server stores. If no node stores one, a first start takes
+    /// the configured policy, and a cluster that has been used keeps `wait`.
+    pub(super) fn learn_policy(&mut self, stored: Option<(u64, DataLossPolicy)>) {
+        let policy = self.policy.max(stored).or_else(|| self.initial_policy().map(|it| (0, it)));
+        self.needs_broadcast |= policy != self.policy;
+        self.policy = policy;
+    }
+
+    /// Returns the policy of a cluster that stores none, or `None` if that is not decided yet.
+    fn initial_policy(&self) -> Option<DataLossPolicy> {
+        let mut is_new = true;
+        for known in &self.nodes {
+            let reading = known.server.reading.as_ref();
+            let reading =
+                reading.filter(|it| known.server.accepted.as_ref() == Some(&it.endpoint))?;
+            is_new &= reading.record.as_ref().is_none_or(|record| {
+                record.joining.as_ref().is_some_and(|it| it.because == RecoveryReason::Missing)
+            });
+        }
+        match is_new {
+            // Nothing is stored for `wait`, so that a restart with `resume` ends a first quarantine.
+            true => Some(self.configured_policy).filter(|policy| *policy == DataLossPolicy::Resume),
+            false => Some(DataLossPolicy::Wait),
+        }
+    }
+
+    pub(super) fn resumes(&self) -> bool {
+        let is_configured = self.configured_policy == DataLossPolicy::Resume;
+        self.data_loss_policy() == DataLossPolicy::Resume
+            || (mutant!("one-file-sets-resume") && is_configured)
+    }
+
+    /// Returns whether a recovering node may vote now with the keys that it has.
+    pub(super) fn may_resume(&self, node: NodeIndex) -> bool {
+        let (known, group) = (&self.nodes[node], &self.cluster.group);
+        // A node that has just connected may turn out to be a source for a resync.
+        let is_read =
+            |other: NodeIndex| !self.nodes[other].reachable || self.record(other).is_some();
+        let awaits_table = || {
+            let began_ms = self.record(node).map_or(0, |record| record.id.unix_ms());
+            group.name.is_empty()
+                && !group.first.is_empty()
+                && self.routes.is_empty()
+                && !self.others_have_no_table
+                && known.node_ms.abs_diff(began_ms) < TABLE_RESTORE_TIMEOUT_MS
+        };
+        self.resumes()
+            && (!self.can_resync(node) || mutant!("resume-replaces-the-resync"))
+            && self.is_policy_stored()
+            && self.members().all(|other| is_read(other) || self.is_blocked(other))
+            && !awaits_table()
+    }
+}

@@ -1,0 +1,288 @@
+//! The values that tie a Redis server to one node of one cluster (protocol section 6).
+//!
+//! A server stores its *identity* under `redlockd:identity`. The key is separate from the membership
+//! record, because older proxies drop unknown record fields and every lock call reads the record.
+//!
+//! This module is internal, and is not offered to users.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::membership_record::{IncarnationId, MembershipRecord};
+
+/// The random ID that all nodes of one group share. It is written as 16 hex digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterId(u64);
+
+impl ClusterId {
+    /// Creates an ID from random bits.
+    pub fn new(random: u64) -> Self {
+        Self(random)
+    }
+
+    /// Parses 16 hex digits. Returns `None` for any other text.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        u64::from_str_radix(text, 16).ok().filter(|_| is_hex).map(Self)
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The handling of a node that may have lost data and cannot be resynced (`nodes.on_data_loss`).
+///
+/// The safer policy sorts last, so that it wins among stored policies of the same version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum DataLossPolicy {
+    /// The node votes at once, with the keys that have survived.
+    Resume,
+    /// The node is quarantined until every lease that it may have lost has expired.
+    #[default]
+    Wait,
+}
+
+impl DataLossPolicy {
+    /// Returns the name used in the configuration and on the nodes.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Resume => "resume",
+            Self::Wait => "wait",
+        }
+    }
+
+    /// Parses `wait` or `resume`. Returns `None` for any other text.
+    pub fn parse(text: &str) -> Option<Self> {
+        [Self::Resume, Self::Wait].into_iter().find(|policy| policy.as_str() == text)
+    }
+}
+
+/// The parsed value of `redlockd:identity`. The default stands for a missing key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeIdentity {
+    /// The cluster to which the server belongs, or `None` if that cluster has no ID yet.
+    pub cluster: Option<ClusterId>,
+    /// The cluster's data loss policy, after its version. The greater pair is in effect.
+    pub policy: Option<(u64, DataLossPolicy)>,
+    /// The name of the node that the server is. Empty if the server has no identity.
+    pub node: Arc<str>,
+}
+
+impl NodeIdentity {
+    /// Parses a stored identity. Ignores unknown and malformed fields.
+    pub fn parse(text: &str) -> Self {
+        let (fields, node) = text.split_once(" node=").unwrap_or_default();
+        let field = |name: &str| fields.split(' ').find_map(|word| word.strip_prefix(name));
+        let policy = |text: &str| {
+            let (version, name) = text.split_once(':')?;
+            Some((version.parse().ok()?, DataLossPolicy::parse(name)?))
+        };
+        Self {
+            cluster: field("cluster=").and_then(ClusterId::parse),
+            policy: field("on_data_loss=").and_then(policy),
+            node: node.into(),
+        }
+    }
+}
+
+impl fmt::Display for NodeIdentity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("redlockd/1")?;
+        if let Some(id) = self.cluster {
+            write!(f, " cluster={id}")?;
+        }
+        if let Some((version, policy)) = self.policy {
+            write!(f, " on_data_loss={version}:{}", policy.as_str())?;
+        }
+        // The name comes last, because it may contain spaces.
+        write!(f, " node={}", self.node)
+    }
+}
+
+/// An expiring entry of `redlockd:in-use:servers`, with which a proxy that has a quorum shows that it
+/// uses a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InUseEntry {
+    /// The node's name, or an empty string for the counter server.
+    pub node: Arc<str>,
+    /// The node's incarnation ID, or the counter server's `run_id`.
+    pub instance: Arc<str>,
+    /// The address at which the proxy reaches the server.
+    pub endpoint: Arc<str>,
+    /// The time until the entry expires.
+    pub ttl: Duration,
+}
+
+impl InUseEntry {
+    /// Parses the `Display` form. Returns `None` if the text is malformed.
+    pub fn parse(text: &str, ttl: Duration) -> Option<Self> {
+        let mut fields = text.split('\t').map(Arc::from);
+        Some(Self { node: fields.next()?, instance: fields.next()?, endpoint: fields.next()?, ttl })
+    }
+
+    pub(crate) fn incarnation(&self) -> IncarnationId {
+        IncarnationId::parse(&self.instance).unwrap_or_default()
+    }
+}
+
+impl fmt::Display for InUseEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\t{}\t{}", self.node, self.instance, self.endpoint)
+    }
+}
+
+/// The data from which a proxy decides whether it may use a server.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct IdentityReading {
+    /// The stored identity. Empty if the server has none.
+    pub text: Arc<str>,
+    /// The parsed form of `text`.
+    pub identity: NodeIdentity,
+    /// The server's membership record, or `None` if it has no readable one.
+    pub record: Option<MembershipRecord>,
+    /// The unexpired in-use entries on the server.
+    pub in_use: Vec<InUseEntry>,
+    /// The `run_id` of the server process.
+    pub run_id: Arc<str>,
+    /// The resolved address of the server, with its database number.
+    pub endpoint: Arc<str>,
+}
+
+/// The writes that accompany a read of a server's identity. The default writes nothing.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct IdentityUpdate {
+    /// The identity that the server must still store for any write to happen.
+    pub expected: Arc<str>,
+    /// The identity to store, or `None` to keep it.
+    pub new: Option<NodeIdentity>,
+    /// The in-use entries to refresh.
+    pub in_use: Vec<InUseEntry>,
+    /// The Sentinel service's `config-epoch`. A change invalidates the membership record.
+    pub config_epoch: Option<u64>,
+}
+
+/// The reason why a proxy sends a server no lock operation and ignores its membership record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IdentityError {
+    /// The proxy has just started, and is still reading the other nodes.
+    Starting,
+    /// Too few nodes respond to show which cluster this proxy belongs to.
+    TooFewNodes(ClusterId),
+    /// The nodes have these IDs, and none is that of a quorum.
+    MixedClusters(Vec<ClusterId>),
+    /// The server belongs to another cluster. `None` is a cluster without an ID.
+    OtherCluster {
+        /// The name under which the proxy lists the server.
+        node: Arc<str>,
+        /// The ID on the server.
+        stored: Option<ClusterId>,
+        /// The proxy's ID.
+        own: Option<ClusterId>,
+    },
+    /// The server is another node of the same cluster.
+    OtherNode {
+        /// The name under which the proxy lists the server.
+        node: Arc<str>,
+        /// The name on the server.
+        stored: Arc<str>,
+    },
+    /// The server was refused, and has just lost its identity.
+    Vacated,
+}
+
+impl IdentityError {
+    /// Returns whether the server is known to be the wrong one, so that waiting does not help.
+    pub fn is_wrong_server(&self) -> bool {
+        !matches!(self, Self::Starting | Self::TooFewNodes(_))
+    }
+}
+
+impl fmt::Display for IdentityError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cluster = |id: &Option<ClusterId>| {
+            id.map_or("a cluster without an ID".to_owned(), |id| format!("cluster {id}"))
+        };
+        match self {
+            Self::Starting => f.write_str("the proxy is reading the cluster ID from the nodes"),
+            Self::TooFewNodes(id) => write!(
+                f,
+                "the proxy cannot confirm the cluster ID {id} until a majority of the nodes \
+                 responds; start them, or set nodes.cluster_id"
+            ),
+            Self::MixedClusters(ids) => write!(
+                f,
+                "the nodes belong to different clusters ({}); correct nodes.urls, or choose one \
+                 with nodes.cluster_id",
+                Vec::from_iter(ids.iter().map(ToString::to_string)).join(", ")
+            ),
+            Self::OtherCluster { node, stored, own } => write!(
+                f,
+                "the server belongs to {}, but this proxy belongs to {}; correct nodes.urls, the \
+                 DNS record or nodes.cluster_id. To reuse a server that its cluster no longer \
+                 needs, run `redlockd reassign {node}`",
+                cluster(stored),
+                cluster(own)
+            ),
+            Self::OtherNode { node, stored } => write!(
+                f,
+                "the server is the node {}, but this proxy gives it another name, {node}; list \
+                 nodes.names in the order of nodes.urls. To reuse a server that was replaced, run \
+                 `redlockd reassign {node}`",
+                redlock_types::text::visible(stored)
+            ),
+            Self::Vacated => f.write_str(
+                "the server was another cluster's or node's until it lost its data; the proxy \
+                 uses it if no other proxy claims it within 10 s",
+            ),
+        }
+    }
+}
+
+impl std::error::Error for IdentityError {}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_stored_format_is_stable() {
+        let text = "redlockd/1 cluster=00000000000000ab on_data_loss=7:resume node=a b:1";
+        let identity = NodeIdentity {
+            cluster: Some(ClusterId(0xab)),
+            policy: Some((7, DataLossPolicy::Resume)),
+            node: "a b:1".into(),
+        };
+        assert_eq!(identity.to_string(), text);
+        assert_eq!(NodeIdentity::parse(&text.replace(" node", " later=1 node")), identity);
+        assert_eq!(NodeIdentity::parse(""), NodeIdentity::default());
+        assert_eq!(ClusterId::parse("+00000000000000a"), None);
+    }
+
+    proptest! {
+        #[test]
+        fn an_identity_survives_storage(
+            id: Option<u64>,
+            version: Option<u64>,
+            node in "(.| node=| cluster=0{16}){0,8}",
+        ) {
+            let identity = NodeIdentity {
+                cluster: id.map(ClusterId),
+                policy: version.map(|version| (version, DataLossPolicy::Wait)),
+                node: node.into(),
+            };
+            prop_assert_eq!(NodeIdentity::parse(&identity.to_string()), identity);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Tests changed Redis password files, so that a failed rotation is reported before a reconnect.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use redlockd_cluster::node::Node;
+use redlockd_cluster::node::address::{Password, RedisAddress};
+use redlockd_cluster::node::redis::RedisNode;
+use tokio::time::timeout;
+
+use crate::config::Config;
+use crate::proxy::StartError;
+
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The content of each password file, or the reason why it cannot be read. Never log this.
+pub(super) type PasswordContents = Vec<Result<Arc<str>, String>>;
+
+/// Returns the servers of one group that have a password file, each with that file.
+fn logins(group: &Config) -> impl Iterator<Item = (&RedisAddress, &Arc<Path>)> {
+    let servers = group.nodes.addresses.iter().chain(&group.fencing.address);
+    servers.filter_map(|address| match &address.password {
+        Some(Password::File(path)) => Some((address, path)),
+        _ => None,
+    })
+}
+
+/// Reads the password files that `config` names.
+pub(super) fn read(config: &Config) -> PasswordContents {
+    let groups = config.each_group();
+    let mut paths = Vec::from_iter(groups.iter().flat_map(logins).map(|(_, path)| path.clone()));
+    paths.dedup();
+    // A pipe can be read only once.
+    paths.retain(|path| path.is_file() || !path.exists());
+    paths.into_iter().map(|path| Password::File(path).read()).collect()
+}
+
+/// Fails if a server refuses the content of its password file. An unreachable server passes.
+pub(super) async fn verify(config: &Config) -> Result<(), StartError> {
+    for group in &config.each_group() {
+        let tests = logins(group).map(|(address, path)| verify_login(group, address, path));
+        join_all(Vec::from_iter(tests)).await.into_iter().collect::<Result<(), _>>()?;
+    }
+    Ok(())
+}
+
+async fn verify_login(
+    group: &Config,
+    address: &RedisAddress,
+    path: &Arc<Path>,
+) -> Result<(), StartError> {
+    // With a file, the connection would fall back to the password that last worked.
+    let password = Some(Password::Text(Password::File(path.clone()).read()?));
+    let login = RedisAddress { password, ..address.clone() };
+    let node = RedisNode::new(&login, group.tls()?, LOGIN_TIMEOUT, false);
+    match timeout(LOGIN_TIMEOUT, node.connect()).await {
+        Ok(Err(error)) if error.to_string().contains("auth:") => {
+            Err(format!("{} refuses the password in {}: {error}", address.label(), path.display())
+                .into())
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,128 @@
+//! Reports what a restart, a failover or an eviction will do to locking in a given setup.
+
+use humantime::format_duration;
+use redlockd_cluster::node::DiscoveredPrimary;
+use redlockd_cluster::node::address::topology::Topology;
+use redlockd_engine::membership::MembershipView;
+use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::preflight::{FindingSeverity, PreflightFinding};
+
+use super::inspection::ObservedServerState;
+use crate::config::{Config, GroupRecovery};
+
+/// The label that starts the note about a group with only one node.
+pub(super) const SINGLE_NODE: &str = "single-node";
+
+/// Returns the note that states which events stop locking, for how long, and how to shorten that.
+///
+/// It is not a finding, because `redlockd check` must succeed for a correct setup.
+pub(super) fn outage_note(
+    config: &Config,
+    recovery: GroupRecovery,
+    members: &MembershipView,
+) -> String {
+    let (settings, nodes) = (members.stored_settings(), &config.nodes.addresses);
+    let listed = settings.as_ref().map_or(nodes.len(), |settings| settings.nodes.len());
+    let max_ttl =
+        settings.as_ref().map_or(config.limits.ttl.longest.as_duration(), |it| it.max_ttl);
+    let mut note = match listed {
+        1 => format!("{SINGLE_NODE} {}: ", nodes[0].label()),
+        2 => "maintenance: with two nodes, ".to_owned(),
+        _ => "maintenance: a restart or failover of one node at a time stops no job. If it leaves \
+              no majority of the nodes up, "
+            .to_owned(),
+    };
+    if members.data_loss_policy() == DataLossPolicy::Resume {
+        return note
+            + "locking resumes once Redis accepts writes again. A job continues if its key survives \
+               and its TTL outlasts the pause. A lock that Redis loses can be granted twice";
+    }
+    let [after_restart, after_failover] =
+        [max_ttl, max_ttl + recovery.failover_margin].map(format_duration);
+    note += &match nodes[0].topology() {
+        Some(Topology::Slot { .. }) => format!(
+            "locking stops for {after_failover} after a restart or an unplanned failover, but \
+             continues after CLUSTER FAILOVER"
+        ),
+        Some(_) => format!("locking stops for {after_failover} after a restart or failover"),
+        None => format!(
+            "locking stops for {after_restart} after a restart, and for {after_failover} after a \
+             failover"
+        ),
+    };
+    let [lower, resume] = match settings {
+        Some(_) => [
+            "the maximum TTL with `redlockd limits set`",
+            "run `redlockd nodes on-data-loss resume`",
+        ],
+        None => ["limits.max_ttl", "set nodes.on_data_loss to `resume`"],
+    };
+    format!(
+        "{note}. Such a stop ends every running job. To shorten it, lower {lower}. If a rare second \
+         holder is acceptable, {resume}"
+    )
+}
+
+/// Adjusts a finding about an eviction policy to what the server can do. Returns `false` if the
+/// server cannot evict.
+pub(super) fn adapt_eviction(finding: &mut PreflightFinding, server: &ObservedServerState) -> bool {
+    let policy = server.info.settings.eviction.as_deref().unwrap_or_default();
+    if policy.starts_with("volatile-") && server.reports_evictions {
+        finding.severity = FindingSeverity::Warning;
+        finding.advice = "Keep the server below maxmemory, or set maxmemory-policy to noeviction: \
+             the proxy treats each eviction like a restart. CONFIG RESETSTAT can hide an eviction"
+            .to_owned();
+    } else if finding.severity == FindingSeverity::Unsafe {
+        finding.advice = "Set maxmemory-policy to noeviction or volatile-lru, or maxmemory to 0: \
+             this policy can also evict the keys with which the proxy detects a lost lock"
+            .to_owned();
+    }
+    server.has_memory_limit
+}
+
+/// Returns a finding if `min-replicas-to-write` is needed and not set.
+///
+/// The setting is needed only where nothing else stops an isolated primary: on the only node under
+/// the `wait` policy, unless Sentinel or another shard does so.
+pub(super) fn min_replicas_finding(
+    node: &str,
+    server: &ObservedServerState,
+    placement: Option<&DiscoveredPrimary>,
+    is_only_protection: bool,
+) -> Option<PreflightFinding> {
+    let is_needed =
+        is_only_protection && placement.is_none_or(|it| it.one_slot_per_primary.len() == 1);
+    (is_needed && server.info.replication.has_others && !server.requires_replicas).then(|| {
+        PreflightFinding {
+            name: "replicas",
+            severity: FindingSeverity::Warning,
+            node: node.into(),
+            value: "the only node has replicas, and nothing stops its old primary in a partition"
+                .into(),
+            advice:
+                "Set min-replicas-to-write 1 on the primary and its replicas, or two clients can \
+             hold a lock. Run two replicas, because a primary without one then grants no locks"
+                    .into(),
+        }
+    })
+}
+
+/// Returns a finding if another proxy's empty key prefix prevents resyncs.
+pub(super) fn empty_prefix_finding(
+    config: &Config,
+    members: &MembershipView,
+) -> Option<PreflightFinding> {
+    let mut prefixes = members.stored_key_prefixes();
+    prefixes.push(config.nodes.key_prefix.as_str().into());
+    let empty = prefixes.iter().filter(|prefix| prefix.is_empty()).count();
+    (0 < empty && empty < prefixes.len()).then(|| PreflightFinding {
+        name: "empty-prefix",
+        severity: FindingSeverity::Warning,
+        node: "".into(),
+        value: "a proxy has an empty nodes.key_prefix, so no proxy can resync a restarted node"
+            .into(),
+        advice: "Give that proxy a prefix. Restart no node until this finding ends, about max_ttl \
+             plus 30 minutes later"
+            .into(),
+    })
+}

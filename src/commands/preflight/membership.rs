@@ -1,0 +1,114 @@
+//! Evaluates the identities and membership records of a group's nodes as a starting proxy would.
+
+use std::time::Duration;
+
+use redlockd_engine::clock_step::ClockSample;
+use redlockd_engine::membership::{MembershipView, VoteStatus};
+use redlockd_engine::node_identity::IdentityError;
+use redlockd_engine::preflight::{
+    FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
+};
+
+use super::inspection::ObservedServerState;
+use crate::config::{Config, GroupRecovery};
+
+/// The time at which the replies are evaluated. The wait for unreachable nodes is over by then.
+const NOW: Duration = Duration::from_secs(60);
+
+/// The membership of one group, according to the inspected servers.
+pub(super) struct StoredMembership {
+    pub view: MembershipView,
+    /// The status of each configured node.
+    pub markers: Vec<MembershipStatus>,
+    /// For each configured node, the reason why its server is the wrong one.
+    refusals: Vec<Option<IdentityError>>,
+}
+
+impl StoredMembership {
+    /// Evaluates `observed`, which has `None` for each node that could not be read.
+    pub(super) fn of(
+        config: &Config,
+        recovery: GroupRecovery,
+        observed: &[Option<&ObservedServerState>],
+    ) -> Self {
+        let mut view = MembershipView::new(config.cluster(), config.nodes.quorum, 0);
+        view.configure_identity(recovery.cluster_id, recovery.on_data_loss);
+        let servers = || observed.iter().enumerate().filter_map(|(node, it)| Some((node, (*it)?)));
+        let mut refusals = vec![None; observed.len()];
+        // The first pass only collects the identities.
+        for now in [Duration::ZERO, NOW] {
+            for (node, server) in servers() {
+                let error =
+                    server.identity.as_ref().and_then(|it| view.on_identity(node, it, now).err());
+                refusals[node] = error.filter(IdentityError::is_wrong_server);
+            }
+        }
+        for (node, ObservedServerState { info, replies, .. }) in
+            servers().filter(|(node, _)| refusals[*node].is_none())
+        {
+            view.on_connected(node, info.run_id.clone(), info.replication.clone(), Duration::ZERO);
+            let sample = ClockSample { sent: NOW, received: NOW, node_us: replies.time.micros };
+            view.on_batch(node, &replies.record, &replies.block, sample);
+        }
+        view.review();
+        let marker = |(node, refusal): (usize, &Option<IdentityError>)| match refusal {
+            Some(error) => MembershipStatus::Foreign(error.to_string()),
+            None => marker(&view, node, observed[node]),
+        };
+        let markers = refusals.iter().enumerate().map(marker).collect();
+        Self { view, markers, refusals }
+    }
+
+    /// Corrects the advice for wrong servers, and adds a finding for each blocked server.
+    pub(super) fn adapt_findings(
+        &self,
+        findings: &mut Vec<PreflightFinding>,
+        servers: &[ServerProbe],
+    ) {
+        for (node, (refusal, ServerProbe { address, .. })) in
+            self.refusals.iter().zip(servers).enumerate()
+        {
+            let foreign =
+                findings.iter_mut().find(|it| it.name == "foreign" && it.node == *address);
+            if let Some(finding) = foreign.filter(|_| refusal.is_some()) {
+                finding.advice = "Until then, the proxy does not use this server".to_owned();
+            }
+            if let Some(value) = self.view.blocked_message(node) {
+                findings.retain(|it| {
+                    it.name != "no-marker" && (it.name != "quarantined" || it.node != *address)
+                });
+                findings.push(PreflightFinding {
+                    name: "server-in-use",
+                    severity: FindingSeverity::Warning,
+                    node: address.clone(),
+                    value,
+                    advice: "Until then, this server does not vote".to_owned(),
+                });
+            }
+        }
+    }
+}
+
+fn marker(
+    view: &MembershipView,
+    node: usize,
+    observed: Option<&ObservedServerState>,
+) -> MembershipStatus {
+    match view.vote_status(node, NOW) {
+        // The `settings` finding covers standby nodes.
+        _ if view.is_standby(node) => MembershipStatus::Member,
+        _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
+            MembershipStatus::None
+        }
+        // A block can end by itself, so it must not prevent a start.
+        VoteStatus::Foreign(why) if view.blocked_message(node).is_none() => {
+            MembershipStatus::Foreign(why.to_string())
+        }
+        VoteStatus::Votes
+        | VoteStatus::Unread
+        | VoteStatus::Raising
+        | VoteStatus::Listing
+        | VoteStatus::Elsewhere => MembershipStatus::Member,
+        status => MembershipStatus::Joining(status.to_string()),
+    }
+}

@@ -1,0 +1,182 @@
+//! The `redlockd reassign` command, which changes the cluster and the node that a Redis server
+//! belongs to.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use redlock_types::text;
+use redlockd_cli::output;
+use redlockd_cluster::node::identity::ConnectedServer;
+use redlockd_cluster::node::lua_scripts::RECORD_KEY;
+use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_cluster::node::{BatchRoundTripLimit, Connection, ConnectionError, Node, Op};
+use redlockd_cluster::tls::TlsError;
+use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_engine::node_identity::{ClusterId, IdentityReading, IdentityUpdate, NodeIdentity};
+use redlockd_engine::reply::Reply;
+use redlockd_engine::routing_table::DEFAULT_GROUP;
+
+use super::args::ReassignArgs;
+use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors, runtime};
+use crate::config::{Config, ExtraConfig};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, thiserror::Error)]
+enum ReassignError {
+    #[error("{0:?} is not a configured {1}; choose one of {2}")]
+    Unknown(String, &'static str, String),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("{0}: {1}; run the command again once the server responds and accepts writes")]
+    Server(Arc<str>, ConnectionError),
+    #[error(
+        "a proxy has used the server of {0} within the last 10 s; nothing was changed. Remove it \
+         from the files of its proxies or stop them, wait 10 s, and run the command again"
+    )]
+    InUse(Arc<str>),
+    #[error(
+        "the other nodes do not show which cluster the server should join; pass --nodes-cluster-id \
+         with the ID that `redlockd nodes` shows"
+    )]
+    NoClusterId,
+}
+
+/// An open connection to the server of one configured node, and what that server stores.
+struct Server {
+    name: Arc<str>,
+    connection: Box<dyn Connection>,
+    process: ConnectedServer,
+    reading: IdentityReading,
+    record: Arc<str>,
+}
+
+async fn within_timeout<T>(
+    name: &Arc<str>,
+    call: impl Future<Output = Result<T, ConnectionError>>,
+) -> Result<T, ReassignError> {
+    let result = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    let result = result.unwrap_or_else(|_| Err(ConnectionError::Closed("no response".into())));
+    result.map_err(|error| ReassignError::Server(name.clone(), error))
+}
+
+impl Server {
+    async fn read(node: RedisNode, name: Arc<str>) -> Result<Self, ConnectionError> {
+        let connection = node.connect().await?;
+        let probe = connection.probe().await?;
+        if let Some(why) = probe.unusable_reason() {
+            return Err(ConnectionError::Server(why.into()));
+        }
+        let process = ConnectedServer::new(&*connection, &name, &probe.run_id);
+        let (reading, replies) = process.exchange(&*connection, &IdentityUpdate::default()).await?;
+        Ok(Self { name, connection, process, reading, record: replies.record })
+    }
+
+    /// Stores the identity. The record goes first, so that the new cluster never reads it.
+    async fn assign(&self, cluster: ClusterId, keeps_record: bool) -> Result<(), ConnectionError> {
+        let refused = || ConnectionError::Server("the server did not store the change".into());
+        if !keeps_record {
+            let change = MembershipRecordChange {
+                expected: self.record.clone(),
+                new: "".into(),
+                lift: None,
+            };
+            let op = Op::Record { key: RECORD_KEY.into(), change };
+            let replies = self.connection.call(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
+            (replies.replies == [Reply::Yes]).then_some(()).ok_or_else(refused)?;
+        }
+        let (mut identity, mut update) = (NodeIdentity::default(), IdentityUpdate::default());
+        (identity.cluster, identity.node) = (Some(cluster), self.name.clone());
+        identity.policy = self.reading.identity.policy.filter(|_| keeps_record);
+        (update.expected, update.new) = (self.reading.text.clone(), Some(identity));
+        let (stored, _) = self.process.exchange(&*self.connection, &update).await?;
+        (Some(stored.identity) == update.new).then_some(()).ok_or_else(refused)
+    }
+}
+
+/// Runs `redlockd reassign`.
+pub(super) fn run(args: &ReassignArgs) -> ExitCode {
+    let layers = args.layers();
+    let config = match layers.resolve() {
+        Ok(config) => config,
+        Err(errors) => return report_config_errors(&errors),
+    };
+    match runtime(1).block_on(reassign(args, &config, &layers.extra())) {
+        Ok(summary) => output_exit_code(output::lines(&summary)),
+        Err(error) => {
+            output::note(&error);
+            match error {
+                ReassignError::InUse(_) => ExitCode::FAILURE,
+                ReassignError::Server(..) => ExitCode::from(UNAVAILABLE),
+                _ => ExitCode::from(USAGE),
+            }
+        }
+    }
+}
+
+/// Returns the index of `wanted` in `names`. `kind` names the list in an error.
+fn position(names: &[Arc<str>], wanted: &str, kind: &'static str) -> Result<usize, ReassignError> {
+    names.iter().position(|name| **name == *wanted).ok_or_else(|| {
+        ReassignError::Unknown(
+            text::without_credentials(wanted).to_string(),
+            kind,
+            names.join(", "),
+        )
+    })
+}
+
+async fn reassign(
+    args: &ReassignArgs,
+    config: &Config,
+    extra: &ExtraConfig,
+) -> Result<String, ReassignError> {
+    let groups = config.groups.iter().map(|group| group.name.clone());
+    let groups = Vec::from_iter(std::iter::once(DEFAULT_GROUP.into()).chain(groups));
+    let config = config.each_group().swap_remove(position(&groups, &args.group, "group")?);
+    let (names, tls) = (&config.nodes.names, config.tls()?);
+    let target = args.node.as_ref().map(|node| position(names, node, "node")).transpose()?;
+    let reads = names.iter().zip(&config.nodes.addresses).map(|(name, address)| {
+        let node = RedisNode::new(address, tls.clone(), CALL_TIMEOUT, true).ignoring_eviction();
+        within_timeout(name, Server::read(node, name.clone()))
+    });
+    let mut servers = join_all(reads).await;
+    let (targets, cluster) = match target {
+        None => (servers, ClusterId::new(SystemEnv.random())),
+        Some(node) => {
+            let (server, configured) = (servers.remove(node), extra.of(&config).cluster_id);
+            let cluster = configured.or_else(|| prevailing_id(servers.iter().flatten()));
+            (vec![server], cluster.ok_or(ReassignError::NoClusterId)?)
+        }
+    };
+    let mut targets = targets.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let assigned = Vec::from_iter(targets.iter().map(|server| server.name.clone())).join(", ");
+    targets.retain(|Server { reading, name, .. }| {
+        reading.identity.cluster != Some(cluster) || reading.identity.node != *name
+    });
+    if let Some(server) = targets.iter().find(|server| !server.reading.in_use.is_empty()) {
+        return Err(ReassignError::InUse(server.name.clone()));
+    }
+    // A copy under the same names keeps its stored settings.
+    let keeps_records = target.is_none()
+        && targets
+            .iter()
+            .all(|server| ["", &*server.name].contains(&&*server.reading.identity.node));
+    for server in &targets {
+        within_timeout(&server.name, server.assign(cluster, keeps_records)).await?;
+    }
+    Ok(format!("assigned {assigned} to cluster {cluster}"))
+}
+
+/// Returns the cluster ID that more than half of the servers with an ID have.
+fn prevailing_id<'a>(servers: impl Iterator<Item = &'a Server>) -> Option<ClusterId> {
+    let mut counts = BTreeMap::<ClusterId, usize>::new();
+    for id in servers.filter_map(|server| server.reading.identity.cluster) {
+        *counts.entry(id).or_default() += 1;
+    }
+    let total: usize = counts.values().sum();
+    counts.into_iter().find(|(_, count)| 2 * count > total).map(|(id, _)| id)
+}
