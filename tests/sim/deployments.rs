@@ -29,7 +29,8 @@ use crate::world::proxy::FAILOVER_MARGIN;
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 
 /// The invariants that these runs check. The others assume short timeouts and one queue per name.
-const INVARIANTS: [&str; 5] = ["exclusion", "tokens", "register", "finality", "recovery"];
+const INVARIANTS: [&str; 6] =
+    ["isolation", "exclusion", "tokens", "register", "finality", "recovery"];
 
 /// The number of lock names of each application.
 const NAMES: usize = 3;
@@ -58,18 +59,23 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
     let mut plan = FaultPlan::generate(rng, nodes, proxies, Duration::from_secs(20), None);
     // The protocol assumes that no node restarts while an old primary runs.
     plan.0.retain(|(_, fault)| !matches!(fault, Fault::Crash { .. }));
-    let mut judged = simulate(seed, size, Assumptions::Guarded, verbose, async move |world| {
+    let judged = simulate(seed, size, Assumptions::Guarded, verbose, async move |world| {
         let mut clients = JoinSet::new();
         (0..CLIENTS).for_each(|number| _ = clients.spawn(run_client(world.clone(), number)));
         tokio::join!(plan.inject(world.clone()), run_incidents(&world));
         clients.shutdown().await;
         require_grants(&world).await;
     });
+    keep_safety_violations(judged)
+}
+
+/// Drops the violations of the invariants that runs with long outages do not check.
+pub fn keep_safety_violations(mut judged: RunResult) -> RunResult {
     judged.violations.retain(|violation| INVARIANTS.contains(&violation.invariant));
     judged
 }
 
-fn pick(world: &World, count: usize) -> usize {
+pub fn pick(world: &World, count: usize) -> usize {
     world.shared.with_rng(|rng| rng.random_range(0..count))
 }
 
@@ -88,7 +94,7 @@ fn lock_name(world: &World, proxy: usize, number: usize) -> String {
 }
 
 /// Acquires, renews and releases locks, mostly through one proxy. Never returns.
-async fn run_client(world: Arc<World>, number: usize) {
+pub async fn run_client(world: Arc<World>, number: usize) {
     let (shared, home) = (&world.shared, number % world.size.proxies);
     let client = Arc::new(Client::new(&world, format!("client {number}"), 0));
     loop {

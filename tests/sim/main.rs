@@ -15,6 +15,7 @@ mod oracle;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+mod availability;
 mod client_responses;
 mod counters;
 mod deployments;
@@ -23,6 +24,7 @@ mod faults;
 mod holds;
 mod jobs;
 mod leases;
+mod maintenance;
 mod membership;
 mod migration;
 mod migration_faults;
@@ -35,5 +37,6 @@ mod run;
 mod sample_size;
 mod scenarios;
 mod scripted;
+mod stray_proxy;
 mod sweep;
 mod world;

@@ -135,6 +135,10 @@ pub enum RunVariant {
     Migrations,
     /// A run with failovers, several key prefixes and changes of the stored settings.
     Deployments,
+    /// A run with two clusters and a proxy whose list of servers is wrong.
+    StrayProxy,
+    /// A run with restarts and failovers under either data loss policy.
+    Maintenance,
 }
 
 /// The run variant with only baseline faults.
@@ -145,6 +149,8 @@ impl RunVariant {
         match self {
             Self::Faults(breakage) => run::random(seed, counter, breakage, verbose),
             Self::Migrations => run::random_with_migrations(seed, counter, verbose),
+            Self::StrayProxy => crate::stray_proxy::random(seed, counter, verbose),
+            Self::Maintenance => crate::maintenance::random(seed, counter, verbose),
             Self::Deployments => crate::deployments::random(seed, counter, verbose),
         }
     }
@@ -294,21 +300,37 @@ fn every_guarantee_holds_during_prefix_migrations() {
     );
 }
 
+/// Runs seeds of `variant` and requires that all pass, or replays one if `SIM_BREAKS` is `name`.
+fn check_variant(variant: RunVariant, name: &str) -> RunStatistics {
+    if let Some(seed) = env_number("SIM_SEED") {
+        if std::env::var("SIM_BREAKS").is_ok_and(|breaks| breaks == name) {
+            replay(seed, variant);
+        }
+        return RunStatistics::default();
+    }
+    let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), variant);
+    println!("{}", sum.summary());
+    for (seed, kind, violation) in &sum.failed {
+        println!("FAILED SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS={name}: {violation}");
+    }
+    assert!(sum.failed.is_empty(), "{} of {} runs failed", sum.failed.len(), sum.runs);
+    sum
+}
+
+#[test]
+fn a_stray_proxy_harms_only_itself() {
+    check_variant(RunVariant::StrayProxy, "stray");
+}
+
+#[test]
+fn maintenance_keeps_the_guarantees_of_each_policy() {
+    check_variant(RunVariant::Maintenance, "maintenance");
+}
+
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {
-    if let Some(seed) = env_number("SIM_SEED") {
-        if std::env::var("SIM_BREAKS").is_ok_and(|breaks| breaks == "deployment") {
-            replay(seed, RunVariant::Deployments);
-        }
-        return;
-    }
-    let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), RunVariant::Deployments);
-    println!("{}", sum.summary());
-    for (seed, kind, violation) in &sum.failed {
-        println!("FAILED SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS=deployment: {violation}");
-    }
-    assert!(sum.failed.is_empty(), "{} of {} runs failed", sum.failed.len(), sum.runs);
+    let sum = check_variant(RunVariant::Deployments, "deployment");
     assert!(
         sum.runs < 20 || sum.busy * 2 > sum.runs,
         "only {} of {} runs granted ten leases",
@@ -326,7 +348,7 @@ fn every_guarantee_holds_while_the_deployment_changes() {
 fn quarantine_and_tokens_protect_against_severe_faults() {
     if let Some(seed) = env_number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
-        if ["moves", "deployment"].contains(&breaks.as_str()) {
+        if ["moves", "deployment", "stray", "maintenance"].contains(&breaks.as_str()) {
             return;
         }
         let wanted =
@@ -357,7 +379,11 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
         sum.assert_passed(Some(breakage));
         broken += if breakage.assumptions() == Assumptions::Broken { sum.overlaps } else { 0 };
     }
-    assert!(broken > 0, "nothing was broken");
+    // A small sample can miss the overlap that shows that the oracle works.
+    let overlaps_in = |seed| {
+        run_all(seed, seed, RunVariant::Faults(Some(SevereFault::MajorityLosesKeys))).overlaps > 0
+    };
+    assert!(broken > 0 || (2..DEFAULT_SEEDS).any(overlaps_in), "nothing was broken");
 }
 
 #[test]

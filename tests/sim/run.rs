@@ -234,16 +234,17 @@ pub fn simulate<F: Future<Output = ()>>(
         .start_paused(true)
         .build()
         .expect("a runtime");
-    let history = runtime.block_on(async {
+    let (history, found) = runtime.block_on(async {
         let world = World::new(seed, size, verbose);
         tokio::select! {
             biased;
             () = scenario(world.clone()) => {}
             () = world.shared.time.until(MAX_RUN_TIME) => record_hang(&world, "the run to end"),
         }
-        std::mem::take(&mut world.shared.state().history)
+        let state = &mut *world.shared.state();
+        (std::mem::take(&mut state.history), std::mem::take(&mut state.violations))
     });
-    let violations = check_history(&history, assumptions);
+    let violations = check_history(&history, assumptions).into_iter().chain(found).collect();
     RunResult { history, violations }
 }
 

@@ -12,6 +12,7 @@ pub mod proxy;
 pub mod redis_host;
 pub mod session_client;
 pub mod stream;
+pub mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,10 +28,12 @@ use redis_host::RedisHost;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
+use redlockd_engine::node_identity::ClusterId;
 use redlockd_engine::validity::DriftFactor;
 use tokio::sync::mpsc;
 
 use crate::fake_redis::Snapshot;
+use crate::oracle::Violation;
 use crate::oracle::history::{Fault, History, LeaseId, RunTime};
 use crate::oracle::resource::FencedRegisters;
 
@@ -160,6 +163,13 @@ pub struct WorldState {
     pub failed_releases: BTreeSet<(usize, String)>,
     /// Whether an operator has requested another node list.
     pub has_changed_list: bool,
+    pub topology: topology::Topology,
+    /// The proxies whose file has `on_data_loss = "resume"`.
+    pub resuming_proxies: BTreeSet<usize>,
+    /// The `nodes.cluster_id` of the proxies that have one.
+    pub configured_ids: BTreeMap<usize, ClusterId>,
+    /// The violations that the run itself has found.
+    pub violations: Vec<Violation>,
     /// The receiver of the proxy's number for each write of a membership record.
     pub record_writers: Option<mpsc::UnboundedSender<usize>>,
 }
@@ -262,6 +272,10 @@ impl World {
             excused: BTreeMap::new(),
             failed_releases: BTreeSet::new(),
             has_changed_list: false,
+            topology: Default::default(),
+            resuming_proxies: BTreeSet::new(),
+            configured_ids: BTreeMap::new(),
+            violations: Vec::new(),
             record_writers: None,
         };
         let shared =
@@ -340,15 +354,7 @@ impl World {
     /// Makes one proxy resolve a server's hostname to its spare, and cuts that proxy's connections
     /// to the old server, which keeps running.
     pub fn repoint_hostname(&self, proxy: usize, node: usize) {
-        self.shared.note(format_args!("the name of {node} leads proxy {proxy} elsewhere"));
-        let wires = {
-            let state = &mut *self.shared.state();
-            state.dns[proxy][node] = node + self.size.nodes + 1;
-            state.sites[node].wires.clone()
-        };
-        for wire in wires.iter().filter(|wire| wire.proxy == proxy) {
-            wire.cut(&self.shared, &self.proxy(proxy).gate, "its name leads elsewhere");
-        }
+        self.point_hostname(proxy, node, node + self.size.nodes + 1);
     }
 
     /// Promotes the spare server of `node`, as a replica with `data`. The old primary keeps running,

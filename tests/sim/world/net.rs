@@ -11,8 +11,8 @@ use rand::seq::IndexedRandom as _;
 use redlockd_cluster::node::pipeline::{self, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, Op, PubSubChannel,
-    PubSubConnection, ServerInfo,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node, Op,
+    PubSubChannel, PubSubConnection, ServerInfo,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -313,17 +313,15 @@ impl SimNode {
             outbox,
         ));
         tokio::spawn(serve(node, wire.clone(), inbox, replies));
-        let votes = {
-            let state = self.shared.state();
-            // The last server of each group is its counter, which does not vote.
-            !(self.site + 1).is_multiple_of(state.sites.len() / 2)
-        };
+        let votes = !self.shared.state().sites[self.site].is_counter;
+        let placement = self.shared.state().placement(self.site);
         let (shared, gate, planner) = (
             self.shared.clone(),
             self.gate.clone(),
             PipelinePlanner::new(fake_redis::scripts(), votes),
         );
         Some(SimConnection {
+            placement,
             shared,
             gate,
             wire,
@@ -467,6 +465,7 @@ async fn deliver_replies(
 
 /// The proxy's end of a simulated command connection.
 struct SimConnection {
+    placement: Option<DiscoveredPrimary>,
     shared: Arc<SharedWorld>,
     gate: ProcessState,
     wire: Arc<ConnectionState>,
@@ -527,6 +526,38 @@ impl Connection for SimConnection {
             self.planner
                 .call(&CallTransport { end: self, batch: Arc::new(owned) }, batch, course)
                 .await
+        })
+    }
+
+    fn placement(&self) -> Option<&DiscoveredPrimary> {
+        self.placement.as_ref()
+    }
+
+    fn endpoint(&self) -> Option<Arc<str>> {
+        let is_slot = self.placement.as_ref().is_some_and(|placement| placement.is_slot);
+        (!is_slot).then(|| format!("server {}", self.wire.site).into())
+    }
+
+    fn slot_server_info(&self, previous: Option<Arc<str>>) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            self.placement.as_ref().filter(|placement| placement.is_slot)?;
+            let site = match previous {
+                None => self.wire.site,
+                Some(run_id) => self
+                    .shared
+                    .state()
+                    .sites
+                    .iter()
+                    .position(|it| it.server.probe().run_id == run_id)?,
+            };
+            let (shared, gate) = (self.shared.clone(), self.gate.clone());
+            let mut info = None;
+            let read = |host: &mut RedisHost| {
+                info = (host.up || host.replication.follows.is_some())
+                    .then(|| host.info(self.shared.now()));
+            };
+            SimNode { shared, gate, site, proxy: self.wire.proxy }.round_trip(read).await;
+            info
         })
     }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::{BoxFuture, select};
 use redlockd::admission;
 use redlockd::api::convert::slot;
 use redlockd::session::SessionManager;
@@ -25,6 +26,7 @@ use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::multi_key::{self, KeyToLock};
+use redlockd_engine::node_identity::DataLossPolicy;
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use redlockd_engine::validity::{DriftFactor, Validity};
@@ -70,11 +72,6 @@ async fn run_housekeeping(
         gate.wait_until_running(shared.time).await;
         coordinator.run_maintenance();
     }
-}
-
-fn run_link(link: &Arc<NodeLink>) {
-    let link = link.clone();
-    tokio::spawn(async move { link.run().await });
 }
 
 /// One simulated proxy process.
@@ -213,6 +210,8 @@ struct GroupBuilder<'a> {
     first: usize,
     /// The configured lock nodes, as offsets from `first`.
     nodes: &'a [usize],
+    /// The connections that the new ones are to replace after a reload.
+    previous: Option<&'a WorkerConnections>,
 }
 
 impl GroupBuilder<'_> {
@@ -252,6 +251,14 @@ impl GroupBuilder<'_> {
         let (key_prefix, drift) = (config.group.key_prefix.to_string(), DriftFactor::DEFAULT);
         let membership = SharedMembershipState::new(config, quorum, env.now(), env.random());
         membership.set_failover_margin(FAILOVER_MARGIN);
+        let id = world.shared.state().configured_ids.get(&self.number).copied();
+        let resumes = world.shared.state().resuming_proxies.contains(&self.number);
+        let policy = if resumes { DataLossPolicy::Resume } else { DataLossPolicy::Wait };
+        membership.check_identities(
+            id,
+            policy,
+            self.previous.and_then(|it| it.membership.as_deref()),
+        );
         let links: Vec<Arc<NodeLink>> = (0..nodes)
             .map(|node| {
                 self.link(
@@ -269,13 +276,14 @@ impl GroupBuilder<'_> {
             counter,
             &key_prefix,
         );
-        tokio::spawn(seating.run());
+        let mut tasks: Vec<BoxFuture<()>> = vec![Box::pin(seating.run())];
+        let mut all_links = links.clone();
         let settings =
             CoordinatorSettings { quorum, key_prefix, drift, longest_line: 100, handover_limit: 4 };
         let counter = match counter {
             FencingCounterKind::Designated => {
                 let fence = self.link(nodes, FENCE_TIMEOUT, None);
-                run_link(&fence);
+                all_links.push(fence.clone());
                 let blocks = TokenBlockAllocator::new(links.clone(), quorum, (*env).clone());
                 let fence = CounterServerClient::new(
                     fence,
@@ -284,7 +292,7 @@ impl GroupBuilder<'_> {
                     (*env).clone(),
                     (*metrics).clone(),
                 );
-                tokio::spawn(fence.clone().run(bootstrap));
+                tasks.push(Box::pin(fence.clone().run(bootstrap)));
                 FencingCounter::Designated(fence)
             }
             FencingCounterKind::Quorum => {
@@ -292,9 +300,22 @@ impl GroupBuilder<'_> {
                 FencingCounter::Quorum
             }
         };
-        links.iter().for_each(run_link);
-        let coordinator =
-            Coordinator::new(settings, links.clone(), counter, (*env).clone(), (*metrics).clone());
+        let previous = self.previous.map(|previous| &*previous.coordinator);
+        let coordinator = Coordinator::to_replace(
+            previous,
+            settings,
+            links.clone(),
+            counter,
+            (*env).clone(),
+            (*metrics).clone(),
+        );
+        for task in tasks {
+            tokio::spawn(select(task, Box::pin(coordinator.stopped())));
+        }
+        for link in all_links {
+            let stopped = coordinator.stopped();
+            tokio::spawn(async move { link.run_until(stopped).await });
+        }
         (0..nodes).for_each(|node| drop(tokio::spawn(coordinator.clone().run_subscription(node))));
         (
             NodeGroup {
@@ -343,6 +364,7 @@ impl Proxy {
                 metrics: &metrics,
                 first,
                 nodes: sites,
+                previous: None,
             };
             part.start(config, bootstrap && first == 0, name)
         };
@@ -376,6 +398,29 @@ impl Proxy {
             open,
             streams,
         })
+    }
+
+    /// Reloads the node addresses with the servers at `sites`. Returns whether they were accepted.
+    pub async fn reload(
+        self: Arc<Self>,
+        world: Arc<World>,
+        sites: Vec<usize>,
+        is_retry: bool,
+    ) -> bool {
+        let previous = &self.coordinator.weakest().shards[0];
+        let builder = GroupBuilder {
+            world: &world,
+            number: self.number,
+            gate: &self.gate,
+            env: previous.coordinator.env(),
+            metrics: previous.coordinator.metrics(),
+            first: 0,
+            nodes: &sites,
+            previous: Some(previous),
+        };
+        let (group, _) =
+            builder.start(world.size.cluster(self.number, false), false, DEFAULT_GROUP);
+        self.coordinator.replace_group(group, is_retry).await.is_ok()
     }
 
     /// Pauses the proxy for `span`, and extends the deadlines of its open calls accordingly.

@@ -24,6 +24,9 @@ use crate::oracle::history::{KeyRemoval, RunTime};
 pub struct RedisHost {
     pub number: usize,
     pub server: Server,
+    /// Whether the server is the last one of its group, which issues tokens and does not vote.
+    pub is_counter: bool,
+    pub replication: super::topology::ReplicationState,
     pub clock: DriftingClock,
     /// Whether the server is running. If not, it refuses all connections.
     pub up: bool,
@@ -80,6 +83,8 @@ impl RedisHost {
             server,
             clock: DriftingClock { offset_us, rate_ppm },
             up: true,
+            is_counter: [size.nodes, 2 * size.nodes + 1].contains(&number),
+            replication: Default::default(),
             paused_until: RunTime::ZERO,
             starts: 1,
             wires: Vec::new(),
