@@ -22,7 +22,8 @@ pub struct Proxy {
     pub grpc: SocketAddr,
     /// Address of the status page, metrics and health probes.
     pub http: SocketAddr,
-    program: PathBuf,
+    /// The binary that `restart` runs.
+    pub program: PathBuf,
     /// Command-line arguments for restarts, excluding the default listen addresses.
     args: Vec<String>,
     log: PathBuf,

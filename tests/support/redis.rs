@@ -308,6 +308,19 @@ pub fn node_names(count: usize) -> String {
 }
 
 impl Cluster {
+    /// Waits until all nodes store one cluster ID, and returns it.
+    pub async fn wait_for_id(&self) -> String {
+        let id = |node: &Redis| {
+            redlockd_engine::node_identity::NodeIdentity::parse(
+                &node.cli(&["GET", "redlockd:identity"]),
+            )
+            .cluster
+        };
+        let common =
+            || id(&self.nodes[0]).filter(|it| self.nodes.iter().all(|node| id(node) == Some(*it)));
+        until("the cluster ID", || async { common() }).await.to_string()
+    }
+
     /// Starts nodes without persistence that already have membership records, with a `max_ttl` of
     /// five minutes.
     pub fn start(nodes: usize) -> Self {

@@ -37,7 +37,7 @@ async fn a_lock_survives_a_killed_primary_whose_replica_lacks_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failovers_in_turn_fail_no_request_and_two_at_once_cause_a_quarantine() {
+async fn planned_failovers_need_no_recovery_unless_no_proxy_observes_them() {
     let cluster = start_cluster(3, 1);
     let proxy = start_proxy(&cluster.url(), &[]).await;
     let mut client = proxy.client().await;
@@ -50,6 +50,7 @@ async fn failovers_in_turn_fail_no_request_and_two_at_once_cause_a_quarantine() 
         load.wait_for_more_grants(20).await;
     }
     load.end().await;
+    assert!(proxy.metric_sum("redlock_node_lossless_failovers_total", "").await >= 1.0);
     assert!(is_held(&mut client, &lease.lock_id).await);
     contended(&mut client, request_for("job")).await;
 
@@ -57,6 +58,8 @@ async fn failovers_in_turn_fail_no_request_and_two_at_once_cause_a_quarantine() 
     for slot in &SLOTS[..2] {
         cluster.fail_over(*slot).unwrap();
     }
+    // A proof needs a vote from the last 5 seconds.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     proxy.process.signal(Signal::SIGCONT);
     for node in 0..2 {
         wait_for_node(&proxy, node, "a quarantine that outlasts the lease", |node| {
@@ -131,4 +134,23 @@ async fn a_starting_proxy_prefers_the_slot_that_needs_no_recovery() {
     let proxy = start_unready(&cluster.url(), &[]).await;
     cluster.move_slot(SLOTS[0], 0).unwrap();
     wait_until_settled(&proxy, &cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_seed_that_leads_to_another_cluster_is_ignored() {
+    let (ours, theirs) = (start_cluster(3, 0), start_cluster(1, 0));
+    let seed = fault_gate::FaultGate::in_front_of(ours.members()[0].address().port()).await;
+    let proxy = start_proxy(&seed.url().replace("redis:", "redis+cluster:"), &[]).await;
+    let lease = granted(&mut proxy.client().await, long_lease("job")).await;
+    seed.redirect_to(theirs.members()[0].address().port());
+    // The order of the members rotates, so one of these lookups starts with the seed.
+    for _ in 0..4 {
+        let connections = || proxy.log().matches("node is up").count();
+        let before = connections();
+        ours.command(0, &["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+        until("the reconnect", || async { (connections() > before).then_some(()) }).await;
+        wait_until_settled(&proxy, &ours).await;
+    }
+    assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
+    assert_eq!(on_key(&theirs, SLOTS[0], "EXISTS", "redlockd:member"), "0");
 }

@@ -167,3 +167,16 @@ async fn an_evicted_lock_is_restored() {
     wait_for_copies(&cluster, "job").await;
     wait_until_settled(&proxy, &cluster).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_reads_only_the_keys_of_its_slot() {
+    let cluster = start_cluster(3, 0);
+    let proxy = start_proxy(&cluster.url(), &[]).await;
+    for name in ["a*[b]:1", "ab:2"] {
+        granted(&mut proxy.client().await, long_lease(name)).await;
+    }
+    let listed = run(&proxy, &["list", "a*[b"]).stdout;
+    assert!(listed.contains("a*[b]:1") && !listed.contains("ab:2"), "{listed}");
+    let commands = cluster.command(0, &["INFO", "commandstats"]).unwrap().concat();
+    assert!(!commands.contains("cmdstat_scan:"), "{commands}");
+}

@@ -13,6 +13,7 @@ mod fixture;
 mod migration;
 #[cfg(feature = "mutants")]
 mod mutants;
+mod outages;
 mod refusals;
 mod sentinel;
 mod setup;

@@ -11,7 +11,7 @@ use crate::support::fault_gate::{FaultGate, in_front_of_all};
 use crate::support::*;
 
 /// A Sentinel that monitors one service named `main`.
-struct Sentinel {
+pub struct Sentinel {
     port: u16,
     _process: Process,
     _directory: tempfile::TempDir,
@@ -32,6 +32,13 @@ impl Sentinel {
         Self { port, _process: process, _directory: directory }
     }
 
+    pub async fn fail_over(&self) {
+        until("the failover to start", || async {
+            (self.cli(&["SENTINEL", "FAILOVER", "main"]).trim() == "OK").then_some(())
+        })
+        .await;
+    }
+
     fn cli(&self, args: &[&str]) -> String {
         let output =
             Command::new("redis-cli").args(["-p", &self.port.to_string()]).args(args).output();
@@ -39,11 +46,11 @@ impl Sentinel {
     }
 }
 
-fn start_redis(options: &[&str]) -> Redis {
+pub fn start_redis(options: &[&str]) -> Redis {
     Redis::start_program(&server_program(), options, &[])
 }
 
-async fn three_sentinels(primary: &Redis, settings: &str) -> Vec<Sentinel> {
+pub async fn three_sentinels(primary: &Redis, settings: &str) -> Vec<Sentinel> {
     let mut sentinels = Vec::new();
     for _ in 0..3 {
         sentinels.push(Sentinel::start(primary.port, settings).await);
@@ -51,12 +58,23 @@ async fn three_sentinels(primary: &Redis, settings: &str) -> Vec<Sentinel> {
     sentinels
 }
 
-fn url(ports: impl IntoIterator<Item = u16>) -> String {
+/// Waits until the Sentinels know each other and this many replicas.
+pub async fn wait_for_discovery(sentinels: &[Sentinel], replicas: usize) {
+    let known = format!("slaves={replicas},sentinels=3");
+    for sentinel in sentinels {
+        until("the Sentinels to know each other", || async {
+            sentinel.cli(&["INFO", "sentinel"]).contains(&known).then_some(())
+        })
+        .await;
+    }
+}
+
+pub fn url(ports: impl IntoIterator<Item = u16>) -> String {
     let hosts: Vec<String> = ports.into_iter().map(|port| format!("127.0.0.1:{port}")).collect();
     format!("redis+sentinel://{}/main", hosts.join(","))
 }
 
-fn ports(sentinels: &[Sentinel]) -> Vec<u16> {
+pub fn ports(sentinels: &[Sentinel]) -> Vec<u16> {
     sentinels.iter().map(|sentinel| sentinel.port).collect()
 }
 
@@ -68,12 +86,7 @@ async fn a_proxy_that_misses_a_planned_failover_causes_no_overlap() {
     until("the replica", || async { (replica.info("master_link_status") == "up").then_some(()) })
         .await;
     let sentinels = three_sentinels(&primary, "").await;
-    for sentinel in &sentinels {
-        until("the Sentinels to know each other", || async {
-            sentinel.cli(&["INFO", "sentinel"]).contains("slaves=1,sentinels=3").then_some(())
-        })
-        .await;
-    }
+    wait_for_discovery(&sentinels, 1).await;
     let gates = in_front_of_all(ports(&sentinels)).await;
     let stale = start_proxy(&url(gates.iter().map(|gate| gate.address.port())), &flags).await;
     let current = start_proxy(&url(ports(&sentinels)), &flags).await;
@@ -84,10 +97,7 @@ async fn a_proxy_that_misses_a_planned_failover_causes_no_overlap() {
     let renewals =
         tokio::spawn(renew_until(stale.client().await, lease.lock_id.clone(), ttl, deadline));
     gates.iter().for_each(FaultGate::hold_replies);
-    until("the failover to start", || async {
-        (sentinels[0].cli(&["SENTINEL", "FAILOVER", "main"]).trim() == "OK").then_some(())
-    })
-    .await;
+    sentinels[0].fail_over().await;
     wait_for_node(&current, 0, "the new primary", |node| node.primary == replica.address()).await;
     let (granted_at, next_token) = first_grant(&current, request).await;
     assert!(renewals.await.unwrap().is_none_or(|valid_until| valid_until < granted_at));
@@ -188,4 +198,15 @@ async fn sentinels_and_primary_have_their_own_logins_over_tls() {
         "{}",
         proxy.log()
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_epoch_with_the_same_primary_is_a_failover() {
+    let primary = start_redis(&[]);
+    let sentinels = three_sentinels(&primary, "").await;
+    drop(start_proxy(&url(ports(&sentinels)), &[]).await);
+    drop(sentinels);
+    let later = three_sentinels(&primary, "sentinel config-epoch main 2").await;
+    let proxy = start_unready(&url(ports(&later)), &[]).await;
+    wait_for_node(&proxy, 0, "a quarantine", |node| node.quarantine_left.is_some()).await;
 }

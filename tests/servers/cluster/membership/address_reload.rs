@@ -10,35 +10,35 @@ use tokio::task::JoinHandle;
 use super::*;
 
 /// A configuration file that several proxies share.
-struct ConfigFile {
+pub(super) struct ConfigFile {
     path: PathBuf,
     _directory: tempfile::TempDir,
 }
 
 impl ConfigFile {
-    fn new(urls: &[String]) -> Self {
+    pub(super) fn new(urls: &[String]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let file = Self { path: directory.path().join("redlockd.toml"), _directory: directory };
         file.write(urls, &[]);
         file
     }
 
-    fn write(&self, urls: &[String], names: &[String]) {
+    pub(super) fn write(&self, urls: &[String], names: &[String]) {
         let text = format!("[nodes]\nurls = {urls:?}\nnames = {names:?}\n");
         std::fs::write(&self.path, text).unwrap();
     }
 
-    async fn start_proxy(&self, flags: &[&str]) -> Proxy {
+    pub(super) async fn start_proxy(&self, flags: &[&str]) -> Proxy {
         Proxy::start_with_file(&self.path, &[&["--nodes-bootstrap", "now"], flags].concat()).await
     }
 }
 
-fn addresses(cluster: &Cluster) -> Vec<String> {
+pub(super) fn addresses(cluster: &Cluster) -> Vec<String> {
     cluster.nodes.iter().map(Redis::address).collect()
 }
 
 /// Waits until `proxy` uses exactly the servers of `cluster`, and `voting` of them vote.
-async fn wait_for_servers(proxy: &Proxy, cluster: &Cluster, voting: usize) {
+pub(super) async fn wait_for_servers(proxy: &Proxy, cluster: &Cluster, voting: usize) {
     until("the proxy to use the new addresses", || async {
         let status = proxy.nodes().await;
         let in_use = status.nodes.iter().map(|node| node.node.clone());
@@ -47,7 +47,7 @@ async fn wait_for_servers(proxy: &Proxy, cluster: &Cluster, voting: usize) {
     .await;
 }
 
-async fn wait_for_log(proxy: &Proxy, fragment: &str) {
+pub(super) async fn wait_for_log(proxy: &Proxy, fragment: &str) {
     until(fragment, || async { proxy.log().contains(fragment).then_some(()) }).await;
 }
 
@@ -201,9 +201,9 @@ async fn a_rejected_file_changes_nothing() {
         (with_last(format!("redis://127.0.0.1:{}", free_port())), &names, "with its new URL"),
         (with_last(evicting.url()), &names, "allkeys-lru"),
         (urls.clone(), &swapped, "gives it another name"),
-        (spares.urls(), &names, "still responds"),
+        ([&urls[..1], &spares.urls()[..2]].concat(), &names, "is still in use"),
         (spares.urls(), &[], "none of the nodes"),
-        (urls.iter().map(|url| format!("{url}/1")).collect(), &[], "has a new address"),
+        (urls.iter().map(|url| format!("{url}/1")).collect(), &[], "another database number"),
         ([&urls[..1], &spares.urls()[..2]].concat(), &[], "keeping the previous one"),
     ] {
         let earlier = proxy.log().len();
@@ -231,8 +231,9 @@ async fn the_only_node_is_replaced_once_its_old_server_stops_and_is_not_bootstra
     let proxy = file.start_proxy(&[]).await;
     granted(&mut proxy.client().await, long_lease("held")).await;
     file.write(&new.urls(), &addresses(&old));
-    wait_for_log(&proxy, "still responds").await;
+    wait_for_log(&proxy, "stop its old server").await;
     old.nodes[0].kill();
+    proxy.process.signal(nix::sys::signal::Signal::SIGHUP);
     wait_for_servers(&proxy, &new, 0).await;
     let node = wait_for_quarantine(&proxy, 0).await;
     assert!(!node.detail.contains("bootstrapping"), "{node:?}");

@@ -5,10 +5,12 @@ mod clock;
 mod counter;
 mod eviction;
 mod failover;
+mod identity;
 mod key_prefixes;
 mod quarantine;
 mod quorum_counter;
 mod reconfiguration;
+mod resume;
 mod resync;
 
 use redlockd::proto;

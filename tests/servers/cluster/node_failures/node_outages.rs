@@ -174,9 +174,8 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
         // have been asked.
         let living_words = living.map(|node| words[&addresses[node]].as_str());
         for message in living_words {
-            let is_expected = ["yes", "no answer before the attempt ended", "timeout: "]
-                .iter()
-                .any(|word| message.starts_with(word));
+            let is_expected =
+                ["yes", "not awaited: ", "timeout: "].iter().any(|word| message.starts_with(word));
             assert!(is_expected, "{message}");
         }
         counted_yes.set(

@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade of the proxies from an earlier version to this one, under load.
+//! Tests a rolling upgrade of the proxies from an earlier version to this one and back, under load.
 
 use super::*;
 use crate::support::old_version;
@@ -56,7 +56,7 @@ impl RollingDeployment {
     }
 }
 
-/// Upgrades every proxy under load. `acls` has the rules for the nodes and for the counter.
+/// Upgrades and rolls back every proxy under load. `acls` has the rules for the nodes and for the counter.
 async fn upgrade(counter: CounterType, acls: [&str; 2]) {
     let mut world = RollingDeployment::start_old(counter, acls).await;
     let load = SteadyLoad::start(&world.proxies, &world.record, rolls_and_pace().1).await;
@@ -70,10 +70,24 @@ async fn upgrade(counter: CounterType, acls: [&str; 2]) {
         load.assert_leases_held().await;
     }
     world.resync_node(PROXIES, &load).await;
+    let id = world.cluster.wait_for_id().await;
+    let current = world.proxies[0].program.clone();
+    for index in 0..PROXIES {
+        world.proxies[index].program = old_version::program();
+        world.restart_proxy(index).await;
+    }
+    // A node that only old proxies have recovered gets the ID at the next upgrade.
+    if old_can_resync {
+        world.resync_node(0, &load).await;
+    }
+    world.proxies[0].program = current;
+    world.restart_proxy(0).await;
+    assert_eq!(world.cluster.wait_for_id().await, id);
+    load.assert_leases_held().await;
     load.assert_leases_moved();
     load.end().await;
     world.cluster.wait_for_no_keys().await;
-    world.assert_no_violations(if old_can_resync { 2 * PROXIES + 1 } else { PROXIES + 1 });
+    world.assert_no_violations(if old_can_resync { 3 * PROXIES + 3 } else { 2 * PROXIES + 2 });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,4 +108,34 @@ async fn the_documented_acls_suffice_with_the_designated_counter() {
 async fn the_documented_acls_suffice_with_the_quorum_counter() {
     let [node, counter, additions] = old_version::documented_acls();
     upgrade(CounterType::Quorum, [&format!("{node} {additions}"), &counter]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make prove-upgrade builds the earlier version"]
+async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
+    use crate::support::{contended, granted, is_held, request_for, seconds, wait_for_voting};
+    let mut node = Redis::start(&ALWAYS_FSYNC);
+    let new =
+        Proxy::start_without_counter_server(&[node.url()], &["--nodes-on-data-loss", "resume"])
+            .await;
+    new.ready().await;
+    let old = Proxy::start_version_with(
+        &old_version::program(),
+        &[node.url()],
+        &["--fencing-counter", "quorum"],
+    )
+    .await;
+    old.ready().await;
+    let request = redlockd::proto::AcquireRequest { ttl: seconds(300), ..request_for("job") };
+    let lease = granted(&mut old.client().await, request.clone()).await;
+    node.kill();
+    for proxy in [&old, &new] {
+        wait_for_voting(proxy, 0).await;
+    }
+    node.restart();
+    for proxy in [&old, &new] {
+        proxy.ready().await;
+        contended(&mut proxy.client().await, request.clone()).await;
+        assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
+    }
 }

@@ -1,0 +1,94 @@
+//! Tests the `resume` data loss policy, and how the nodes store a policy.
+
+use super::*;
+
+const RESUME: [&str; 4] = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap", "wait"];
+
+async fn restart_all(cluster: &mut Cluster, proxy: &Proxy, restart: fn(&mut Redis)) {
+    cluster.nodes.iter_mut().for_each(Redis::kill);
+    wait_for_voting(proxy, 0).await;
+    cluster.nodes.iter_mut().for_each(restart);
+}
+
+#[tokio::test]
+async fn surviving_leases_and_holds_continue_and_tokens_increase() {
+    for nodes in [1, 3, 5] {
+        let mut cluster = fresh_cluster(nodes);
+        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+        wait_for_voting(&proxy, nodes as u32).await;
+        let (id, mut client) = (cluster.wait_for_id().await, proxy.client().await);
+        let held = hold_on_first(nodes, &cluster, &proxy, "held").await;
+        let hold = proto::AcquireRequest {
+            mode: proto::LockMode::Hold.into(),
+            hold_for: seconds(7_200),
+            ..long_lease("daily")
+        };
+        let hold = granted(&mut client, hold).await;
+        let resumptions = async || proxy.metric_sum("redlock_node_resumptions_total", "").await;
+        let at_first_start = resumptions().await;
+
+        cluster.nodes.iter().for_each(|node| drop(node.cli(&["SAVE"])));
+        restart_all(&mut cluster, &proxy, Redis::restart).await;
+        wait_for_voting(&proxy, nodes as u32).await;
+        for (lease, name) in [(&held, "held"), (&hold, "daily")] {
+            assert!(is_held(&mut client, &lease.lock_id).await, "{name} on {nodes} nodes");
+            contended(&mut client, request_for(name)).await;
+        }
+        assert!(resumptions().await > at_first_start);
+        assert_contains(&proxy.log(), &["resumed without a quarantine"]);
+
+        restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
+        wait_for_voting(&proxy, nodes as u32).await;
+        assert!(token(&granted(&mut client, long_lease("held")).await) > token(&held));
+        assert!(!is_held(&mut client, &held.lock_id).await);
+        assert_eq!(cluster.wait_for_id().await, id);
+    }
+}
+
+#[tokio::test]
+async fn only_the_command_changes_the_policy_of_a_cluster_in_use() {
+    let mut cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &RESUME).await;
+    cluster.wait_for_id().await;
+    let advice = ["on_data_loss in effect: wait", "redlockd nodes on-data-loss resume"];
+    assert_contains(&run(&proxy, &["nodes"]).stdout, &advice);
+    for _ in 0..2 {
+        restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
+        wait_for_quarantine(&proxy, 0).await;
+        let error = acquire_error(&mut proxy.client().await, request_for("a")).await;
+        assert_unavailable(&error, &["nodes.on_data_loss is `wait`"]);
+        assert_eq!(run(&proxy, &["nodes", "on-data-loss", "resume"]).code, 0);
+        proxy.ready().await;
+        assert_contains(&proxy.http_get("/").await.1, &["on_data_loss in effect: resume"]);
+        assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_first_start_with_groups_stores_the_routing_table() {
+    let (main, other) = (Redis::start(&[]), Redis::start(&[]));
+    let file = main.directory().join("redlockd.toml");
+    let text = format!(
+        "nodes.urls = [{:?}]\n[groups.eu]\nprefixes = ['eu/']\nnodes.urls = [{:?}]\n",
+        main.url(),
+        other.url()
+    );
+    std::fs::write(&file, text).unwrap();
+    let proxy = Proxy::start_with_file(&file, &RESUME).await;
+    let request = proto::AcquireRequest { wait: seconds(30), ..long_lease("eu/job") };
+    granted(&mut proxy.client().await, request).await;
+    assert!(other.pttl("eu/job").is_some());
+}
+
+#[test]
+fn check_states_the_consequence_of_each_policy() {
+    let node = Redis::start(&[]);
+    for (policy, consequence) in
+        [("wait", "locking stops for 5m after a restart"), ("resume", "granted twice")]
+    {
+        let args = ["check", "--nodes-urls", &node.url(), "--nodes-on-data-loss", policy];
+        let report = CommandOutput::from(redlockd().args(args).output().unwrap()).stdout;
+        assert_contains(&report, &[consequence]);
+        assert_eq!(report.contains("bootstrap"), policy == "wait", "{report}");
+    }
+}
