@@ -118,8 +118,8 @@ groups:
           description: >-
             Too few nodes can vote at {{ $labels.instance }} (quorum margin {{ $value }}), so it
             grants no locks. First step: run curl 'http://{{ $labels.instance }}/readyz?verbose' to
-            see why each node cannot vote. Start the nodes that are down. Quarantined nodes rejoin
-            automatically, at the time shown there.
+            see why each node cannot vote. Start the nodes that are down. A quarantined node
+            rejoins at the time shown there. If no time is shown, follow its message.
 
       # A group of one or two nodes has a margin of 0 even when it is healthy. The alert is
       # suppressed if only such groups have that margin.

@@ -274,8 +274,8 @@ tests:
               description: >-
                 Too few nodes can vote at p1:9464 (quorum margin -1), so it grants no locks. First
                 step: run curl 'http://p1:9464/readyz?verbose' to see why each node cannot vote.
-                Start the nodes that are down. Quarantined nodes rejoin automatically, at the time
-                shown there.
+                Start the nodes that are down. A quarantined node rejoins at the time shown there.
+                If no time is shown, follow its message.
 
   - name: "RedlockNoQuorum: ignores a margin of 0 and a loss shorter than a minute"
     interval: 1m
