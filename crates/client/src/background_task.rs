@@ -18,7 +18,7 @@ use super::address::Proxy;
 use super::command::Command;
 use super::send_times::MessageSendTimes;
 use super::session::{self, Session};
-use super::state_machine::{LockStateMachine, is_denial};
+use super::state_machine::{LockStateMachine, ReleaseFailure, is_denial};
 
 /// Maximum number of unary `Release` RPCs in flight at once.
 const MAX_UNARY_RELEASES: usize = 32;
@@ -50,7 +50,7 @@ pub(super) struct BackgroundTask {
     pub(super) session: Option<Session>,
     pub(super) opening: Option<OpenSessionFuture>,
     pub(super) successor: Option<ReplacementSession>,
-    pub(super) unary_releases: JoinSet<(u64, Option<ReleaseOutcome>)>,
+    pub(super) unary_releases: JoinSet<(u64, Result<ReleaseOutcome, ReleaseFailure>)>,
     /// Callers waiting for shutdown to complete. `None` until shutdown begins.
     pub(super) shutdown_waiters: Option<Vec<oneshot::Sender<()>>>,
 }
@@ -120,7 +120,7 @@ enum BackgroundTaskEvent {
     Received(Result<SessionResponse, String>),
     Opened(Box<Result<(Session, MessageSendTimes), String>>),
     SendReady(Option<mpsc::OwnedPermit<redlock_proto::SessionRequest>>),
-    CallDone(Option<(u64, Option<ReleaseOutcome>)>),
+    CallDone(Option<(u64, Result<ReleaseOutcome, ReleaseFailure>)>),
     Timer,
 }
 

@@ -33,7 +33,7 @@ impl Client {
         let request = request.wait(Duration::MAX);
         loop {
             let lease = request.clone().acquire().await?;
-            let done = lease.run_until_lost(work(lease.clone_guard())).await;
+            let done = lease.run_block(work(lease.clone_guard())).await;
             if let Some(done) = lease.release_after(done).await.ok().filter(|_| !request.repeats) {
                 return Ok(done);
             }

@@ -196,7 +196,7 @@ impl ClientBuilder {
     /// Sets how long to keep retrying while proxies do not respond, lack a quorum or are
     /// overloaded. Default: 10 s.
     ///
-    /// For an acquire, this time is added to its `wait`. For a release, it is the total time limit.
+    /// For an acquire, this time is added to its `wait`. For a release, it limits the caller's wait.
     pub fn patience(mut self, patience: Duration) -> Self {
         // Cap the value so that adding it to an `Instant` cannot overflow.
         self.patience = patience.min(MAX_RETRY_TIMEOUT);
@@ -386,13 +386,17 @@ impl Client {
     /// If the lease is lost, the `work` future is dropped before another caller can acquire the
     /// lock, and the result is [`WithLockError::Lost`]. The same error is returned if the release
     /// finds that the lease ended during the work.
+    ///
+    /// Work that is dropped or panics has failed, which ends its
+    /// [`at_most_every`](LockRequest::at_most_every) period. Any output, even an `Err`, keeps the
+    /// period. To end it after an error, use [`Lease::release_at_once`] instead of this method.
     pub async fn with_lock<T>(
         &self,
         request: LockRequest,
         work: impl AsyncFnOnce(&Lease) -> T,
     ) -> Result<T, WithLockError> {
         let lease = request.acquire().await.map_err(WithLockError::Acquire)?;
-        let done = lease.run_until_lost(work(&lease)).await;
+        let done = lease.run_block(work(&lease)).await;
         lease.release_after(done).await.map_err(WithLockError::Lost)
     }
 
@@ -450,8 +454,15 @@ impl Client {
         }
         let (commands, registry) = (self.0.commands.clone(), self.0.leases.clone());
         let (reentry_key, has_min_hold) = (reentry::key(lock), lock.min_hold.is_some());
-        let handle =
-            Arc::new(LeaseHandle { id, state, commands, registry, reentry_key, has_min_hold });
+        let handle = Arc::new(LeaseHandle {
+            id,
+            state,
+            commands,
+            registry,
+            reentry_key,
+            has_min_hold,
+            is_work_unfinished: false.into(),
+        });
         self.0.leases.insert(lock, &handle);
         Lease::new(handle)
     }

@@ -23,12 +23,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Uri;
-use tonic::{Response, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 
 use crate::clock;
 
 use super::address::{Calls, Proxy, reason};
 use super::send_times::MessageSendTimes;
+use super::state_machine::ReleaseFailure;
 
 /// Capacity of the outbound message queue.
 const OUTBOUND_CAPACITY: usize = 64;
@@ -226,15 +227,35 @@ async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
     Ok((proxy.calls(channel)?, socket.ok_or("the connection to the proxy was not established")?))
 }
 
-/// Releases a lease with a unary call. Returns `None` if the outcome is unknown.
+/// Releases a lease with a unary call.
 pub(super) async fn release(
     calls: Calls,
     request: ReleaseRequest,
     time_limit: Duration,
-) -> Option<ReleaseOutcome> {
+) -> Result<ReleaseOutcome, ReleaseFailure> {
     let call = async { LockServiceClient::new(calls).release(request).await };
-    let response = timeout(time_limit, call).await.ok()?.ok()?;
-    Some(response.into_inner().outcome()).filter(|outcome| *outcome != ReleaseOutcome::Unspecified)
+    let response = timeout(time_limit, call).await.map_err(|_| ReleaseFailure::InDoubt)?;
+    match response.map_err(|status| release_failure(&status))?.into_inner().outcome() {
+        ReleaseOutcome::Unspecified => Err(ReleaseFailure::InDoubt),
+        outcome => Ok(outcome),
+    }
+}
+
+fn release_failure(status: &Status) -> ReleaseFailure {
+    let mut causes =
+        std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+    match status.code() {
+        Code::InvalidArgument => ReleaseFailure::Invalid(status.message().to_owned()),
+        Code::ResourceExhausted | Code::Unauthenticated | Code::PermissionDenied => {
+            ReleaseFailure::NoEffect
+        }
+        // Tonic reports a gateway's HTTP status only in the message.
+        Code::Unavailable if status.message().ends_with("HTTP status code 429") => {
+            ReleaseFailure::NoEffect
+        }
+        _ if causes.any(|cause| cause.is::<tonic::ConnectError>()) => ReleaseFailure::NoEffect,
+        _ => ReleaseFailure::InDoubt,
+    }
 }
 
 /// Makes one unary call. Uses a new connection, so that a stalled session cannot delay the call.
@@ -251,4 +272,22 @@ pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
     let response = response
         .unwrap_or_else(|_| Err(Status::unavailable(format!("no response within {time_limit:?}"))));
     Ok(response?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_release_without_a_connection_has_no_effect() {
+        let refuse = tower::service_fn(async |_: Uri| {
+            Err::<TokioIo<TcpStream>, _>(io::Error::other("lost"))
+        });
+        let channel = tonic::transport::Endpoint::from_static("http://proxy.invalid")
+            .connect_with_connector_lazy(refuse);
+        let response = LockServiceClient::new(channel).release(ReleaseRequest::default()).await;
+        assert_eq!(release_failure(&response.unwrap_err()), ReleaseFailure::NoEffect);
+        assert_eq!(release_failure(&Status::resource_exhausted("")), ReleaseFailure::NoEffect);
+        assert_eq!(release_failure(&Status::unavailable("no quorum")), ReleaseFailure::InDoubt);
+    }
 }

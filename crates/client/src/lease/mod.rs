@@ -3,8 +3,10 @@
 pub(super) mod reentry;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -32,6 +34,9 @@ pub(super) struct LeaseHandle {
     /// Key of the lease in `registry`.
     pub(super) reentry_key: String,
     pub(super) has_min_hold: bool,
+    /// Whether the work of the outermost block has started and not completed. A release then ends
+    /// the minimum hold, as after failed work.
+    pub(super) is_work_unfinished: AtomicBool,
 }
 
 impl LeaseHandle {
@@ -41,6 +46,7 @@ impl LeaseHandle {
         reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>,
     ) {
         self.registry.remove(self);
+        let skip_min_hold = skip_min_hold || self.is_work_unfinished.load(Ordering::Relaxed);
         // Sending fails if the client has shut down. The lease then expires after its TTL.
         let _ = self.commands.send(Command::Release { id: self.id, skip_min_hold, reply });
     }
@@ -82,11 +88,23 @@ impl Lease {
         Self { handle: self.handle.clone() }
     }
 
+    /// Runs the work of a block like [`Self::run_until_lost`], and records whether it completes.
+    pub(super) async fn run_block<T>(&self, work: impl Future<Output = T>) -> Result<T, Lost> {
+        // A block that has re-entered the lease must not change it.
+        if Arc::strong_count(&*self.handle) > 1 {
+            return self.run_until_lost(work).await;
+        }
+        let mark =
+            |is_unfinished| self.handle.is_work_unfinished.store(is_unfinished, Ordering::Relaxed);
+        mark(true);
+        self.run_until_lost(work.inspect(|_| mark(false))).await
+    }
+
     /// Runs `work` until it completes or the lease is lost.
     ///
     /// Returns `Err` if the lease is lost even though `work` has completed, because the loss might
     /// have ended the work early.
-    pub(super) async fn run_until_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Lost> {
+    async fn run_until_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Lost> {
         tokio::select! {
             biased;
             lost = self.lost() => Err(lost),
@@ -248,9 +266,9 @@ impl Lease {
 
     /// Releases the lock and waits until a quorum of nodes has deleted it.
     ///
-    /// Waits for at most [`patience`](super::ClientBuilder::patience) (10 s by default), and gives
-    /// up shortly after the lease would have expired. Dropping the future does not cancel a release
-    /// that has started.
+    /// Waits for at most [`patience`](super::ClientBuilder::patience) (10 s by default). The
+    /// client retries in the background until both the lease and its `at_most_every` period have
+    /// ended. Dropping the future does not cancel a release that has started.
     pub async fn release(self) -> Result<Released, ReleaseError> {
         self.release_inner(false).await
     }

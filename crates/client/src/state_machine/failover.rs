@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::outcome::Released;
 use crate::send_times::MessageSendTimes;
 
 use super::{LockPhase, LockStateMachine, QueuedMessage, SessionState};
@@ -92,10 +91,6 @@ impl LockStateMachine {
         entry.downgrade = None;
         let is_wanted = entry.release.is_none();
         match entry.phase {
-            // If the lock was granted, nothing renews it and it expires after its TTL.
-            LockPhase::Acquiring { .. } if !is_wanted && !entry.progress.uses_long_hold => {
-                return self.finish(id, Ok(Released::NotHeld));
-            }
             LockPhase::Acquiring { .. } => {
                 entry.progress.is_in_doubt = true;
                 entry.attempt += 1;

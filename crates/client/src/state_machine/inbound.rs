@@ -15,6 +15,7 @@ use crate::send_times::offset_send_time;
 
 use super::{
     DEFAULT_RETRY_DELAY, LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage,
+    ReleaseFailure,
 };
 
 /// Numeric gRPC status code, as sent in `SessionFailed.code`.
@@ -146,8 +147,7 @@ impl LockStateMachine {
             Some(Fencing::NoToken(_)) | None => None,
         };
         // The period counts from the grant. Time spent waiting for the lock is no part of it.
-        entry.min_hold_until =
-            entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
+        entry.period_end = entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
         let hold_ends = entry.options.lock.max_hold.and_then(|max_hold| now.checked_add(max_hold));
         let lock_id = LockId::new(&granted.lock_id);
         let state = LeaseState::new(
@@ -158,26 +158,17 @@ impl LockStateMachine {
             lock_id,
             end,
         );
-        let usability = match entry.caller {
-            // The caller cancelled, but the grant was already on its way.
-            None => Err(None),
-            Some(_) if token.is_none() && !entry.options.lock.best_effort_token => {
-                Err(Some("the proxy granted the lock without the required fencing token"))
-            }
-            Some(_) if state.is_lost(now) => Err(Some(
+        let defect = if token.is_none() && !entry.options.lock.best_effort_token {
+            Some("the proxy granted the lock without the required fencing token")
+        } else {
+            state.is_lost(now).then_some(
                 "the lease was already about to expire when the grant arrived; use a longer TTL",
-            )),
-            Some(_) => Ok(()),
+            )
         };
-        if let Err(why) = usability {
+        if let Some(why) = defect.filter(|_| entry.caller.is_some()) {
             self.enqueue(QueuedMessage::ReleaseOrphan(granted.lease));
             self.entry_by_seq.remove(&granted.lease);
-            return match why {
-                None => self.finish(id, Ok(Released::Freed)),
-                Some(why) => {
-                    self.back_off(now, id, AcquireError::unavailable(why.to_owned(), None), None)
-                }
-            };
+            return self.back_off(now, id, AcquireError::unavailable(why.to_owned(), None), None);
         }
         let state = Arc::new(state);
         entry.state = Some(state.clone());
@@ -186,6 +177,11 @@ impl LockStateMachine {
             overdue_at: Some(renewal_overdue_at(now, &state)),
         };
         self.overdue.remove(&id);
+        if entry.release.take().is_some() {
+            // The caller has cancelled the acquire. From here on, that is the release of a lease.
+            return self.release(now, id, None);
+        }
+        entry.min_hold_until = entry.period_end;
         let needs_ttl_reduction =
             entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
         if let Some(caller) = entry.caller.take() {
@@ -340,12 +336,14 @@ impl LockStateMachine {
         let retry_at = now + self.retry_delay(Some(contended.retry_after));
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.progress.failures = 0;
+        // An earlier attempt that held the lock would have made this one succeed.
+        entry.progress.is_in_doubt = false;
         let (error, deadline) = (AcquireError::Contended(contended), entry.options.wait_deadline);
         if entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now) {
             // Any delay would let a later waiter pass.
             return self.retry(id, None, error.to_string());
         }
-        self.retry_or_fail(id, error, retry_at, deadline);
+        self.retry_or_fail(now, id, error, retry_at, deadline);
     }
 
     /// Returns the ID of the entry whose pending acquire was sent with sequence number `seq`.
@@ -395,14 +393,17 @@ impl LockStateMachine {
                 });
                 // Stay with an overloaded proxy while there is time. A failover would make the next
                 // proxy adopt all leases at once.
-                let stay_on_proxy = failed.code == RESOURCE_EXHAUSTED && has_time;
+                let stay_on_proxy =
+                    failed.code == RESOURCE_EXHAUSTED && has_time && entry.release.is_none();
                 self.retry_adoption(now, id, after, stay_on_proxy);
             }
             LockPhase::Releasing { .. } => {
                 entry.last_error = Some(failed.message.clone());
-                self.mark_release_in_doubt(id);
-                let retry_at = now + self.retry_delay(after);
-                self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at: Some(retry_at) });
+                let failure = match failed.code {
+                    RESOURCE_EXHAUSTED => ReleaseFailure::NoEffect,
+                    _ => ReleaseFailure::InDoubt,
+                };
+                self.on_release_failed(now, id, failure, after);
             }
             _ => {}
         }
@@ -435,10 +436,12 @@ impl LockStateMachine {
                     self.prefer_next_proxy(id);
                 }
             }
-            INVALID_ARGUMENT => self.on_invalid_acquire(id, message),
-            ABORTED => self.fail_acquire(id, AcquireError::Deadlock(message)),
-            code if is_auth_error(code) => self.fail_acquire(id, AcquireError::NotAllowed(message)),
-            code => self.fail_acquire(id, AcquireError::Failed { code, message }),
+            INVALID_ARGUMENT => self.on_invalid_acquire(now, id, message),
+            ABORTED => self.fail_acquire(now, id, AcquireError::Deadlock(message)),
+            code if is_auth_error(code) => {
+                self.fail_acquire(now, id, AcquireError::NotAllowed(message))
+            }
+            code => self.fail_acquire(now, id, AcquireError::Failed { code, message }),
         }
     }
 
@@ -447,7 +450,7 @@ impl LockStateMachine {
     ///
     /// An acquire with `at_most_every` is first retried once in another form, because the period
     /// can be sent either as a long initial TTL or in the `hold_for` field.
-    fn on_invalid_acquire(&mut self, id: u64, message: String) {
+    fn on_invalid_acquire(&mut self, now: Instant, id: u64, message: String) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let progress = &mut entry.progress;
         let is_about_period = match progress.uses_long_hold {
@@ -465,11 +468,11 @@ impl LockStateMachine {
             }
             _ => message,
         };
-        self.fail_acquire(id, AcquireError::Invalid(error));
+        self.fail_acquire(now, id, AcquireError::Invalid(error));
     }
 
-    /// Requests a failover for the retry of an acquire that the current proxy could not serve.
-    fn prefer_next_proxy(&mut self, id: u64) {
+    /// Requests a failover for the retry of a request that the current proxy could not serve.
+    pub(super) fn prefer_next_proxy(&mut self, id: u64) {
         if self.settings.has_other_proxies() && self.entries.contains_key(&id) {
             self.request_failover(id);
         }
@@ -485,21 +488,26 @@ impl LockStateMachine {
         let deadline = entry.reply_deadline(self.settings.retry_timeout);
         let delay = after.unwrap_or(DEFAULT_RETRY_DELAY).saturating_mul(factor);
         let retry_at = now + self.retry_delay(Some(delay));
-        self.retry_or_fail(id, error, retry_at, deadline);
+        self.retry_or_fail(now, id, error, retry_at, deadline);
     }
 
     /// Schedules a retry of an acquire at `retry_at`. Fails the acquire with `error` instead if the
-    /// caller has cancelled it, or if `deadline` comes first.
+    /// caller has cancelled it and no attempt may hold the lock, or if `deadline` comes first.
     fn retry_or_fail(
         &mut self,
+        now: Instant,
         id: u64,
         error: AcquireError,
         retry_at: Instant,
         deadline: Option<Instant>,
     ) {
-        let is_cancelled = self.entries.get(&id).is_none_or(|entry| entry.release.is_some());
-        if is_cancelled || deadline.is_some_and(|deadline| deadline <= retry_at) {
-            return self.fail_acquire(id, error);
+        let Some(entry) = self.entries.get(&id) else { return };
+        let is_over = match entry.release {
+            Some(_) => !entry.progress.is_in_doubt,
+            None => deadline.is_some_and(|deadline| deadline <= retry_at),
+        };
+        if is_over {
+            return self.fail_acquire(now, id, error);
         }
         self.retry(id, Some(retry_at), error.to_string());
     }
@@ -511,9 +519,16 @@ impl LockStateMachine {
         self.set_phase(id, LockPhase::AcquireQueued { retry_at });
     }
 
-    fn fail_acquire(&mut self, id: u64, error: AcquireError) {
-        if let Some(caller) = self.entries.get_mut(&id).and_then(|entry| entry.caller.take()) {
+    /// Returns `error` to the caller, and abandons the earlier attempts if one may hold the lock.
+    fn fail_acquire(&mut self, now: Instant, id: u64, error: AcquireError) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let message = error.to_string();
+        if let Some(caller) = entry.caller.take() {
             let _ = caller.reply.send(Err(error));
+        }
+        if entry.progress.is_in_doubt && !entry.progress.is_abandoning {
+            self.retry(id, None, message);
+            return self.release(now, id, None);
         }
         self.finish(id, Ok(Released::NotHeld));
     }

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlock_proto::{ReleaseOutcome, proto_duration};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -25,15 +24,22 @@ use crate::send_times::MessageSendTimes;
 mod failover;
 mod inbound;
 mod outbound;
+mod release;
 mod timers;
 
 pub(super) use inbound::is_denial;
+use release::PendingRelease;
+pub(super) use release::ReleaseFailure;
 
 /// Minimum and maximum delay before a retry.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
 /// The delay before a retry if the proxy suggests none.
 const DEFAULT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// How long a shutdown waits for a new session in which to abandon an acquire, if the lock would
+/// otherwise expire after one TTL.
+const ABANDON_TIMEOUT_AT_CLOSE: Duration = Duration::from_secs(2);
 
 /// The key of a lock's entry within this client, unrelated to the lock ID that a proxy issues.
 type EntryId = u64;
@@ -53,6 +59,11 @@ impl StateMachineConfig {
     fn has_other_proxies(&self) -> bool {
         self.proxy_count > 1
     }
+
+    /// Returns the time after which the response to a request without a wait is overdue.
+    fn response_timeout(&self) -> Duration {
+        self.retry_timeout / 3
+    }
 }
 
 /// The state of one acquire, which may send several requests because of retries or a long wait.
@@ -71,6 +82,8 @@ struct AcquireProgress {
     ///
     /// Set if the session broke before the proxy answered an acquire request.
     is_in_doubt: bool,
+    /// Whether the latest request has `abandon`.
+    is_abandoning: bool,
     /// The error with which a proxy first rejected the `at_most_every` period.
     ///
     /// The period can be sent as a TTL or as `hold_for`. The error is kept while the acquire is
@@ -117,20 +130,6 @@ enum LockPhase {
     UnaryReleasing,
 }
 
-/// Progress of a release or cancellation that the caller has requested.
-#[derive(Debug)]
-struct PendingRelease {
-    deadline: Instant,
-    /// Whether the lease was still valid when the release was requested.
-    was_valid: bool,
-    /// Instant at which the lease was due to expire when the caller requested its release.
-    lease_expiry: Instant,
-    /// Whether an earlier release attempt had an unknown outcome, and so might already have deleted
-    /// the lease.
-    is_in_doubt: bool,
-    replies: Vec<oneshot::Sender<Result<Released, ReleaseError>>>,
-}
-
 /// A pending request to downgrade an exclusive lock to a shared lock.
 ///
 /// Holds the sequence number of the request's message (`None` until sent) and the reply channel.
@@ -153,6 +152,8 @@ struct LockEntry {
     /// Time until which the lock must stay unavailable to other callers, even if it is released
     /// earlier.
     min_hold_until: Option<Instant>,
+    /// The end of the `at_most_every` period. Unlike `min_hold_until`, failed work does not clear it.
+    period_end: Option<Instant>,
     /// Number of attempts so far to move this lease to a new session.
     ///
     /// Counted since the lease's lock ID last changed.
@@ -178,11 +179,17 @@ impl LockEntry {
         }
     }
 
-    /// Returns whether an unanswered acquire request might have left the lock blocked.
+    /// Returns when both the lease and its `at_most_every` period end, or `None` before the grant.
+    fn stored_until(&self) -> Option<Instant> {
+        Some(self.state.as_ref()?.valid_until()).max(self.period_end)
+    }
+
+    /// Returns when the client releases a lost lease that its holder has not released.
     ///
-    /// If that request succeeded, the lock stays unavailable for the whole `at_most_every` period.
-    fn may_leave_hold(&self) -> bool {
-        self.progress.uses_long_hold && self.progress.is_in_doubt
+    /// It waits for the end of a period, because the result of the work decides whether that stays.
+    fn forced_release_at(&self, state: &LeaseState) -> Instant {
+        let end = self.stored_until().unwrap_or_else(|| state.valid_until());
+        state.max_hold_deadline().map_or(end, |deadline| deadline.min(end))
     }
 
     /// Returns the instant at which an acquire that no proxy has served times out, or `None` if it
@@ -204,12 +211,11 @@ impl LockEntry {
         };
         let reply_deadline = self.caller.as_ref().and_then(|_| self.reply_deadline(retry_timeout));
         let held = self.state.as_ref().filter(|_| self.release.is_none());
-        // Once the lease is marked lost, the next deadline is its actual expiry.
         let lease_deadline = held.map(|state| match state.is_marked_lost() {
-            true => state.valid_until(),
+            true => self.forced_release_at(state),
             false => state.lost_at(),
         });
-        let release_deadline = self.release.as_ref().map(|release| release.deadline);
+        let release_deadline = self.release.as_ref().map(PendingRelease::next_deadline);
         [by_phase, reply_deadline, lease_deadline, release_deadline].into_iter().flatten().min()
     }
 }
@@ -390,84 +396,13 @@ impl LockStateMachine {
             phase: LockPhase::AcquireQueued { retry_at: None },
             state: None,
             min_hold_until: None,
+            period_end: None,
             adopt_attempts: 0,
             release: None,
             downgrade: None,
             timer: None,
         };
         self.entries.entry(id).or_insert(entry)
-    }
-
-    /// Releases the lease of entry `id`, or cancels its acquire if that is still pending.
-    pub(super) fn release(
-        &mut self,
-        now: Instant,
-        id: EntryId,
-        reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>,
-    ) {
-        let Some(entry) = self.entries.get_mut(&id) else {
-            if let Some(reply) = reply {
-                let _ = reply.send(Ok(Released::NotHeld));
-            }
-            return;
-        };
-        entry.caller = None;
-        let is_first = entry.release.is_none();
-        entry.last_error.take_if(|_| is_first);
-        // Stop retrying shortly after the lease expires, when nothing is left to release.
-        let lease_deadline = entry
-            .state
-            .as_ref()
-            .map(|state| state.valid_until().max(now) + self.settings.retry_timeout / 10);
-        let deadline =
-            lease_deadline.into_iter().fold(now + self.settings.retry_timeout, Instant::min);
-        let was_valid = entry.state.as_ref().is_some_and(|state| !state.is_lost(now));
-        let lease_expiry = entry.state.as_ref().map_or(now, |state| state.valid_until());
-        let release = entry.release.get_or_insert_with(|| PendingRelease {
-            deadline,
-            was_valid,
-            lease_expiry,
-            is_in_doubt: false,
-            replies: Vec::new(),
-        });
-        release.replies.extend(reply);
-        if is_first {
-            self.start_release(id);
-        }
-    }
-
-    /// Returns how much longer entry `id` must stay unavailable after its release, or `None` if it
-    /// can be freed immediately.
-    pub(super) fn keep_for(&self, now: Instant, id: EntryId) -> Option<prost_types::Duration> {
-        self.entries.get(&id)?.min_hold_until?.checked_duration_since(now).map(proto_duration)
-    }
-
-    /// Cancels the minimum hold period (`at_most_every`) of entry `id`, so that a release frees the
-    /// lock immediately.
-    pub(super) fn clear_min_hold(&mut self, id: EntryId) {
-        self.entries.get_mut(&id).into_iter().for_each(|entry| entry.min_hold_until = None);
-    }
-
-    fn start_release(&mut self, id: EntryId) {
-        let Some(entry) = self.entries.get_mut(&id) else { return };
-        match entry.phase {
-            // An earlier attempt may have stored a long hold, so the next one abandons it.
-            LockPhase::AcquireQueued { .. } if entry.may_leave_hold() => {}
-            LockPhase::AcquireQueued { .. } => return self.finish(id, Ok(Released::NotHeld)),
-            LockPhase::Acquiring { seq, .. } => self.enqueue(QueuedMessage::Cancel(seq)),
-            LockPhase::Held { .. } => self.enqueue(QueuedMessage::Release(id)),
-            // An unconfirmed adoption may have changed the lock ID. Adopt again to learn it.
-            LockPhase::Detached { .. } if entry.adopt_attempts > 0 => {
-                entry.phase = LockPhase::Detached { retry_at: None };
-                self.enqueue(QueuedMessage::Adopt(id));
-            }
-            LockPhase::Detached { .. } => self.queue_unary_release(id),
-            LockPhase::Adopting { .. }
-            | LockPhase::Releasing { .. }
-            | LockPhase::UnaryReleaseQueued { .. }
-            | LockPhase::UnaryReleasing => {}
-        }
-        self.update_timer(id);
     }
 
     /// Queues a request to downgrade an exclusive lock to a shared lock. Replies with `Err` if the
@@ -500,13 +435,32 @@ impl LockStateMachine {
                 let _ = caller.reply.send(Err(AcquireError::Closed));
                 self.release(now, id, None);
             }
+            self.shorten_abandon(now, id);
         }
     }
 
-    /// Returns whether all requested releases and cancellations have completed.
+    fn shorten_abandon(&mut self, now: Instant, id: EntryId) {
+        if let Some(LockEntry {
+            phase: LockPhase::AcquireQueued { .. },
+            release: Some(release),
+            options,
+            ..
+        }) = self.entries.get_mut(&id)
+            && options.lock.min_hold.is_none()
+        {
+            release.reply_deadline =
+                release.reply_deadline.min(Some(now + ABANDON_TIMEOUT_AT_CLOSE));
+            self.update_timer(id);
+        }
+    }
+
+    /// Returns whether all requested releases and cancellations have completed or timed out.
     pub(super) fn is_settled(&self) -> bool {
-        self.entries.values().all(|entry| entry.state.is_some() && entry.release.is_none())
-            && (self.outbox.is_empty() || self.session.is_none())
+        let is_settled = |entry: &LockEntry| match &entry.release {
+            Some(release) => release.reply_deadline.is_none(),
+            None => entry.state.is_some(),
+        };
+        self.entries.values().all(is_settled) && (self.outbox.is_empty() || self.session.is_none())
     }
 
     /// Returns whether no lock is being acquired, held or released, in which case no session is
@@ -515,37 +469,7 @@ impl LockStateMachine {
         self.entries.is_empty()
     }
 
-    /// Records that a release of entry `id` has an unknown outcome: it might have taken effect on
-    /// some or all nodes.
-    fn mark_release_in_doubt(&mut self, id: EntryId) {
-        if let Some(release) = self.entries.get_mut(&id).and_then(|entry| entry.release.as_mut()) {
-            release.is_in_doubt = true;
-        }
-    }
-
-    /// Completes a release with the outcome from the proxy.
-    ///
-    /// A lease that expired while its release was in flight counts as freed, because it was valid
-    /// for as long as its holder used it.
-    fn complete_release(&mut self, now: Instant, id: EntryId, outcome: ReleaseOutcome) {
-        if self
-            .entries
-            .get(&id)
-            .and_then(|entry| entry.release.as_ref())
-            .is_some_and(|release| release.lease_expiry <= now)
-        {
-            self.mark_release_in_doubt(id);
-        }
-        self.finish(id, release_result(outcome));
-    }
-
     // Entry bookkeeping.
-
-    /// Queues entry `id` for release by a unary gRPC call instead of on the session stream.
-    fn queue_unary_release(&mut self, id: EntryId) {
-        self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at: None });
-        self.unary_release_queue.push_back(id);
-    }
 
     /// Moves entry `id` to a new lifecycle phase.
     ///
@@ -637,17 +561,6 @@ fn sequence_numbers(phase: LockPhase) -> Vec<u64> {
 
 fn midpoint(now: Instant, end: Instant) -> Instant {
     now + end.saturating_duration_since(now) / 2
-}
-
-fn release_result(outcome: ReleaseOutcome) -> Result<Released, ReleaseError> {
-    match outcome {
-        ReleaseOutcome::Released => Ok(Released::Freed),
-        ReleaseOutcome::NotHeld => Ok(Released::NotHeld),
-        ReleaseOutcome::Unspecified => Err(ReleaseError(
-            "the proxy's response to the release does not state whether the lock was released"
-                .to_owned(),
-        )),
-    }
 }
 
 #[cfg(test)]

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use redlock_proto::session_request::Message as ClientMessage;
-use redlock_proto::{self as proto, ReleaseOutcome, SessionRequest, proto_duration};
+use redlock_proto::{self as proto, SessionRequest, proto_duration};
 use tokio::time::Instant;
 
 use crate::command::AcquireOptions;
-use crate::outcome::LockId;
 
 use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
@@ -76,7 +75,7 @@ impl LockStateMachine {
         self.seq
     }
 
-    fn is_switching_session(&self) -> bool {
+    pub(super) fn is_switching_session(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.awaited_before_switch.is_some())
     }
 
@@ -170,6 +169,7 @@ impl LockStateMachine {
             .filter(|entry| entry.phase == LockPhase::AcquireQueued { retry_at: None })?;
         let options = &entry.options;
         let (progress, abandon) = (&mut entry.progress, entry.release.is_some());
+        progress.is_abandoning = abandon;
         let slice = match session.keeps_place {
             false => MAX_WAIT,
             true if self.settings.has_other_proxies() && progress.first_sent.is_none() => {
@@ -228,7 +228,7 @@ impl LockStateMachine {
         entry.phase = LockPhase::Acquiring {
             seq,
             sent: now,
-            overdue_at: Some(now + wait + self.settings.retry_timeout / 3),
+            overdue_at: Some(now + wait + self.settings.response_timeout()),
         };
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
@@ -248,7 +248,10 @@ impl LockStateMachine {
         entry.phase = LockPhase::Adopting {
             seq,
             sent: now,
-            overdue_at: Some(midpoint(now, state.lost_at())),
+            overdue_at: Some(match entry.release {
+                Some(_) => now + self.settings.response_timeout(),
+                None => midpoint(now, state.lost_at()),
+            }),
         };
         let left = state
             .max_hold_deadline()
@@ -271,7 +274,7 @@ impl LockStateMachine {
         entry.phase = LockPhase::Releasing {
             lease,
             seq,
-            overdue_at: Some(now + self.settings.retry_timeout / 3),
+            overdue_at: Some(now + self.settings.response_timeout()),
         };
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
@@ -279,47 +282,6 @@ impl LockStateMachine {
             lease,
             keep_for: self.keep_for(now, id),
         }))
-    }
-
-    /// Returns the next lease to release with a unary `Release` RPC, and marks that release as in
-    /// flight.
-    ///
-    /// The result is the entry ID and the secret lock ID to send.
-    pub(crate) fn next_unary_release(&mut self) -> Option<(u64, LockId)> {
-        if self.is_switching_session() {
-            return None;
-        }
-        while let Some(id) = self.unary_release_queue.pop_front() {
-            let Some(entry) = self
-                .entries
-                .get_mut(&id)
-                .filter(|entry| entry.phase == LockPhase::UnaryReleaseQueued { retry_at: None })
-            else {
-                continue;
-            };
-            let Some(state) = &entry.state else { continue };
-            entry.phase = LockPhase::UnaryReleasing;
-            let lock_id = state.lock_id();
-            self.update_timer(id);
-            return Some((id, lock_id));
-        }
-        None
-    }
-
-    pub(crate) fn on_unary_release_done(
-        &mut self,
-        now: Instant,
-        id: u64,
-        outcome: Option<ReleaseOutcome>,
-    ) {
-        match outcome {
-            Some(outcome) => self.complete_release(now, id, outcome),
-            None => {
-                self.mark_release_in_doubt(id);
-                let retry_at = now + self.retry_delay(None);
-                self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at: Some(retry_at) });
-            }
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use redlock_proto::session_granted::Fencing;
 use redlock_proto::session_request::Message as ClientMessage;
 use redlock_proto::session_response::Message as ProxyMessage;
-use redlock_proto::{self as proto, SessionLossReason, SessionResponse, duration};
+use redlock_proto::{self as proto, ReleaseOutcome, SessionLossReason, SessionResponse, duration};
 use tokio::sync::Semaphore;
 
 use crate::command::AcquireResult;
@@ -16,6 +16,8 @@ use crate::command::LockOptions;
 use crate::outcome::LockId;
 
 use super::*;
+
+mod release;
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(10);
@@ -617,6 +619,8 @@ fn acquire_times_out_after_wait_plus_retry_timeout() {
     harness.advance_time(ms(200));
     let answer = reply_rx.try_recv().unwrap();
     assert!(matches!(answer, Err(AcquireError::Unavailable { .. })), "{answer:?}");
+    assert!(!harness.machine.is_idle(), "the unanswered attempt must be abandoned");
+    harness.advance_time(RETRY_TIMEOUT);
     assert!(harness.machine.is_idle());
 }
 
@@ -661,6 +665,7 @@ fn abandoned_acquire_is_cancelled_and_late_grant_released() {
         release,
         ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() })
     );
+    harness.receive(seq, freed(seq));
     assert!(harness.machine.is_idle());
 
     // A cancellation that arrives before the grant needs no release.
@@ -836,7 +841,7 @@ fn loss_reported_by_adoption_is_final() {
     assert!(state.is_lost(harness.now));
     harness.machine.release(harness.now, id, None);
     assert_eq!(harness.machine.next_unary_release().map(|(id, _)| id), Some(id));
-    harness.machine.on_unary_release_done(harness.now, id, Some(ReleaseOutcome::NotHeld));
+    harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
     assert!(harness.machine.is_idle());
 }
 
@@ -890,11 +895,11 @@ fn release_completes_on_session_or_unary_call() {
     harness.machine.on_disconnect();
     harness.connect();
     assert_eq!(harness.machine.next_unary_release(), Some((id, LockId::new("rl1_first"))));
-    harness.machine.on_unary_release_done(harness.now, id, None);
+    harness.machine.on_unary_release_done(harness.now, id, Err(ReleaseFailure::InDoubt));
     assert_eq!(harness.machine.next_unary_release(), None, "the retry is delayed");
     harness.advance_time(ms(100));
     assert!(harness.machine.next_unary_release().is_some());
-    harness.machine.on_unary_release_done(harness.now, id, Some(ReleaseOutcome::NotHeld));
+    harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
     assert_eq!(
         reply_rx.try_recv().unwrap(),
         Ok(Released::Freed),
@@ -946,7 +951,7 @@ fn not_held_counts_as_freed_only_after_unconfirmed_release() {
         first(&mut harness, number);
         harness.advance_time(ms(1_000));
         assert!(harness.machine.next_unary_release().is_some());
-        harness.machine.on_unary_release_done(harness.now, id, Some(ReleaseOutcome::NotHeld));
+        harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
         assert_eq!(reply_rx.try_recv().unwrap(), Ok(Released::Freed));
     }
     // `NotHeld` on the first attempt is a real loss and is reported.
@@ -957,7 +962,7 @@ fn not_held_counts_as_freed_only_after_unconfirmed_release() {
     let (answer, mut reply_rx) = oneshot::channel();
     harness.machine.release(harness.now, id, Some(answer));
     assert!(harness.machine.next_unary_release().is_some());
-    harness.machine.on_unary_release_done(harness.now, id, Some(ReleaseOutcome::NotHeld));
+    harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
     assert_eq!(reply_rx.try_recv().unwrap(), Ok(Released::NotHeld));
     // `NotHeld` is also reported if the lease had expired before the release was requested.
     let (id, ..) = harness.acquire_granted();
@@ -968,7 +973,7 @@ fn not_held_counts_as_freed_only_after_unconfirmed_release() {
     harness.receive(number, failed(number, UNAVAILABLE));
     harness.advance_time(ms(500));
     assert!(harness.machine.next_unary_release().is_some());
-    harness.machine.on_unary_release_done(harness.now, id, Some(ReleaseOutcome::NotHeld));
+    harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
     assert_eq!(reply_rx.try_recv().unwrap(), Ok(Released::NotHeld));
 }
 
@@ -1069,15 +1074,12 @@ fn cleanup_messages_are_sent_before_switch() {
         matches!(&said[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == asked),
         "{said:?}"
     );
-    // The grant was already in flight.
+    // The grant was already in flight. Like any release, its release goes to the next proxy.
     harness.receive(asked, granted(asked, "rl1_a", 9_000));
-    assert!(!harness.machine.can_switch());
-    let said = harness.drain_outbound();
-    assert!(
-        matches!(&said[..], [(_, ClientMessage::Release(release))] if release.lease == asked),
-        "{said:?}"
-    );
     assert!(harness.machine.can_switch());
+    harness.machine.on_disconnect();
+    harness.connect();
+    assert_eq!(harness.machine.next_unary_release(), Some((id, LockId::new("rl1_a"))));
 }
 
 #[test]
@@ -1252,6 +1254,9 @@ proptest! {
             harness.machine.release(harness.now, id, None);
         }
         harness.advance_time(RETRY_TIMEOUT);
+        // A release is retried until just after the expiry of its lease.
+        let last_expiry = promises.0.values().max().copied().unwrap_or(harness.now);
+        harness.advance_time((last_expiry + RETRY_TIMEOUT / 10).saturating_duration_since(harness.now));
         prop_assert!(harness.machine.is_idle(), "{:?}", harness.machine);
         prop_assert!(harness.machine.timers.is_empty() && harness.machine.entry_by_seq.is_empty());
         prop_assert!(harness.machine.ttls.is_empty() && harness.machine.overdue.is_empty());

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::outcome::{AcquireError, ReleaseError};
+use crate::outcome::AcquireError;
 
 use super::{EntryId, LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
 /// The error message for a request that times out with no earlier error to report.
-const NO_RESPONSE: &str = "no proxy responded in time";
+pub(super) const NO_RESPONSE: &str = "no proxy responded in time";
 
 impl LockStateMachine {
     /// Returns the time at which `on_timer` must next be called.
@@ -50,15 +50,8 @@ impl LockStateMachine {
     }
 
     fn on_entry_timer(&mut self, now: Instant, id: EntryId) {
+        self.on_release_timer(now, id);
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if entry.release.as_ref().is_some_and(|release| release.deadline <= now) {
-            let error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
-            // The release was never sent. Send it anyway, or the proxy would keep renewing.
-            if let LockPhase::Held { lease, .. } = entry.phase {
-                self.enqueue(QueuedMessage::ReleaseOrphan(lease));
-            }
-            return self.finish(id, Err(ReleaseError(error)));
-        }
         if entry.caller.is_some()
             && entry.reply_deadline(self.settings.retry_timeout).is_some_and(|by| by <= now)
         {
@@ -70,7 +63,7 @@ impl LockStateMachine {
         }
         if let Some(state) = entry.state.as_ref().filter(|_| entry.release.is_none()) {
             // An expired lease can be released even if its holder is still running.
-            if state.is_lost(now) && state.valid_until() <= now {
+            if state.is_lost(now) && entry.forced_release_at(state) <= now {
                 return self.release(now, id, None);
             }
         }
@@ -96,7 +89,8 @@ impl LockStateMachine {
                 self.enqueue(QueuedMessage::Adopt(id));
             }
             LockPhase::UnaryReleaseQueued { retry_at } if is_due(*retry_at) => {
-                self.queue_unary_release(id)
+                *retry_at = None;
+                self.unary_release_queue.push_back(id);
             }
             LockPhase::Held { overdue_at, .. } | LockPhase::Adopting { overdue_at, .. }
                 if is_due(*overdue_at) =>
@@ -107,7 +101,7 @@ impl LockStateMachine {
             LockPhase::Acquiring { overdue_at, .. } | LockPhase::Releasing { overdue_at, .. }
                 if is_due(*overdue_at) =>
             {
-                *overdue_at = Some(now + self.settings.retry_timeout / 3);
+                *overdue_at = Some(now + self.settings.response_timeout());
                 self.on_overdue(now, id);
             }
             _ => {}
