@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::signal::Signal;
-use redlock_client::{AcquireError, Client, Contended, Lease, LockRequest};
+use redlock_client::{AcquireError, Client, Contended, Lease, LockRequest, Released};
 use redlock_types::{clock, text};
 use tokio::time::Instant;
 
@@ -373,11 +373,22 @@ async fn run_under(
     if let Some(job) = periodic.filter(|_| !has_failed) {
         job.record(client, &lease, exit, signals).await;
     }
+    // A lease that was lost while the marker was stored did cover the command.
+    let was_valid = lease.is_valid();
     // Release only now, when no process of the command can still rely on the lock.
     let release =
         async { if has_failed { lease.release_at_once().await } else { lease.release().await } };
-    if let Some(Err(error)) = signals.clean_up(release).await {
-        output::note(format_args!("{}: {error}", text::name(&args.name)));
+    let name = text::name(&args.name);
+    match signals.clean_up(release).await {
+        Some(Err(error)) => output::note(format_args!("{name}: {error}")),
+        Some(Ok(Released::NotHeld)) if was_valid && exit.code == ExitCode::DONE => {
+            let text = format!(
+                "{name}: the command succeeded, but its lease had ended before the release; check \
+                 whether another client held the lock meanwhile with `redlockd history`"
+            );
+            return Err(CliError { text, code: ExitCode::TEMPORARY });
+        }
+        _ => {}
     }
     Ok(exit.code)
 }
