@@ -16,16 +16,14 @@ func (c *Client) Lead(ctx context.Context, name string, options Options, work fu
 	// Re-entering an enclosing lease that is lost would fail forever.
 	options.Wait, options.Reentrant = Forever, false
 	for {
-		// isFatal stays set if the acquire fails.
-		isFatal := true
+		var term *Lease
 		err := c.Do(ctx, name, options, func(held context.Context, lease *Lease) error {
-			err := work(held, lease)
-			// Decide this before the release, during which a valid lease can end.
-			isFatal = err != nil && lease.Err() == nil
-			return err
+			term = lease
+			return work(held, lease)
 		})
 		switch {
-		case isFatal:
+		// A loss that only the release has found may also have caused the failure.
+		case err != nil && (term == nil || term.Err() == nil):
 			return err
 		case ctx.Err() != nil:
 			return ctx.Err()

@@ -23,8 +23,8 @@ return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await th
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
 name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held,work,stopSignal){const lock2=new Lease(held,stopSignal);
 const outcome={};try{if(held.loss)throw held.loss;outcome.result=await work(lock2);rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.
-loss=held.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.release({failed}).catch(()=>true);if(!wasHeld&&!outcome.failure&&!held.isDetached)
-outcome.loss??=goneAtReleaseError(held.name);return outcome}function blockResult({result,failure,loss}){if(failure)throw failure.error;if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
+loss=held.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.release({failed}).catch(()=>true);if(!wasHeld&&!held.isDetached)outcome.loss??=goneAtReleaseError(
+held.name);return outcome}function blockResult({result,failure,loss}){if(failure)throw failure.error;if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
 lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){
 if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(`the options must be an object, such as ${example}`)}const unknown=Object.
 keys(options).find(key=>!known.includes(key));if(unknown!==void 0)throw new import_error_classes.Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.

@@ -54,7 +54,7 @@ export async function runBlock(held, work, stopSignal) {
   const failed = Boolean(outcome.failure);
   // An unconfirmed release must not mask the work's outcome. The lease then expires by itself.
   const wasHeld = await lock.release({ failed }).catch(() => true);
-  if (!wasHeld && !outcome.failure && !held.isDetached) outcome.loss ??= goneAtReleaseError(held.name);
+  if (!wasHeld && !held.isDetached) outcome.loss ??= goneAtReleaseError(held.name);
   return outcome;
 }
 

@@ -12,9 +12,9 @@ final class Election {
    * The end of one run of the work.
    *
    * @param failure the work's exception, or null if it returned
-   * @param wasLost whether the leader's own lease had been lost by then
+   * @param endsElection whether the failure ends the election even after a loss
    */
-  private record Outcome(Throwable failure, boolean wasLost) {}
+  private record Outcome(Throwable failure, boolean endsElection) {}
 
   static <E extends Exception> void lead(
       LockClient client, String name, LockOptions options, LeaderWork<E> work)
@@ -40,10 +40,11 @@ final class Election {
         return true;
       }
     }
+    // The release can find a loss, which may have caused the failure.
     lease.releaseAfter(failure);
     if (failure instanceof Error error) {
       throw error;
-    } else if (!outcome.wasLost()) {
+    } else if (outcome.endsElection() || lease.held.loss() == null) {
       throw (E) failure;
     }
     if (!(failure instanceof InterruptedException || failure instanceof LostException)) {
@@ -54,8 +55,7 @@ final class Election {
 
   /**
    * Runs the work on its own thread. On the caller's thread, the interrupt for a lost lease could
-   * not be distinguished from an interrupt that cancels the election. A cancellation is reported as
-   * a failure of the work under a valid lease.
+   * not be distinguished from an interrupt that cancels the election.
    */
   private static Outcome runWork(Lease lease, LeaderWork<?> work) {
     CompletableFuture<Outcome> outcome = new CompletableFuture<>();
@@ -68,7 +68,7 @@ final class Election {
           } catch (Throwable e) {
             failure = e;
           }
-          outcome.complete(new Outcome(failure, lease.held.loss() != null));
+          outcome.complete(new Outcome(failure, false));
         };
     Thread worker = ClientThreads.daemon("leader", task);
     try {
@@ -82,9 +82,9 @@ final class Election {
       if (failure != null) {
         cancellation.addSuppressed(failure);
       }
-      return new Outcome(cancellation, false);
+      return new Outcome(cancellation, true);
     } catch (OutOfMemoryError cannotStartThread) {
-      return new Outcome(cannotStartThread, false);
+      return new Outcome(cannotStartThread, true);
     }
   }
 }
