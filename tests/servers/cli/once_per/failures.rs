@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use nix::sys::signal::Signal;
+use redlockd::proto::get_response::State;
 
 use super::*;
 use crate::cli::UNAVAILABLE;
@@ -38,6 +39,34 @@ async fn a_job_runs_once_after_an_outage_at_its_firing() {
         assert!(job.wait_for_exit().await.success());
     }
     assert_eq!(jobs.each_mut().map(read_to_end).concat(), "2026-12-27\n");
+}
+
+#[tokio::test]
+async fn a_lock_that_is_lost_before_the_command_starts_is_acquired_again() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let (machine, mut client) = (Machine::new(&proxy), proxy.client().await);
+    // A lease on the marker's name keeps the job between its grant and its command for one TTL.
+    let mut request = request_for("report@2026-12-27");
+    (request.ttl, request.wait) = (seconds(240), seconds(60));
+    let blocker = granted(&mut client, request).await;
+    let args = "report --once-per day --ttl 6s --owner waiter-1";
+    let mut job = Process::spawn(machine.at(NOON).command(args, PRINT).stdout(Stdio::piped()));
+    wait_for_waiter(&proxy).await;
+
+    assert_eq!(run(&proxy, &["revoke", "report", "--now", "--reason", "test"]).code, DONE);
+    until("a second grant", || {
+        assert_eq!(job.exit_status(), None, "the job gave up its period");
+        async {
+            matches!(get(&mut client.clone(), "report").await.state, Some(State::Held(_)))
+                .then_some(())
+        }
+    })
+    .await;
+    release(&mut client, &blocker.lock_id).await;
+    assert!(job.wait_for_exit().await.success());
+    assert_eq!(read_to_end(&mut job), "2026-12-27\n");
+    assert_eq!(machine.attempt(args), "");
 }
 
 #[tokio::test]
