@@ -25,8 +25,9 @@ func TestALockIsHeldRenewedAndHandedOver(t *testing.T) {
 	t.Parallel()
 	cluster := testcluster.Start(t)
 	client, other := connect(t, cluster.URL), connect(t, cluster.URL)
-	_, lease := mustLock(t, client, Options{TTL: time.Second, Owner: "the first"})
-	time.Sleep(2500 * time.Millisecond)
+	_, lease := mustLock(t, client, Options{TTL: 6 * time.Second, Wait: time.Minute, Owner: "the first"})
+	first := expiryOf(lease)
+	testcluster.Until(t, "the first expiry time", func() bool { return now() > first })
 	if !lease.IsValid() {
 		t.Fatal(lease.Err())
 	}
@@ -114,8 +115,8 @@ func TestRule8RenewalsContinueWhileTheProgramIsBusy(t *testing.T) {
 	// Not parallel: this test occupies the only processor.
 	client := connect(t, testcluster.Start(t).URL)
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-	_, lease := mustLock(t, client, Options{TTL: 2 * time.Second})
-	for deadline := now() + 4*time.Second; now() < deadline; {
+	_, lease := mustLock(t, client, Options{TTL: 9 * time.Second, Wait: time.Minute})
+	for first := expiryOf(lease); expiryOf(lease) == first && now() < first; {
 	}
 	if !lease.IsValid() {
 		t.Error(lease.Err())

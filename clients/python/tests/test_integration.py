@@ -127,7 +127,7 @@ class Scale(ClusterTestCase):
             return threading.active_count(), len(list(Path("/proc/self/fd").iterdir()))
 
         async def hold(client, number, all_held):
-            async with client.lock(f"many/{number}", ttl=10, wait=60) as lease:
+            async with client.lock(f"many/{number}", ttl=30, wait=120) as lease:
                 leases.append(lease)
                 if len(leases) == 1_000:
                     all_held.set()
