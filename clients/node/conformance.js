@@ -1,4 +1,4 @@
-// Driver for the cross-language conformance tests. The protocol is described in `../README.md`.
+// Driver for the cross-language conformance tests. See `tests/clients/README.md` for its protocol.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";

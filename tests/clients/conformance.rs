@@ -87,7 +87,7 @@ async fn run_commands() {
     }
 }
 
-fn emit(command: &Value, is: &str, more: Value) {
+pub fn emit(command: &Value, is: &str, more: Value) {
     let mut line = json!({"id": command["id"], "is": is});
     line.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
     // Avoid `println!`, which the test harness may capture. A write error means that the driver has
@@ -103,7 +103,7 @@ fn emit_grant(command: &Value, is: &str, lease: &Lease) {
     );
 }
 
-fn emit_error(command: &Value, error: &AcquireError) {
+pub fn emit_error(command: &Value, error: &AcquireError) {
     let is = match error {
         AcquireError::Invalid(_) => "invalid",
         AcquireError::NotAllowed(_) => "not_allowed",
@@ -118,7 +118,7 @@ fn duration_field(command: &Value, name: &str) -> Option<Duration> {
 
 type DurationSetter = fn(LockRequest, Duration) -> LockRequest;
 
-fn request(client: &Client, command: &Value) -> LockRequest {
+pub fn request(client: &Client, command: &Value) -> LockRequest {
     let mut request = client.lock(command["name"].as_str().unwrap_or_default());
     let set: [(&str, DurationSetter); 5] = [
         ("ttl", LockRequest::ttl),

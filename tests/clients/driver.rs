@@ -1,6 +1,7 @@
 //! Drives a client's `conformance` program: writes JSON commands to its stdin and reads JSON events
 //! from its stdout, in order.
 
+use std::borrow::BorrowMut;
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
 use std::ops::Range;
@@ -11,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::support::*;
 
-type EventLog = Arc<Mutex<Vec<Value>>>;
+/// The events of each command ID.
+type EventLog = Arc<Mutex<HashMap<u64, Vec<Value>>>>;
 
 /// Builds a `lock` command, merging in the fields of `more`.
 pub fn lock_command(id: u64, name: &str, more: Value) -> Value {
@@ -22,7 +24,7 @@ pub fn lock_command(id: u64, name: &str, more: Value) -> Value {
 
 /// Handle to a running `conformance` program and the events that it has printed.
 pub struct ConformanceDriver {
-    process: Process,
+    pub process: Process,
     input: Option<ChildStdin>,
     lines: EventLog,
     /// Number of events already consumed, per command ID.
@@ -30,12 +32,13 @@ pub struct ConformanceDriver {
 }
 
 impl ConformanceDriver {
-    pub fn start(mut command: Command, urls: &[String]) -> Self {
+    pub fn start(mut command: impl BorrowMut<Command>, urls: &[String]) -> Self {
+        let command = command.borrow_mut();
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK")) {
             command.env_remove(name);
         }
         command.env("REDLOCKD_SERVER", urls.join(",")).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = Process::spawn(&mut command);
+        let mut process = Process::spawn(command);
         let (input, output) = (process.stdin(), process.stdout());
         let lines = EventLog::default();
         let received = lines.clone();
@@ -44,33 +47,39 @@ impl ConformanceDriver {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 // Skip the lines that the Rust test harness prints.
                 if let Ok(line @ Value::Object(_)) = serde_json::from_str(&line) {
-                    received.lock().unwrap().push(line);
+                    let id = line["id"].as_u64().unwrap();
+                    received.lock().unwrap().entry(id).or_default().push(line);
                 }
             }
         });
         Self { process, input: Some(input), lines, seen: HashMap::new() }
     }
 
-    pub fn send(&mut self, command: &Value) {
-        writeln!(self.input.as_ref().unwrap(), "{command}").unwrap();
+    pub fn send(&self, command: &Value) {
+        self.try_send(command).unwrap();
+    }
+
+    /// Sends a command. Fails if the program has exited.
+    pub fn try_send(&self, command: &Value) -> std::io::Result<()> {
+        self.input.as_ref().unwrap().write_all(format!("{command}\n").as_bytes())
+    }
+
+    /// Returns the types of all events of command `id` so far.
+    pub fn event_types(&self, id: u64) -> Vec<String> {
+        let lines = self.lines.lock().unwrap();
+        let events = lines.get(&id).into_iter().flatten();
+        events.map(|event| event["is"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Returns the next event of command `id` without consuming it, if the program has printed one.
     pub fn pending_event(&self, id: u64) -> Option<Value> {
         let lines = self.lines.lock().unwrap();
-        lines
-            .iter()
-            .filter(|line| line["id"] == id)
-            .nth(self.seen.get(&id).copied().unwrap_or_default())
-            .cloned()
+        lines.get(&id)?.get(self.seen.get(&id).copied().unwrap_or_default()).cloned()
     }
 
     /// Returns whether the program has reported any of these leases as lost.
     pub fn has_lost(&self, ids: &Range<u64>) -> bool {
-        let lines = self.lines.lock().unwrap();
-        lines.iter().any(|line| {
-            line["is"] == "lost" && line["id"].as_u64().is_some_and(|id| ids.contains(&id))
-        })
+        ids.clone().any(|id| self.event_types(id).iter().any(|is| is == "lost"))
     }
 
     /// Waits for the next event of command `id`.
@@ -129,7 +138,7 @@ impl ConformanceDriver {
     }
 
     /// Cancels a pending acquire or resigns leadership.
-    pub fn cancel(&mut self, id: u64) {
+    pub fn cancel(&self, id: u64) {
         self.send(&json!({"do": "cancel", "id": id}));
     }
 

@@ -1,6 +1,7 @@
 //! Shared setup for the conformance scenarios: three nodes, two proxies, the client program and a
 //! competing waiter.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redlockd::proto::{AcquireRequest, Granted, get_response::State};
@@ -9,7 +10,7 @@ use tokio::task::JoinHandle;
 use super::balancer::Balancer;
 use super::driver::ConformanceDriver;
 use super::languages::Program;
-use crate::support::fault_gate::FaultGate;
+use crate::support::fault_gate::{FaultGate, in_front_of_all};
 use crate::support::*;
 
 /// Lease TTL for the scenarios. Renewal starts with two thirds of it left, which is the longest
@@ -23,6 +24,16 @@ pub const LONG_MS: u64 = 240_000;
 /// that the proxy retries if a busy machine delays the first votes or the first token block.
 pub fn setup_request(name: &str) -> AcquireRequest {
     AcquireRequest { ttl: millis(LONG_MS), wait: millis(LONG_MS), ..request_for(name) }
+}
+
+/// Starts a proxy that reaches the nodes through the returned gates.
+pub async fn proxy_behind_gates(cluster: &Cluster) -> (Proxy, Arc<Vec<FaultGate>>) {
+    let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
+    let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
+    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    wait_for_voting(&proxy, 3).await;
+    proxy.ready().await;
+    (proxy, gates)
 }
 
 /// The servers of one conformance scenario.
@@ -91,17 +102,6 @@ impl ScenarioFixture {
 
     pub fn with_servers(servers: Servers, program: Program) -> Self {
         Self { program: ConformanceDriver::start(program.command, &servers.urls()), servers }
-    }
-
-    /// Starts a program that reaches only the first proxy, through the returned gate.
-    pub async fn behind_gate(program: Program) -> (Self, FaultGate) {
-        let servers = Servers::start(&program).await;
-        let gate =
-            FaultGate::in_front_of(servers.urls()[0].rsplit_once(':').unwrap().1.parse().unwrap())
-                .await;
-        let program =
-            ConformanceDriver::start(program.command, &[format!("http://{}", gate.address)]);
-        (Self { servers, program }, gate)
     }
 
     /// Queues a competing client for the lock at the second proxy.

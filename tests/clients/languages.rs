@@ -1,4 +1,4 @@
-//! Builds the command that starts each client's `conformance` program.
+//! Builds the command that starts each client's driver programs.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,14 @@ use tokio::sync::OnceCell;
 
 use super::balancer::BalancerKind;
 
-/// A client's `conformance` program, and how it reaches the proxies.
+/// One of the two programs of a client that `README.md` describes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Driver {
+    Conformance,
+    Jobs,
+}
+
+/// A client's driver program, and how it reaches the proxies.
 pub struct Program {
     pub command: Command,
     pub uses_grpc: bool,
@@ -47,7 +54,7 @@ fn is_toolchain_available(program: &str, args: &[&str], missing: &str, skip_noti
     found
 }
 
-pub async fn python() -> Option<Program> {
+pub async fn python(driver: Driver) -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
     is_toolchain_available(
@@ -58,15 +65,17 @@ pub async fn python() -> Option<Program> {
     )
     .then(|| {
         let mut command = Command::new(python);
-        command
-            .args(["-m", "redlockd.conformance"])
-            .env("PYTHONPATH", root().join("clients/python"));
+        match driver {
+            Driver::Conformance => command.args(["-m", "redlockd.conformance"]),
+            Driver::Jobs => command.arg(root().join("clients/python/tests/job_driver.py")),
+        };
+        command.env("PYTHONPATH", root().join("clients/python"));
         command.env("PYTHONPYCACHEPREFIX", root().join("target/pycache"));
         Program::json(command)
     })
 }
 
-pub async fn node() -> Option<Program> {
+pub async fn node(driver: Driver) -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     is_toolchain_available(
         "node",
@@ -76,12 +85,15 @@ pub async fn node() -> Option<Program> {
     )
     .then(|| {
         let mut command = Command::new("node");
-        command.arg(root().join("clients/node/conformance.js"));
+        command.arg(root().join(match driver {
+            Driver::Conformance => "clients/node/conformance.js",
+            Driver::Jobs => "clients/node/test/job-driver.js",
+        }));
         Program::json(command)
     })
 }
 
-pub async fn go() -> Option<Program> {
+pub async fn go(driver: Driver) -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     static BUILT: OnceCell<PathBuf> = OnceCell::const_new();
     if !is_toolchain_available("go", &["version"], "Go", &SKIP_NOTICE) {
@@ -89,7 +101,9 @@ pub async fn go() -> Option<Program> {
     }
     let built =
         BUILT.get_or_init(|| async { tokio::task::spawn_blocking(build_go).await.unwrap() }).await;
-    Some(Program::json(Command::new(built)))
+    let mut command = Command::new(built);
+    command.args((driver == Driver::Jobs).then_some("jobs"));
+    Some(Program::json(command))
 }
 
 fn build_go() -> PathBuf {
@@ -108,7 +122,7 @@ fn build_go() -> PathBuf {
     program
 }
 
-pub async fn java() -> Option<Program> {
+pub async fn java(driver: Driver) -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     static CLASS_PATH: OnceCell<Option<String>> = OnceCell::const_new();
     let build = || {
@@ -123,9 +137,13 @@ pub async fn java() -> Option<Program> {
     command.args([
         "-XX:TieredStopAtLevel=1",
         "-XX:+UseSerialGC",
+        "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
         "-cp",
         class_path,
-        "redlockd.conformance.Main",
+        match driver {
+            Driver::Conformance => "redlockd.conformance.Main",
+            Driver::Jobs => "redlockd.conformance.Job",
+        },
     ]);
     Some(Program::grpc(command))
 }
@@ -141,10 +159,12 @@ fn build_java() -> String {
     String::from_utf8(built.stdout).unwrap().lines().last().unwrap().to_owned()
 }
 
-/// Returns a command that reruns this test binary as the Rust conformance program (see
-/// `conformance.rs`).
-pub async fn rust() -> Option<Program> {
+/// Returns a command that reruns this test binary as a driver of the Rust client.
+pub async fn rust(driver: Driver) -> Option<Program> {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--quiet", "--nocapture", "--ignored", "--exact", "conformance::program"]);
+    command.args(["--quiet", "--nocapture", "--ignored", "--exact"]).arg(match driver {
+        Driver::Conformance => "conformance::program",
+        Driver::Jobs => "table::rust_driver::program",
+    });
     Some(Program::grpc(command))
 }

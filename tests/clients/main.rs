@@ -1,8 +1,9 @@
 //! Conformance tests for the Python, Node, Go, Java and Rust clients and their test doubles.
 //!
-//! Each scenario drives a client's `conformance` program (see `clients/README.md`), and has no
+//! Each scenario drives a client's `conformance` program (see `README.md`), and has no
 //! client-specific cases. Those in `scenarios` need real proxies and nodes. Those in `rules` run
-//! twice: against real proxies, and against the client's test double.
+//! twice: against real proxies, and against the client's test double. `table` generates its
+//! scenarios from the combinations of faults.
 #![allow(clippy::unwrap_used)]
 
 mod balancer;
@@ -10,11 +11,13 @@ mod conformance;
 mod driver;
 mod fixture;
 mod languages;
+mod load;
 mod routing;
 mod rules;
 mod scenarios;
 #[path = "../support/mod.rs"]
 mod support;
+mod table;
 
 /// Generates one test for each scenario in `$module`. `$prepare` turns the client's program into
 /// the scenario's argument.
@@ -22,7 +25,8 @@ macro_rules! tests {
     ($client:ident, $module:ident, $prepare:expr; $($scenario:ident)*) => {
         $(#[tokio::test]
         async fn $scenario() {
-            if let Some(program) = crate::languages::$client().await {
+            use crate::languages::Driver::Conformance;
+            if let Some(program) = crate::languages::$client(Conformance).await {
                 crate::$module::$scenario($prepare(program).await).await;
             }
         })*
@@ -68,8 +72,6 @@ macro_rules! clients {
         $(mod $client {
             tests! { $client, scenarios, std::future::ready;
                 held_for_five_ttls
-                lease_survives_a_killed_proxy
-                lease_survives_a_suspended_proxy
                 lease_survives_a_drained_proxy
                 quorum_loss_is_reported_before_expiry
                 delayed_release_is_not_reported_as_not_held
@@ -79,7 +81,6 @@ macro_rules! clients {
                 a_thousand_leases
                 at_most_every_enforces_a_minimum_hold
                 a_long_hold_outlasts_its_holder
-                a_leader_stops_before_its_successor_starts
                 leases_of_every_lock_type_survive_a_proxy_failure
                 reason_is_visible_to_other_clients
                 a_proxy_without_a_quorum_is_passed_over
@@ -97,7 +98,8 @@ macro_rules! clients {
 
                 #[tokio::test]
                 async fn random_calls_have_the_same_results_as_with_a_proxy() {
-                    if let (Some(real), Some(double)) = (crate::languages::$client().await, crate::languages::$client().await) {
+                    let start = || crate::languages::$client(crate::languages::Driver::Conformance);
+                    if let (Some(real), Some(double)) = (start().await, start().await) {
                         crate::rules::compare_random_calls(real, double).await;
                     }
                 }

@@ -7,23 +7,15 @@ use serde_json::json;
 
 use super::balancer::{Balancer, BalancerKind};
 use super::driver::lock_command;
-use super::fixture::{LONG_MS, ScenarioFixture, Servers, TTL, setup_request};
+use super::fixture::{LONG_MS, ScenarioFixture, Servers, TTL, proxy_behind_gates, setup_request};
 use super::languages::Program;
-use crate::support::fault_gate::{FaultGate, in_front_of_all};
+use crate::support::fault_gate::FaultGate;
 use crate::support::*;
 
 /// Cuts the first proxy off from the nodes while it serves a lease and a wait.
 pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
     let cluster = Cluster::start(3);
-    let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let first = Proxy::start_unready(
-        &Vec::from_iter(gates.iter().map(FaultGate::url)),
-        &cluster.fence.url(),
-        &[],
-    )
-    .await;
-    until("every node to vote", || async { (first.nodes().await.voting == 3).then_some(()) }).await;
-    first.ready().await;
+    let (first, gates) = proxy_behind_gates(&cluster).await;
     let mut stage = ScenarioFixture::with_servers(
         Servers::with_first_proxy(&program, cluster, first).await,
         program,

@@ -1,19 +1,16 @@
 //! Conformance scenarios that need a network: renewal, failures of proxies and nodes, and crashes of
 //! the client. Each receives the command that starts the client's `conformance` program.
 
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::get_response::State;
 use serde_json::json;
 
-use super::driver::lock_command;
 use super::fixture::{LONG_MS, ScenarioFixture, TTL, setup_request};
 use super::languages::Program;
+pub use super::load::*;
 pub use super::routing::*;
-use crate::support::fault_gate::GateFaults;
 use crate::support::*;
 
 fn ttl_ms() -> u64 {
@@ -29,8 +26,7 @@ pub async fn held_for_five_ttls(program: Program) {
     stage.release_and_finish(1, token, rival).await;
 }
 
-/// Sends a signal to the proxy that granted a lease, and asserts that the lease survives.
-async fn assert_lease_survives_signal(program: Program, signal: Signal) {
+pub async fn lease_survives_a_drained_proxy(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
     assert_eq!(
@@ -39,24 +35,10 @@ async fn assert_lease_survives_signal(program: Program, signal: Signal) {
         "the first proxy is asked first"
     );
     let rival = stage.rival("a").await;
-    stage.servers.first.process.signal(signal);
+    stage.servers.first.process.signal(Signal::SIGTERM);
     stage.assert_held_for(1, &rival, 2 * TTL).await;
-    if signal == Signal::SIGTERM {
-        assert_eq!(stage.servers.first.process.wait_for_exit().await.code(), Some(0));
-    }
+    assert_eq!(stage.servers.first.process.wait_for_exit().await.code(), Some(0));
     stage.release_and_finish(1, token, rival).await;
-}
-
-pub async fn lease_survives_a_killed_proxy(program: Program) {
-    assert_lease_survives_signal(program, Signal::SIGKILL).await;
-}
-
-pub async fn lease_survives_a_suspended_proxy(program: Program) {
-    assert_lease_survives_signal(program, Signal::SIGSTOP).await;
-}
-
-pub async fn lease_survives_a_drained_proxy(program: Program) {
-    assert_lease_survives_signal(program, Signal::SIGTERM).await;
 }
 
 /// Checks that the loss is reported `notice` before the lease expires. It must not come earlier,
@@ -124,63 +106,6 @@ pub async fn lease_is_renewed_while_the_program_blocks(program: Program) {
         .await;
     stage.assert_held_for(1, &rival, Duration::ZERO).await;
     stage.release_and_finish(1, token, rival).await;
-}
-
-/// Checks that a client can keep a thousand leases. A busy machine may not renew them all within a
-/// third of the TTL, so a reported loss causes a retry with a longer TTL.
-pub async fn a_thousand_leases(program: Program) {
-    let mut stage = ScenarioFixture::start(program).await;
-    for (round, ttl) in [2 * TTL, 6 * TTL, 18 * TTL].into_iter().enumerate() {
-        let first = 1_000 * round as u64;
-        if holds_all_leases(&mut stage, first..first + 1_000, ttl).await {
-            stage.servers.cluster.wait_for_no_keys().await;
-            return stage.program.end().await;
-        }
-    }
-    panic!("a thousand leases are too many for it");
-}
-
-/// Acquires a lease for each ID in `all`, holds them for two TTLs and releases them. Returns
-/// `false` if any was lost.
-async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Duration) -> bool {
-    for id in all.clone() {
-        // With many concurrent requests, some may have to wait for capacity.
-        let ttl = ttl.as_millis() as u64;
-        stage.program.send(
-            &json!({"do": "lock", "id": id, "name": format!("a{id}"), "ttl": ttl, "wait": LONG_MS}),
-        );
-    }
-    for id in all.clone() {
-        stage.program.expect_event(id, "held").await;
-    }
-    let held = Instant::now();
-    while held.elapsed() < 2 * ttl && !stage.program.has_lost(&all) {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    let mut other = stage.servers.second.client().await;
-    let mut are_alone = true;
-    for id in all.clone().step_by(50) {
-        are_alone &= matches!(
-            acquire(&mut other, request_for(&format!("a{id}"))).await,
-            Outcome::Contended(_)
-        );
-    }
-    let mut is_lost = false;
-    let ids: Vec<u64> = all.collect();
-    // Release in chunks, because a client waits at most 10 s for a release.
-    for some in ids.chunks(50) {
-        some.iter().for_each(|id| stage.program.send(&json!({"do": "release", "id": id})));
-        for id in some {
-            let event = stage.program.next_event(*id).await;
-            is_lost |= event["is"] != "released";
-            assert_ne!(
-                event["is"], "not_held",
-                "the loss was not reported before the release: {event}"
-            );
-        }
-    }
-    assert!(are_alone || is_lost, "two clients hold the same lock, and no loss was reported");
-    !is_lost
 }
 
 /// Checks that `at_most_every` blocks other clients for the rest of the period, unless the work
@@ -269,37 +194,4 @@ pub async fn a_release_that_finds_the_lock_gone_reports_the_loss(program: Progra
         stage.program.release_lost(id).await;
     }
     stage.program.end().await;
-}
-
-/// Queues more acquires than a client with a few dozen connections can send within one TTL. A busy
-/// machine can cost the lease too, so only a loss in every round fails the test.
-pub async fn a_backlog_of_acquires_does_not_delay_a_renewal(program: Program) {
-    let (mut stage, gate) = ScenarioFixture::behind_gate(program).await;
-    for round in 1..=3 {
-        gate.open();
-        stage
-            .program
-            .lock(round, &format!("a{round}"), json!({"ttl": ttl_ms(), "wait": LONG_MS}))
-            .await;
-        gate.set(GateFaults { delay: Duration::from_millis(250), ..GateFaults::default() });
-        for id in 1_000 * round..1_000 * (round + 1) {
-            stage.program.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS})));
-        }
-        tokio::time::sleep(2 * TTL).await;
-        if !stage.program.has_lost(&(round..round + 1)) {
-            return stage.program.kill();
-        }
-    }
-    panic!("the lease was lost in every round");
-}
-
-pub async fn a_leader_stops_before_its_successor_starts(program: Program) {
-    let (mut stage, gate) = ScenarioFixture::behind_gate(program).await;
-    let lead = json!({"do": "lead", "id": 1, "name": "a", "ttl": ttl_ms(), "notice": ttl_ms() / 2});
-    let token = stage.program.send_and_expect(lead, "leads").await["token"].as_u64().unwrap();
-    let rival = stage.rival("a").await;
-    gate.hold_requests();
-    rival.assert_acquires(&stage.servers.second, token).await;
-    assert_eq!(stage.program.pending_event(1).expect("two leaders work at once")["is"], "follows");
-    stage.program.kill();
 }

@@ -1,7 +1,7 @@
 """Driver for the cross-language conformance tests.
 
 Reads JSON commands from standard input and writes JSON events to standard output. The protocol is
-described in clients/README.md.
+described in tests/clients/README.md.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 // Command conformance is the driver for the cross-language conformance tests. Its protocol is
-// described in clients/README.md.
+// described in tests/clients/README.md. With the argument "jobs", it is the job driver.
 package main
 
 import (
@@ -30,7 +30,13 @@ type driver struct {
 }
 
 func main() {
-	if err := runDriver(serviceFromEnv(), os.Stdin, os.Stdout); err != nil {
+	var err error
+	if len(os.Args) > 1 && os.Args[1] == "jobs" {
+		err = runJobs(os.Stdin, os.Stdout)
+	} else {
+		err = runDriver(serviceFromEnv(), os.Stdin, os.Stdout)
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}

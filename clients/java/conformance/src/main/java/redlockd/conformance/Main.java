@@ -19,7 +19,7 @@ import redlockd.Lease;
 import redlockd.LockClient;
 import redlockd.RedlockdException;
 
-/** The driver for the conformance suite. The file clients/README.md describes its protocol. */
+/** The driver for the conformance suite. See tests/clients/README.md for its protocol. */
 public final class Main {
   /** A lease, its client, and a future that completes when its loss has been reported. */
   private record Held(Lease lease, LockClient client, CompletableFuture<Void> lossReported) {}
