@@ -25,7 +25,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-conformance prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
@@ -88,6 +88,7 @@ Long checks
   prove-cluster    Test Redis Cluster and Sentinel, then fail over and reshard under load (DURATION=30m)
   prove-client     Build an external program against redlock-client and take a lock
   prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
+  prove-conformance Run the whole fault table on every client (CASES=Work/Outage ARGS=go)
   prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
   soak             Inject faults into real servers (DURATION=30m); report in target/faults
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
@@ -186,6 +187,10 @@ prove-balancers:
 	@for balancer in nginx haproxy; do \
 	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test clients -- --skip double:: || exit 1; \
 	done
+
+prove-conformance:
+	@$(NEED_CLIENTS) redis-server=redis-server
+	CASES=$(or $(CASES),all) $(LONG_TEST) --test clients table::$(ARGS) -- --nocapture --test-threads 1
 
 prove-frameworks: $(VENV)/ready
 	@$(NEED_CLIENTS) redis-server=redis-server
