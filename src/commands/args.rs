@@ -65,14 +65,6 @@ pub enum AddedServerCommand {
     Reassign(ReassignArgs),
 }
 
-impl AddedServerCommand {
-    /// Runs the command.
-    pub fn run(self) -> std::process::ExitCode {
-        let Self::Reassign(args) = self;
-        super::reassign::run(&args)
-    }
-}
-
 /// Returns the whole command line: [`Cli`] with the added subcommands.
 #[doc(hidden)]
 pub fn command_line() -> ClapCommand {

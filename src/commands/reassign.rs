@@ -20,7 +20,7 @@ use redlockd_engine::node_identity::{ClusterId, IdentityReading, IdentityUpdate,
 use redlockd_engine::reply::Reply;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-use super::args::ReassignArgs;
+use super::args::{AddedServerCommand, ReassignArgs};
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors, runtime};
 use crate::config::{Config, ExtraConfig};
 
@@ -44,6 +44,14 @@ enum ReassignError {
          with the ID that `redlockd nodes` shows"
     )]
     NoClusterId,
+}
+
+impl AddedServerCommand {
+    /// Runs the command.
+    pub fn run(self) -> ExitCode {
+        let Self::Reassign(args) = self;
+        run(&args)
+    }
 }
 
 /// An open connection to the server of one configured node, and what that server stores.
@@ -99,7 +107,7 @@ impl Server {
 }
 
 /// Runs `redlockd reassign`.
-pub(super) fn run(args: &ReassignArgs) -> ExitCode {
+fn run(args: &ReassignArgs) -> ExitCode {
     let layers = args.layers();
     let config = match layers.resolve() {
         Ok(config) => config,

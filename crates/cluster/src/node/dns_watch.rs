@@ -10,7 +10,6 @@ use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-use super::socket::RedisConnection;
 use super::{Connection, ConnectionError};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -21,13 +20,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// the one with `run_id`. `open` connects to the hostname.
 ///
 /// A failed lookup changes nothing, and neither does another address of the same server.
-pub(super) async fn moved<Opening>(
+pub(super) async fn moved<Server: Connection, Opening>(
     host: &str,
     peer: SocketAddr,
     run_id: impl Fn() -> Option<Arc<str>>,
     open: impl Fn() -> Opening,
 ) where
-    Opening: Future<Output = Result<RedisConnection, ConnectionError>>,
+    Opening: Future<Output = Result<Server, ConnectionError>>,
 {
     loop {
         sleep(LOOKUP_INTERVAL).await;

@@ -39,6 +39,7 @@ use crate::validity::{DriftFactor, ceil_millis};
 mod data_loss_policy;
 mod displacement;
 mod identity;
+mod incarnation_numbers;
 mod key_prefixes;
 mod lossless_failover;
 mod next_node_list;
@@ -643,41 +644,6 @@ impl MembershipView {
     /// and resets that flag.
     pub fn take_needs_broadcast(&mut self) -> bool {
         std::mem::take(&mut self.needs_broadcast)
-    }
-
-    /// Returns the incarnation IDs in the membership record of `node`, or `None` if it has no
-    /// record.
-    fn recorded_view(&mut self, node: NodeIndex) -> Option<KnownIncarnations> {
-        let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
-            return None;
-        };
-        let ids: Vec<_> =
-            self.cluster.nodes.iter().map(|name| record.incarnation_of(name)).collect();
-        Some(KnownIncarnations::new(
-            ids.into_iter().enumerate().map(|(index, id)| self.number(index, id)),
-        ))
-    }
-
-    fn view_of(&self, ids: &[IncarnationId]) -> KnownIncarnations {
-        let number = |(index, id): (NodeIndex, &IncarnationId)| {
-            self.numbers[index]
-                .iter()
-                .position(|known| known == id)
-                .map_or(KnownIncarnations::NONE, |at| at as u32)
-        };
-        KnownIncarnations::new(ids.iter().enumerate().map(number))
-    }
-
-    /// Maps a node's incarnation ID to a small number that is cheap to compare. Assigns a new
-    /// number on first use.
-    fn number(&mut self, index: NodeIndex, id: Option<IncarnationId>) -> u32 {
-        let Some(id) = id else { return KnownIncarnations::NONE };
-        let known = &mut self.numbers[index];
-        let at = known.iter().rposition(|known| *known == id).unwrap_or_else(|| {
-            known.push(id);
-            known.len() - 1
-        });
-        u32::try_from(at).unwrap_or(KnownIncarnations::NONE)
     }
 
     fn longest_ms(&self) -> u64 {
