@@ -43,7 +43,8 @@ pub fn expected(case: Case, is_command: bool) -> Expected {
     };
     // Rule 6: a release reports a loss, unless it gets no response or may have freed the lock.
     let is_stale = step == Step::StaleRelease;
-    let mut histories = vec![history(is_signalled || is_stale)];
+    // `redlockd run` keeps the exit code of its command, which may have released the lock.
+    let mut histories = vec![history(is_signalled || (is_stale && !is_command))];
     let is_answered = matches!(fault, Fault::Refused | Fault::RateLimit | Fault::Revocation)
         || (fault, case.proxies) == (Fault::Hung, Proxies::One);
     if is_stale && !is_answered {

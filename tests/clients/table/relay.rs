@@ -28,7 +28,7 @@ pub enum Message {
     Grant,
 }
 
-/// What a relay does with its traffic.
+/// The fault that a relay applies to its traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Healthy,

@@ -450,3 +450,14 @@ async fn sighup_is_ignored_under_nohup() {
     assert_eq!(process.wait_for_exit().await.code(), Some(128 + Signal::SIGUSR1 as i32));
     assert!(kill(Pid::from_raw(pid.parse().unwrap()), None).is_err());
 }
+
+#[tokio::test]
+async fn a_command_that_releases_its_own_lock_keeps_its_exit_code() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let mut command = redlockd();
+    command.args(["run", "job", "--ttl", "5m", "--", env!("CARGO_BIN_EXE_redlockd"), "release"]);
+    let ran: CommandOutput = command.env("REDLOCKD_SERVER", proxy.url()).output().unwrap().into();
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    assert_contains(&ran.stderr, &["the lease had already ended"]);
+}

@@ -381,13 +381,11 @@ async fn run_under(
     let name = text::name(&args.name);
     match signals.clean_up(release).await {
         Some(Err(error)) => output::note(format_args!("{name}: {error}")),
-        Some(Ok(Released::NotHeld)) if was_valid && exit.code == ExitCode::DONE => {
-            let text = format!(
-                "{name}: the command succeeded, but its lease had ended before the release; check \
-                 whether another client held the lock meanwhile with `redlockd history`"
-            );
-            return Err(CliError { text, code: ExitCode::TEMPORARY });
-        }
+        // The command may have released its own lock, so the exit code stays the command's.
+        Some(Ok(Released::NotHeld)) if was_valid => output::note(format_args!(
+            "{name}: the lease had already ended. Unless the command released it, check with \
+             `redlockd history` whether another client held the lock meanwhile"
+        )),
         _ => {}
     }
     Ok(exit.code)
