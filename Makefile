@@ -25,7 +25,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-conformance prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-maintenance prove-balancers prove-conformance prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
@@ -104,6 +104,7 @@ Measure
   prove-greed      Measure how one greedy client affects another client's latency
   prove-access     Measure the cost of authentication and access control
   prove-page       Measure the status page with a million locks and 10,000 waiters
+  prove-maintenance Measure how long Redis restarts and failovers pause locking
   prove-regions    Measure latency with nodes in one, two and three regions
 endef
 
@@ -480,6 +481,9 @@ prove-cluster: need-redis target/servers/ready
 	done
 	$(LONG_TEST) --features redlockd/mutants --test topologies mutants -- --ignored --nocapture
 	DURATION=$(DURATION) $(LONG_TEST) --test topologies soak -- --nocapture
+
+prove-maintenance: need-redis
+	$(LONG_TEST) --test topologies outages::print_the_table -- --ignored --nocapture
 
 prove-sim:
 	SIM_PERCENT=100 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(LONG_TEST) --test sim -- --nocapture

@@ -17,21 +17,44 @@ const SCENARIO_SEEDS: u64 = 3;
 const EARLY_SEEDS: u64 = 30;
 
 /// The mutants that one type of random run must catch, each with the invariant that it must break.
-const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, &str)] = &[
-    ("old-primary-is-not-excluded", RunVariant::Deployments, "exclusion"),
-    ("no-failover-margin", RunVariant::Deployments, "exclusion"),
-    ("record-is-read-only-afterwards", RunVariant::Deployments, "exclusion"),
-    ("recovery-covers-one-prefix", RunVariant::Deployments, "exclusion"),
+/// `None` accepts any invariant.
+const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
+    ("old-primary-is-not-excluded", RunVariant::Deployments, Some("exclusion")),
+    ("no-failover-margin", RunVariant::Deployments, Some("exclusion")),
+    ("record-is-read-only-afterwards", RunVariant::Deployments, Some("exclusion")),
+    ("recovery-covers-one-prefix", RunVariant::Deployments, Some("exclusion")),
+    ("cluster-id-is-ignored", RunVariant::StrayProxy, None),
+    ("node-name-is-ignored", RunVariant::StrayProxy, None),
+    ("cluster-id-follows-the-nodes", RunVariant::StrayProxy, None),
+    ("one-server-decides-the-cluster", RunVariant::StrayProxy, None),
+    ("any-node-takes-a-new-id", RunVariant::StrayProxy, None),
+    ("vacated-server-is-claimed", RunVariant::StrayProxy, None),
+    ("reload-forgets-the-cluster", RunVariant::StrayProxy, None),
+    ("reload-needs-no-known-server", RunVariant::StrayProxy, None),
+    ("server-in-use-is-displaced", RunVariant::StrayProxy, None),
+    ("unannounced-incarnation-is-merged", RunVariant::StrayProxy, None),
+    ("silence-unblocks-a-server", RunVariant::StrayProxy, None),
+    ("sentinel-epoch-is-ignored", RunVariant::Maintenance, None),
+    ("slot-primary-is-not-excluded", RunVariant::Maintenance, None),
+    ("quarantine-renews-stale-keys", RunVariant::Maintenance, None),
+    ("one-file-sets-resume", RunVariant::Maintenance, None),
+    ("resume-replaces-the-resync", RunVariant::Maintenance, None),
+    ("proof-ignores-the-old-role", RunVariant::Maintenance, None),
+    ("proof-ignores-the-history", RunVariant::Maintenance, None),
+    ("proof-ignores-the-backlog", RunVariant::Maintenance, None),
+    ("proof-ignores-the-clocks", RunVariant::Maintenance, None),
+    ("proof-ignores-evictions", RunVariant::Maintenance, None),
+    ("proof-needs-no-recent-vote", RunVariant::Maintenance, None),
 ];
 
-/// The number of seeds after which one of those mutants has survived.
+/// The number of seeds after which one of those mutants has survived, unless `SIM_SEEDS` is set.
 const MAX_RANDOM_RUN_SEEDS: u64 = 2_500;
 
 /// Returns all runs that `mutant` must pass to survive.
 pub fn for_mutant(mutant: &str, hint: Option<&Hint>) -> Vec<Trial> {
     let required = RANDOM_RUN_MUTANTS.iter().find(|(name, ..)| *name == mutant);
     let mut trials = if let Some(&(_, variant, invariant)) = required {
-        (1..=MAX_RANDOM_RUN_SEEDS)
+        (1..=env_number("SIM_SEEDS").unwrap_or(MAX_RANDOM_RUN_SEEDS))
             .flat_map(|seed| random_trials(seed, variant))
             .map(|trial| trial.requiring(invariant))
             .collect()

@@ -28,9 +28,9 @@ impl Trial {
         Self { seed, name: name.to_string(), invariant: None, run: Box::new(run) }
     }
 
-    /// Makes only a violation of `invariant` count as a catch.
-    pub fn requiring(self, invariant: &'static str) -> Self {
-        Self { invariant: Some(invariant), ..self }
+    /// Makes only a violation of `invariant` count as a catch. `None` accepts any.
+    pub fn requiring(self, invariant: Option<&'static str>) -> Self {
+        Self { invariant, ..self }
     }
 
     /// Executes the run and returns all its violations.

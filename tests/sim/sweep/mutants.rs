@@ -60,7 +60,7 @@ fn to_trials<C: Copy + Display + Sync + 'static>(
 ) -> Vec<Trial> {
     let trial = |case| {
         Trial::new(seed_of(&case), case, move || execute(case, false).violations)
-            .requiring(invariant)
+            .requiring(Some(invariant))
     };
     cases.into_iter().map(trial).collect()
 }
