@@ -174,21 +174,14 @@ impl Redis {
         self.cli(&["GET", &format!("lock:{name}")])
     }
 
-    /// Returns how many `SET` commands the server has run on lock keys.
+    /// Returns how many `SET` commands the server has run on lock keys since the first call.
     ///
-    /// Writes of lease metadata are subtracted. The proxy writes that metadata when a lease is a
-    /// second old, and at most once a minute.
+    /// The command statistics would include the proxy's own keys, so this uses the slow log.
     pub fn lock_set_count(&self) -> u64 {
-        let notes = || {
-            self.cli(&["KEYS", "redlockd:about:*"]).lines().filter(|line| !line.is_empty()).count()
-                as u64
-        };
-        loop {
-            let (before, sets) = (notes(), self.command_count("set"));
-            if notes() == before {
-                return sets - before;
-            }
-        }
+        self.cli(&["CONFIG", "SET", "slowlog-max-len", "1000000"]);
+        self.cli(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+        let log = self.cli(&["SLOWLOG", "GET", "1000000"]);
+        log.matches("\nSET\nlock:").count() as u64
     }
 
     /// Returns how often the server has run `command` (in lower case) since it started, including

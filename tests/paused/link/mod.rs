@@ -800,11 +800,14 @@ async fn renewals_count_only_on_voting_nodes() {
                     [
                         Reply::Unknown(NodeError {
                             kind: NodeErrorKind::NoVote(_),
-                            may_have_landed: true,
+                            may_have_landed,
                         }),
                     ],
                     false,
-                ) => {}
+                ) => {
+                    // A quarantined node is not sent the operation, which could extend a stale key.
+                    assert_eq!(*may_have_landed, !record.contains("joining"), "{record}");
+                }
                 (replies, _) => panic!("{replies:?} from a node with the marker {record}"),
             }
         }

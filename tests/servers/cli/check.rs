@@ -65,6 +65,11 @@ fn check_with_setting(setting: &[&str]) -> (Cluster, CommandOutput) {
     (cluster, ran)
 }
 
+/// Checks a cluster in which one node has a memory limit and the eviction policy `policy`.
+fn check_with_eviction(policy: &str) -> (Cluster, CommandOutput) {
+    check_with_setting(&["CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", policy])
+}
+
 #[test]
 fn healthy_cluster_has_no_findings() {
     let cluster = healthy_cluster();
@@ -92,7 +97,7 @@ fn until_blocking(condition: impl Fn() -> bool) {
 
 #[test]
 fn text_output_has_a_table_and_advice() {
-    let (cluster, _) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+    let (cluster, _) = check_with_eviction("allkeys-lru");
     let args =
         ["check", "--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()];
     let ran: CommandOutput = redlockd()
@@ -170,8 +175,12 @@ fn cluster_mode_is_found() {
 
 #[test]
 fn eviction_is_found() {
-    let (cluster, ran) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
-    assert_only_finding(&ran, "eviction", "unsafe", &cluster.nodes[1].address());
+    for (policy, severity) in [("volatile-ttl", "warning"), ("allkeys-lru", "unsafe")] {
+        let (cluster, ran) = check_with_eviction(policy);
+        assert_only_finding(&ran, "eviction", severity, &cluster.nodes[1].address());
+    }
+    let (_, unlimited) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"]);
+    assert_eq!((unlimited.code, findings(&unlimited)), (0, vec![]));
 }
 
 #[tokio::test]
@@ -324,7 +333,7 @@ fn nodes_that_do_not_vote_are_found() {
 
 #[tokio::test]
 async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
-    let (cluster, _) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "allkeys-random"]);
+    let (cluster, _) = check_with_eviction("allkeys-random");
     let serve = |flags: &[&str]| -> CommandOutput {
         let mut command = redlockd();
         command.args([
@@ -350,7 +359,7 @@ async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
     assert_eq!(refused.code, 69, "{}", refused.stderr);
     assert_contains(
         &refused.stderr,
-        &["eviction", &cluster.nodes[1].address(), "allkeys-random", "--allow-unsafe eviction"],
+        &["eviction", &cluster.nodes[1].address(), "allkeys-random", "noeviction"],
     );
     assert!(!refused.stdout.contains("listening"), "{}", refused.stdout);
     assert_contains(

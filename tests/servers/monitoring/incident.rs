@@ -165,6 +165,7 @@ async fn stuck_lock_transcripts_match_the_command_output() {
         Proxy::start_all_voting(&cluster, &[]).await,
         Proxy::start_all_voting(&cluster, &[]).await,
     ];
+    cluster.wait_for_id().await;
     let mut transcripts = Transcripts::open(&cluster, &[&proxy, &other]);
     let folder = tempfile::tempdir().unwrap();
 

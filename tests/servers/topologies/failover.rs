@@ -129,7 +129,7 @@ async fn a_starting_proxy_prefers_the_slot_that_needs_no_recovery() {
         let proxy = start_unready(&cluster.url(), &[]).await;
         proxy.ready().await;
         granted(&mut proxy.client().await, request_for(&format!("job/{attempt}"))).await;
-        assert_contains(&proxy.log(), &["warning same-shard slot-5000", "Do not change ?slots="]);
+        assert_contains(&proxy.log(), &["warning same-shard slot-5000", "Keep every slot in use"]);
     }
     let proxy = start_unready(&cluster.url(), &[]).await;
     cluster.move_slot(SLOTS[0], 0).unwrap();

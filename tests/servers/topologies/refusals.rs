@@ -97,9 +97,10 @@ async fn a_reload_accepts_another_seed_but_not_another_cluster() {
     wait_for_voting(&proxy, 3).await;
     let mut client = proxy.client().await;
     let held = granted(&mut client, long_lease("held")).await;
-    for (url, logged) in
-        [(url(&other, 0), "leads to another server"), (url(&cluster, 1), "reloaded the Redis")]
-    {
+    for (url, logged) in [
+        (url(&other, 0), "does not work with its new URL"),
+        (url(&cluster, 1), "reloaded the Redis"),
+    ] {
         write(url);
         until(logged, || async { proxy.log().contains(logged).then_some(()) }).await;
         assert!(is_held(&mut client, &held.lock_id).await);

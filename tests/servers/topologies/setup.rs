@@ -49,11 +49,11 @@ async fn one_url_is_the_whole_setup() {
 fn a_cluster_with_two_shards_needs_one_slot() {
     let cluster = start_cluster(2, 0);
     let refused = with_url("bootstrap", &cluster.url(), &[]);
-    assert_contains(&refused.stderr, &["unsafe same-shard", "?slots=5000", "refusing to start"]);
+    assert_contains(&refused.stderr, &["unsafe same-shard", "?slots=16383", "refusing to start"]);
     let flags = ["--nodes-timeout", "1s", "--wait", "60s"];
-    let single = with_url("bootstrap", &format!("{}?slots=5000", cluster.url()), &flags);
+    let single = with_url("bootstrap", &format!("{}?slots=16383", cluster.url()), &flags);
     assert_contains(&single.stdout, &["1 of 1 nodes can vote"]);
-    assert_contains(&single.stderr, &["single-node slot-5000", "5m 30s", "limits set"]);
+    assert_contains(&single.stderr, &["single-node slot-16383", "5m 30s", "limits.max_ttl"]);
 }
 
 #[test]

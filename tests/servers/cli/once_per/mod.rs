@@ -298,6 +298,11 @@ async fn a_waiter_belongs_to_the_period_in_which_it_started() {
         finish(job).await;
         assert_eq!(waiter.wait_for_exit().await.code(), Some(code), "{name}");
         assert_eq!(second.attempt(&args), "2026-12-28");
+        // The next case must not take a cached entry of this waiter for its own.
+        until("the waiter to leave", || async {
+            (!run(&proxy, &["waits"]).stdout.contains("waiter-1")).then_some(())
+        })
+        .await;
     }
 }
 

@@ -177,12 +177,19 @@ async fn a_node_that_missed_a_block_learns_the_next() {
 async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
     let cluster = fresh_cluster(3);
     let other = Redis::start(&[]);
-    let first = Proxy::start(&cluster, &[]).await;
-    let second = Proxy::start_unready(&cluster.urls(), &other.url(), &[]).await;
+    // One address leads to two servers, so the proxies cannot detect the conflict by their URLs.
+    let address = fault_gate::FaultGate::in_front_of(cluster.fence.port).await;
+    let first = Proxy::start_unready(&cluster.urls(), &address.url(), &[]).await;
+    first.ready().await;
+    address.redirect_new_connections_to(other.port);
+    let second = Proxy::start_unready(&cluster.urls(), &address.url(), &[]).await;
     second.ready().await;
     let (mut last, mut changes) = (0, 0);
     let refusal = loop {
-        let proxy = [&first, &second][changes % 2];
+        assert!(changes < 1_000, "the conflict was not reported");
+        let (proxy, counter) = [(&first, &cluster.fence), (&second, &other)][changes % 2];
+        // A proxy reconnects when it sees the other server's token block.
+        address.redirect_new_connections_to(counter.port);
         match proxy.client().await.acquire(request_for(&format!("a/{changes}"))).await {
             Ok(answer) => {
                 let Some(proto::acquire_response::Outcome::Granted(granted)) =

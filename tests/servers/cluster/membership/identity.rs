@@ -211,3 +211,19 @@ async fn a_wrong_password_file_is_reported_and_stops_nothing() {
     wait_for_log(&proxy, "configuration reloaded").await;
     assert!(!proxy.log().contains("hunter2"));
 }
+
+#[tokio::test]
+async fn an_id_that_reached_one_node_is_completed_after_a_restart() {
+    for nodes in [3, 5] {
+        let (cluster, proxy, id) = start_cluster(nodes).await;
+        granted(&mut proxy.client().await, long_lease("held")).await;
+        drop(proxy);
+        for node in &cluster.nodes[1..] {
+            assert_eq!(node.cli(&["DEL", "redlockd:identity"]), "1");
+        }
+        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &NO_BOOTSTRAP).await;
+        wait_for_voting(&proxy, nodes as u32).await;
+        assert_eq!(cluster.wait_for_id().await, id);
+        contended(&mut proxy.client().await, request_for("held")).await;
+    }
+}

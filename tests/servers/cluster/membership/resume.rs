@@ -92,3 +92,30 @@ fn check_states_the_consequence_of_each_policy() {
         assert_eq!(report.contains("bootstrap"), policy == "wait", "{report}");
     }
 }
+
+#[tokio::test]
+async fn a_policy_change_that_missed_a_minority_survives_a_restart() {
+    for nodes in [3, 5] {
+        let mut cluster = fresh_cluster(nodes);
+        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+        cluster.wait_for_id().await;
+        let save_and_kill = |node: &mut Redis| {
+            node.cli(&["SAVE"]);
+            node.kill();
+        };
+        cluster.nodes[..nodes / 2].iter_mut().for_each(save_and_kill);
+        assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
+        drop(proxy);
+        cluster.nodes[nodes / 2..].iter_mut().for_each(save_and_kill);
+
+        // The new proxy first reaches only the nodes that still store `resume`.
+        cluster.nodes[..nodes / 2].iter_mut().for_each(Redis::restart);
+        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+        cluster.nodes[nodes / 2..].iter_mut().for_each(Redis::restart);
+        for node in 0..nodes {
+            wait_for_quarantine(&proxy, node).await;
+        }
+        assert_contains(&run(&proxy, &["nodes"]).stdout, &["on_data_loss in effect: wait"]);
+        assert_eq!(proxy.metric_sum("redlock_node_resumptions_total", "").await, 0.0);
+    }
+}

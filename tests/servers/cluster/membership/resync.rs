@@ -179,10 +179,11 @@ async fn reads_do_not_trust_nodes_restored_from_a_snapshot() {
     for node in 0..2 {
         wait_for_quarantine(&proxy, node).await;
     }
-    for lock_id in [released.lock_id, valid.lock_id] {
+    for (lock_id, why) in [(released.lock_id, "until it has recovered"), (valid.lock_id, "no vote")]
+    {
         assert_unavailable(
             &client.check(proto::CheckRequest { lock_id }).await.unwrap_err(),
-            &["no vote"],
+            &[why],
         );
     }
     let get = proto::GetRequest { name: "job".to_owned(), ..Default::default() };

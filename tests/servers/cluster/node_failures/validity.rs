@@ -165,7 +165,7 @@ async fn validity_ends_before_the_keys_expire() {
     // Delay some votes, so that the validity has elapsed time to account for.
     let (mut samples, mut held_back) = (Vec::new(), 0);
     for number in 0..300 {
-        let (name, ttl) = (format!("orders/{number}"), rng.random_range(60_000..280_000));
+        let (name, ttl) = (format!("orders/{number}"), rng.random_range(200_000..280_000));
         if rng.random_ratio(1, 3) {
             held_back += 1;
             let hold =

@@ -180,7 +180,7 @@ fn leftovers(node: &Redis) -> Vec<String> {
         let left: i64 = left_ms.parse().unwrap();
         match key.strip_prefix("redlockd:") {
             Some(own)
-                if ["member", "migration", "ended"].contains(&own)
+                if ["member", "identity", "migration", "ended"].contains(&own)
                     || own.starts_with("fence:")
                     || own.starts_with("in-use:") =>
             {
