@@ -43,6 +43,7 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("proof-ignores-the-history", RunVariant::Maintenance, None),
     ("proof-ignores-the-backlog", RunVariant::Maintenance, None),
     ("proof-ignores-the-clocks", RunVariant::Maintenance, None),
+    ("proof-applies-under-resume", RunVariant::Maintenance, Some("tokens")),
     ("proof-ignores-evictions", RunVariant::Maintenance, None),
     ("proof-needs-no-recent-vote", RunVariant::Maintenance, None),
 ];

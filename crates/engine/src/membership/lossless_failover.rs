@@ -65,6 +65,13 @@ impl ReplicationReport {
 }
 
 impl MembershipView {
+    /// Returns whether a failover can be proven lossless. Under the `resume` policy it cannot, because
+    /// a third primary votes at once, and can thus issue tokens within `MAX_VOTE_AGE`.
+    #[doc(hidden)]
+    pub fn accepts_failover_proof(&self) -> bool {
+        !self.resumes() || mutant!("proof-applies-under-resume")
+    }
+
     /// Returns the update that lets the promoted server `new` keep the node's incarnation, or `None`
     /// if the failover is not proven lossless. `text` is the membership record on `new`.
     ///

@@ -360,6 +360,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a failover counts as lossless although a third server was the primary in between"),
     ("proof-ignores-the-clocks",
      "a failover counts as lossless although the new primary's clock is ahead"),
+    ("proof-applies-under-resume",
+     "a failover counts as lossless although a third primary could have resumed at once"),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];

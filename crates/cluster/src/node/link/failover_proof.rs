@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use redlockd_engine::membership::ReplicationReport;
 use redlockd_engine::membership_record::MembershipRecord;
-use redlockd_engine::node_identity::DataLossPolicy;
 use redlockd_engine::reply::Reply;
 
 use super::NodeLink;
@@ -17,9 +16,6 @@ use crate::node::{BatchRoundTripLimit, Connection, Op};
 
 /// The time for which a proxy waits for its own or another proxy's proof.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The shorter wait under the `resume` policy, where a missing proof stops no job.
-const RESUME_PROOF_TIMEOUT: Duration = Duration::from_millis(500);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -32,11 +28,10 @@ impl NodeLink {
         connection: &dyn Connection,
         mut text: Arc<str>,
     ) -> Result<bool, Reachability> {
-        let deadline = self.env.now()
-            + match membership.update(|view, _| view.data_loss_policy()) {
-                DataLossPolicy::Resume => RESUME_PROOF_TIMEOUT,
-                _ => PROOF_TIMEOUT,
-            };
+        if !membership.update(|view, _| view.accepts_failover_proof()) {
+            return Ok(false);
+        }
+        let deadline = self.env.now() + PROOF_TIMEOUT;
         let report = async |server: Option<Arc<str>>| {
             let sent = membership.elapsed(self.env.now());
             let info = connection.slot_server_info(server).await?;
