@@ -127,9 +127,11 @@ impl NodeGroup {
         if !continues && !replaces_all && !mutant!("reload-needs-no-known-server") {
             return Err(AddressChangeError::NoKnownServer);
         }
-        match old.ready() {
-            Ok(()) => self.ready().map_err(AddressChangeError::NotReady),
-            Err(_) => Ok(()),
+        // The old servers may be silent only for this proxy.
+        let are_in_use = self.membership().is_some_and(|new| new.would_displace());
+        match old.ready().is_ok() || are_in_use {
+            true => self.ready().map_err(AddressChangeError::NotReady),
+            false => Ok(()),
         }
     }
 }

@@ -167,6 +167,12 @@ impl MembershipView {
             || (self.has_blocked_record(node) && !is_released())
     }
 
+    /// Returns whether a connected server would displace one that is in use.
+    #[doc(hidden)]
+    pub fn would_displace(&self) -> bool {
+        self.nodes.iter().any(|known| known.reachable && known.displacement.rival.is_some())
+    }
+
     /// Returns whether the node's recovery began while another server was in use.
     pub(super) fn must_restart_recovery(&self, node: NodeIndex) -> bool {
         let invalid = self.nodes[node].displacement.invalid_recovery.as_ref();
