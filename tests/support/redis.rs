@@ -104,7 +104,7 @@ impl Redis {
         self.directory.path()
     }
 
-    fn try_cli(&self, args: &[&str]) -> Option<String> {
+    pub fn try_cli(&self, args: &[&str]) -> Option<String> {
         if self.client.is_empty() && !args[0].starts_with('-') {
             return Some(redis_cli::run(self.port, args).ok()?.trim_end().to_owned());
         }

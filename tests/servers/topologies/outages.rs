@@ -112,8 +112,9 @@ impl Servers {
                 primary.restart();
                 continue;
             };
-            until("the promotion", || async { (replica.info("role") == "master").then_some(()) })
-                .await;
+            // Sentinel closes the clients' connections during a promotion.
+            let role = || replica.try_cli(&["ROLE"]).filter(|role| role.starts_with("master"));
+            until("the promotion", || async { role() }).await;
             self.addresses.get(node).into_iter().for_each(|it| it.redirect_to(replica.port));
         }
     }
