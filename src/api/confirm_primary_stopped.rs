@@ -9,10 +9,11 @@ use redlockd_engine::membership::SettingsError;
 use redlockd_engine::permissions::Permission;
 use serde_json::json;
 
-use super::error::{ApiError, ErrorCode};
+use super::error::ApiError;
 use super::field_error::invalid_field;
 use super::handle::{Api, RequestContext};
 use super::settings::{check_reason, node_name};
+use super::unavailable_cause::UnavailableCause;
 use crate::proto::{self, proto_duration};
 
 impl Api {
@@ -43,9 +44,10 @@ impl Api {
             vec![("group", json!(*group.name)), ("node", json!(*name)), ("reason", json!(reason))];
         context.authorizer.log_event_confirmed("confirm_stopped", fields).await?;
         let was_waiting = group.confirm_old_server_stopped(index).await.map_err(|error| {
-            ApiError::new(
-                ErrorCode::Unavailable,
+            ApiError::unavailable(
+                UnavailableCause::NodesMissing,
                 format!("{error}. Repeat the command when the node responds"),
+                Vec::new(),
             )
         })?;
         let left =

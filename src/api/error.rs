@@ -9,6 +9,7 @@ use redlockd_engine::deadlock::{DeadlockCycle, DeadlockParticipant};
 use redlockd_engine::lease::LockName;
 use redlockd_engine::wait_queue::QueueFull;
 
+use super::unavailable_cause::UnavailableCause;
 use crate::access::authorization::AuditWriteError;
 use crate::access::{AccessDenied, AuthenticationError};
 use crate::admission::{LimitExceeded, LimitedResource};
@@ -120,7 +121,8 @@ impl From<AuditWriteError> for ApiError {
         let message = format!(
             "cannot write the required entry to the proxy's audit file ({why}); nothing was done"
         );
-        Self { retry_after: Some(RETRY_LIST_AFTER), ..Self::new(ErrorCode::Unavailable, message) }
+        let error = Self::unavailable(UnavailableCause::AuditWriteFailed, message, Vec::new());
+        Self { retry_after: Some(RETRY_LIST_AFTER), ..error }
     }
 }
 
@@ -136,13 +138,13 @@ impl ApiError {
     }
 
     pub(super) fn unavailable(
-        reason: &'static str,
+        cause: UnavailableCause,
         message: impl Into<String>,
         diagnostics: Vec<NodeDiagnostic>,
     ) -> Self {
         Self {
             retry_after: Some(RETRY_AFTER),
-            detail: ApiErrorDetail::Nodes(reason, diagnostics),
+            detail: ApiErrorDetail::Nodes(cause.as_str(), diagnostics),
             ..Self::new(ErrorCode::Unavailable, message)
         }
     }
@@ -202,7 +204,7 @@ impl ApiError {
     /// Creates the `UNAVAILABLE` error that a proxy returns while it shuts down.
     pub fn draining() -> Self {
         Self::unavailable(
-            "SHUTTING_DOWN",
+            UnavailableCause::ShuttingDown,
             "this proxy is shutting down; retry on another proxy",
             Vec::new(),
         )
@@ -263,7 +265,7 @@ impl From<NoQuorum> for ApiError {
                 nodes.len()
             ),
         };
-        Self::unavailable("NO_QUORUM", message, nodes)
+        Self::unavailable(UnavailableCause::NoQuorum, message, nodes)
     }
 }
 
@@ -337,14 +339,14 @@ impl From<AcquireFailure> for ApiError {
         match failure {
             AcquireFailure::NoQuorum(no_quorum) => no_quorum.into(),
             AcquireFailure::NoToken(word) => Self::unavailable(
-                "NO_FENCING_TOKEN",
+                UnavailableCause::NoFencingToken,
                 "no fencing token: the fencing counter did not respond, so the lock is being \
                  released. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is \
                  acceptable",
                 vec![word],
             ),
             AcquireFailure::TooLate { elapsed, ttl } => Self::unavailable(
-                "TOO_LATE",
+                UnavailableCause::TooLate,
                 format!(
                     "lock acquired too late: acquiring took {} ms of the {} ms TTL, so the \
                      remaining time is below the requested minimum validity. The lock is being \
@@ -377,9 +379,11 @@ impl From<AcquireFailure> for ApiError {
                 Self { retry_after: Some(expected.max(RETRY_AFTER)), ..Self::exhausted(message) }
             }
             // Not reached in practice: callers turn contention into a regular response first.
-            AcquireFailure::Contended { .. } => {
-                Self::unavailable("CONTENDED", "the lock is held by another caller", Vec::new())
-            }
+            AcquireFailure::Contended { .. } => Self::unavailable(
+                UnavailableCause::Contended,
+                "the lock is held by another caller",
+                Vec::new(),
+            ),
         }
     }
 }

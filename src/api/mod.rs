@@ -34,6 +34,7 @@ pub mod page_token;
 mod renew_batch;
 pub mod session;
 mod settings;
+mod unavailable_cause;
 pub mod watch;
 
 #[doc(hidden)]

@@ -20,6 +20,7 @@ use super::field_error::{abbreviate, invalid_field};
 use super::handle::{Api, RequestContext};
 use super::operators::node_status;
 use super::settings::{check_reason, stored_settings};
+use super::unavailable_cause::UnavailableCause;
 use crate::admission::LimitedResource;
 use crate::build_profile::IS_OPTIMIZED;
 use crate::proto;
@@ -241,7 +242,7 @@ fn migration_error(why: MigrationStartError, group: &str, lost: Option<&str>) ->
                     node is available"
                     .to_owned(),
             };
-            ApiError::unavailable("NODES_MISSING", message, nodes)
+            ApiError::unavailable(UnavailableCause::NodesMissing, message, nodes)
         }
     }
 }

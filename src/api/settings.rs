@@ -21,6 +21,7 @@ use super::acquire_options::MAX_REASON;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
 use super::handle::{Api, RequestContext};
+use super::unavailable_cause::UnavailableCause;
 use crate::config::stored_settings::{differences, policy_difference};
 use crate::proto::{self, proto_duration};
 
@@ -184,8 +185,11 @@ impl From<SettingsError> for ApiError {
             SettingsError::NodeCount(_)
             | SettingsError::Duplicate(_)
             | SettingsError::NotConfigured(..) => invalid_field("nodes", message).into(),
-            SettingsError::Unreachable(_) | SettingsError::NoQuorum => {
-                Self::new(ErrorCode::Unavailable, message)
+            SettingsError::Unreachable(_) => {
+                Self::unavailable(UnavailableCause::NodesMissing, message, Vec::new())
+            }
+            SettingsError::NoQuorum => {
+                Self::unavailable(UnavailableCause::NoQuorum, message, Vec::new())
             }
             _ => Self::new(ErrorCode::FailedPrecondition, message),
         }
@@ -196,9 +200,10 @@ impl From<SettingsError> for ApiError {
 /// that the change might still take effect.
 fn unconfirmed(error: SettingsError) -> ApiError {
     match error {
-        SettingsError::NoQuorum => ApiError::new(
-            ErrorCode::Unavailable,
+        SettingsError::NoQuorum => ApiError::unavailable(
+            UnavailableCause::NoQuorum,
             format!("{error}. The change may still take effect"),
+            Vec::new(),
         ),
         error => error.into(),
     }
