@@ -58,11 +58,9 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
             ));
         }
     };
+    let conflict = describe_conflict(descriptor, &fields);
     let Some((path, problem)) = find_invalid_field(descriptor, fields) else {
-        return Status::invalid_argument(
-            "the request sets several mutually exclusive fields; set only one of them; nothing \
-             was done",
-        );
+        return Status::invalid_argument(format!("the request {conflict}; nothing was done"));
     };
     // Programs match the detail against the request's own fields, so only the text has the path.
     let details = ErrorDetails::with_bad_request_violation(&path.field, &problem);
@@ -103,8 +101,8 @@ fn find_invalid_field(
     })
 }
 
-/// Returns the path and the problem inside an invalid value. Returns `None` unless the field and the
-/// value are both an object, or both a list of objects.
+/// Returns the path and the problem inside an invalid value. Returns `None` if the field holds no
+/// objects, or if the value should be a list and is none.
 fn explain_nested(field: &FieldDescriptor, value: Value) -> Option<(String, String)> {
     let kind = field.kind();
     let descriptor = kind.as_message().filter(|it| it.package_name() != "google.protobuf")?;
@@ -117,11 +115,33 @@ fn explain_nested(field: &FieldDescriptor, value: Value) -> Option<(String, Stri
         (value, false) => (String::new(), value),
         _ => return None,
     };
-    let Value::Object(fields) = value else { return None };
+    let Value::Object(fields) = value else {
+        return Some((
+            index,
+            format!("the value must be an object (fields: {})", field_names(descriptor)),
+        ));
+    };
+    let conflict = describe_conflict(descriptor, &fields);
     Some(match find_invalid_field(descriptor, fields) {
         Some((path, problem)) => (format!("{index}.{}{}", path.field, path.rest), problem),
-        None => (index, "the object sets several mutually exclusive fields; set only one".into()),
+        None => (index, format!("the object {conflict}")),
     })
+}
+
+/// Describes why an object is invalid although each of its fields is valid on its own.
+fn describe_conflict(descriptor: &MessageDescriptor, fields: &Map<String, Value>) -> String {
+    let mut conflicts = descriptor.oneofs().map(|oneof| {
+        let is_member = |name: &&str| {
+            oneof.fields().any(|field| [field.name(), field.json_name()].contains(name))
+        };
+        Vec::from_iter(fields.keys().map(String::as_str).filter(is_member))
+    });
+    match conflicts.find(|names| names.len() > 1) {
+        Some(names) => {
+            format!("sets the mutually exclusive fields {}; set only one", names.join(" and "))
+        }
+        None => "sets a field more than once".to_owned(),
+    }
 }
 
 fn field_names(descriptor: &MessageDescriptor) -> String {
@@ -261,8 +281,12 @@ mod tests {
             (r#"{"release":{"id":"secret"}}"#, "calls[1].release.id: the field is unknown"),
             (r#"{"aquire":{"name":"secret"}}"#, "calls[1].aquire: the field is unknown"),
             (r#"{"release":"secret"}"#, "calls[1].release: the value must be an object"),
-            (r#"{"acquire":{},"release":{}}"#, "calls[1]: the object sets several"),
-            (r#""secret""#, "calls: the value must be a list of objects"),
+            (
+                r#"{"acquire":{},"release":{}}"#,
+                "calls[1]: the object sets the mutually exclusive fields acquire and release",
+            ),
+            (r#""secret""#, "calls[1]: the value must be an object"),
+            ("null", "calls[1]: the value must be an object"),
         ] {
             let body = format!(r#"{{"calls":[{{"release":{{"lockId":"secret"}}}},{call}]}}"#);
             let status = parse(descriptor.clone(), body.as_bytes()).unwrap_err();

@@ -2,30 +2,7 @@
 
 use std::time::Duration;
 
-/// Units from largest to smallest, each with its length in seconds.
-const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
-
-/// Formats a duration with at most two units, such as `250ms`, `1.5s`, `59s` or `2m5s`.
-///
-/// The result is a valid value for a duration flag and needs no shell quoting. It is rounded down,
-/// so that the remaining time of a lease is never overstated.
-pub fn format_duration(duration: Duration) -> String {
-    let (seconds, ms) = (duration.as_secs(), duration.subsec_millis());
-    let Some(index) = UNITS.iter().position(|(size, _)| seconds >= *size) else {
-        return format!("{ms}ms");
-    };
-    if seconds < 10 && ms >= 100 {
-        return format!("{seconds}.{}s", ms / 100);
-    }
-    let (size, unit) = UNITS[index];
-    let (count, rest) = (seconds / size, seconds % size);
-    match UNITS.get(index + 1) {
-        Some((next_size, next_unit)) if rest >= *next_size => {
-            format!("{count}{unit}{}{next_unit}", rest / next_size)
-        }
-        _ => format!("{count}{unit}"),
-    }
-}
+pub use redlock_types::text::format_duration;
 
 /// Converts an optional protobuf duration to a `Duration`. Returns `None` if it is absent or
 /// negative.

@@ -1,5 +1,9 @@
 //! Counts the replies to a release, renewal or check of an existing lease.
 
+use std::time::Duration;
+
+use redlock_types::text::format_duration;
+
 use super::{describe, unexpected_reply};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reply::{NodeErrorKind, Reply};
@@ -182,7 +186,8 @@ fn describe_reply(reply: &Option<Reply>) -> String {
         Some(Reply::Unknown(why)) => why.kind.to_string(),
         Some(Reply::Yes) => "yes".to_owned(),
         Some(Reply::Held { left_ms }) => {
-            format!("the node holds the lease for another {left_ms} ms")
+            let left = format_duration(Duration::from_millis(*left_ms));
+            format!("the node holds the lease for another {left}")
         }
         Some(Reply::Released { .. } | Reply::HandedOver { released: true, .. }) => {
             "the node has released the lease".to_owned()

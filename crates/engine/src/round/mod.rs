@@ -10,6 +10,10 @@
 //! Conditions with `mutant!` are [deliberate bugs](crate::mutants) for mutation testing, and are
 //! always false in a normal build.
 
+use std::time::Duration;
+
+use redlock_types::text::format_duration;
+
 use crate::lease::OwnerLabel;
 use crate::node_incarnation::NodeSet;
 use crate::quorum::{NodeIndex, Quorum};
@@ -510,7 +514,7 @@ impl AcquireRound {
 
 fn describe(stored: &StoredLock) -> String {
     let left = match stored.left_ms {
-        Some(ms) => format!("for another {ms} ms"),
+        Some(ms) => format!("for another {}", format_duration(Duration::from_millis(ms))),
         None => "with no expiry".to_owned(),
     };
     match (&stored.value, stored.owner()) {
