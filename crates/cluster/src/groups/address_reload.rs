@@ -127,11 +127,9 @@ impl NodeGroup {
         if !continues && !replaces_all && !mutant!("reload-needs-no-known-server") {
             return Err(AddressChangeError::NoKnownServer);
         }
-        // The old servers may be silent only for this proxy.
-        let are_in_use = self.membership().is_some_and(|new| new.would_displace());
-        match old.ready().is_ok() || are_in_use {
-            true => self.ready().map_err(AddressChangeError::NotReady),
-            false => Ok(()),
+        match old.ready() {
+            Ok(()) => self.ready().map_err(AddressChangeError::NotReady),
+            Err(_) => Ok(()),
         }
     }
 }

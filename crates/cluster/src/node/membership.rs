@@ -177,11 +177,6 @@ impl SharedMembershipState {
         self.members().continues(&previous.members())
     }
 
-    /// Returns whether a connected server would displace one that is in use.
-    pub(crate) fn would_displace(&self) -> bool {
-        self.members().would_displace()
-    }
-
     /// Returns the lock key prefixes that proxies have registered on the nodes.
     pub(crate) fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
         self.members().stored_key_prefixes()

@@ -25,7 +25,7 @@ const OVERLAP_PROOF: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Displacement {
     /// The latest incarnation ID that a server in use has recorded for the node.
-    confirmed: IncarnationId,
+    pub confirmed: IncarnationId,
     /// The other server that is in use for the node, while it blocks the connected one.
     rival: Option<RivalServer>,
     /// The ID of a recovery that began while another server was in use, and must start again.
@@ -165,12 +165,6 @@ impl MembershipView {
         let is_read = !matches!(known.record_state, MembershipRecordState::Unread);
         (is_read && known.displacement.rival.is_some())
             || (self.has_blocked_record(node) && !is_released())
-    }
-
-    /// Returns whether a connected server would displace one that is in use.
-    #[doc(hidden)]
-    pub fn would_displace(&self) -> bool {
-        self.nodes.iter().any(|known| known.reachable && known.displacement.rival.is_some())
     }
 
     /// Returns whether the node's recovery began while another server was in use.

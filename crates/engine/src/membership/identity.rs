@@ -62,8 +62,11 @@ impl MembershipView {
             return;
         }
         (self.cluster_id, self.policy) = (previous.cluster_id, previous.policy);
-        for (name, latest) in self.cluster.nodes.iter().zip(&mut self.latest) {
-            *latest = previous.index_of(name).map(|old| previous.latest[old]).unwrap_or_default();
+        for (node, name) in self.cluster.nodes.iter().enumerate() {
+            let Some(old) = previous.index_of(name) else { continue };
+            self.latest[node] = previous.latest[old];
+            // Without this, the in-use entries on superseded servers would lower `latest` again.
+            self.nodes[node].displacement.confirmed = previous.nodes[old].displacement.confirmed;
         }
     }
 
