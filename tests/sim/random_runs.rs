@@ -327,6 +327,16 @@ fn maintenance_keeps_the_guarantees_of_each_policy() {
     check_variant(RunVariant::Maintenance, "maintenance");
 }
 
+/// Seed 14 reloads a stale file in a partition. Seed 41 resumes while the fastest clock is unread.
+#[test]
+fn rare_runs_of_identity_and_maintenance_pass() {
+    let stray = crate::stray_proxy::random(14, FencingCounterKind::Quorum, false);
+    let maintenance = crate::maintenance::random(41, FencingCounterKind::Quorum, false);
+    for run in [stray, maintenance] {
+        assert!(run.violations.is_empty(), "{:?}", run.violations);
+    }
+}
+
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {

@@ -262,6 +262,11 @@ impl SharedMembershipState {
         self.members().may_lack_leases(recovering.node, &recovering.mark, self.since_epoch(now))
     }
 
+    /// Returns the Unix time in microseconds above which a resumption must restart the tokens.
+    pub(crate) fn resumption_time_us(&self, now: Instant) -> u64 {
+        self.members().resumption_time_us(self.since_epoch(now))
+    }
+
     /// Starts copying the fencing token counters in preparation for adding or removing a node.
     ///
     /// The highest counter values are copied to a quorum of nodes.

@@ -1,6 +1,8 @@
 //! Tracks the stored data loss policy, and decides when a node resumes instead of serving a
 //! quarantine (protocol section 6).
 
+use std::time::Duration;
+
 use super::MembershipView;
 use crate::membership_record::RecoveryReason;
 use crate::node_identity::DataLossPolicy;
@@ -8,6 +10,9 @@ use crate::quorum::NodeIndex;
 
 /// The time that the other groups have to show whether the routing table must be restored.
 const TABLE_RESTORE_TIMEOUT_MS: u64 = 2_500;
+
+/// The age up to which a reading still predicts the clock of a node that is reconnecting.
+const MAX_CLOCK_READING_AGE: Duration = Duration::from_secs(10);
 
 impl MembershipView {
     /// Returns the policy in effect.
@@ -71,6 +76,17 @@ impl MembershipView {
         let is_configured = self.configured_policy == DataLossPolicy::Resume;
         self.data_loss_policy() == DataLossPolicy::Resume
             || (mutant!("one-file-sets-resume") && is_configured)
+    }
+
+    /// Returns the Unix time in microseconds above which a resumption must restart the tokens.
+    ///
+    /// The previous resumption may have used the clock of a node that does not respond now.
+    #[doc(hidden)]
+    pub fn resumption_time_us(&self, now: Duration) -> u64 {
+        let is_recent =
+            |node: &NodeIndex| now < self.nodes[*node].last_reply_at + MAX_CLOCK_READING_AGE;
+        let times = self.members().filter(is_recent).map(|node| self.now_ms(node, now));
+        times.max().filter(|_| self.resumes()).map_or(0, |ms| ms.saturating_mul(1_000))
     }
 
     /// Returns whether a recovering node may vote now with the keys that it has.

@@ -223,7 +223,8 @@ impl NodeRecovery {
             }
         };
         let now_us = if recovering.care == RecoveryAction::Counters {
-            latest_time(&self.links, &*self.env).await
+            let read_us = latest_time(&self.links, &*self.env).await;
+            read_us.max(self.membership.resumption_time_us(self.env.now()))
         } else {
             0
         };
@@ -412,6 +413,7 @@ impl NodeRecovery {
             return Ok(());
         }
         let mut counters = NodeTokenCounters::default();
+        counters.base = self.membership.resumption_time_us(self.env.now());
         // The cluster may have used the designated counter, whose blocks can be ahead of the
         // clocks.
         let block_end =
