@@ -76,6 +76,29 @@ async fn reentrant_acquire_requires_the_same_set_of_names() {
     assert!(client.lock("a").wait(LONG).acquire().await.is_ok());
 }
 
+#[tokio::test]
+async fn a_reentered_lease_is_downgraded_once_no_guard_may_write() {
+    let (_cluster, first, _second) = start_two_proxies().await;
+    let client = client_of(&[&first]).await;
+    let enter = async || client.lock("a").ttl(LONG).reentrant().acquire().await.unwrap();
+    let (outer, inner, ended) = (enter().await, enter().await, enter().await);
+    ended.downgrade().await.unwrap();
+    drop(ended);
+    for _ in 0..2 {
+        inner.downgrade().await.unwrap();
+        assert!(client.lock("a").shared().try_acquire().await.unwrap().is_none());
+    }
+    outer.downgrade().await.unwrap();
+    assert!(client.lock("a").reentrant().try_acquire().await.unwrap().is_none());
+    until("a reader to get the lock", || async {
+        client.lock("a").shared().try_acquire().await.unwrap()
+    })
+    .await
+    .release()
+    .await
+    .unwrap();
+}
+
 /// A lock held through a proxy of one version must exclude clients of the other version.
 #[tokio::test]
 #[ignore = "make prove-upgrade builds the earlier version"]

@@ -207,11 +207,11 @@ impl Lease {
     /// The lease keeps its fencing token. Retries until the downgrade succeeds, and returns `Err`
     /// if the lease is lost first.
     ///
-    /// The lock stays exclusive if a [reentrant](super::LockRequest::reentrant) acquire has created
-    /// another guard, because that guard's holder may still write. It also stays exclusive with
-    /// version 0.1.0 proxies, which do not support downgrades.
+    /// If [reentrant](super::LockRequest::reentrant) acquires have created other guards, the lock
+    /// stays exclusive unless each of them has called this method, because its holder may still
+    /// write. It also stays exclusive with version 0.1.0 proxies, which do not support downgrades.
     pub async fn downgrade(&self) -> Result<(), Lost> {
-        if !self.handle.registry.begin_downgrade(&self.handle) {
+        if !self.handle.registry.begin_downgrade(self) {
             return self.run_until_lost(async {}).await;
         }
         self.repeat_command(|id, reply| Command::Downgrade { id, reply }).await

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::time::Instant;
 
-use super::LeaseHandle;
+use super::{Lease, LeaseHandle};
 use crate::command::LockOptions;
 
 /// An index of one client's leases, in which reentrant requests find a lease to reuse.
@@ -20,6 +20,8 @@ struct Entry {
     handle: Weak<LeaseHandle>,
     is_shared: bool,
     slots: u32,
+    /// The acquire calls that have requested a downgrade.
+    readers: Vec<Weak<Arc<LeaseHandle>>>,
 }
 
 /// Returns the lookup key for a lock request. Two requests have the same key if they have the same
@@ -54,6 +56,7 @@ impl LeaseRegistry {
             handle: Arc::downgrade(handle),
             is_shared: lock.is_shared,
             slots: lock.slots,
+            readers: Vec::new(),
         };
         self.map().insert(handle.reentry_key.clone(), entry);
     }
@@ -64,14 +67,22 @@ impl LeaseRegistry {
 
     /// Marks a lease as shared before its downgrade, so that exclusive requests cannot reuse it.
     ///
-    /// Returns `false`, and changes nothing, if a reentrant acquire already uses the lease.
-    pub(crate) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
+    /// Returns `false`, and only records the request, if another acquire call uses the lease and
+    /// has not requested a downgrade.
+    pub(crate) fn begin_downgrade(&self, Lease { handle }: &Lease) -> bool {
         let mut map = self.map();
-        let is_only_acquire = Arc::strong_count(handle) == 1;
-        if let Some(entry) = map.get_mut(&handle.reentry_key) {
-            entry.is_shared |= is_only_acquire && entry.id == handle.id;
-        }
-        is_only_acquire
+        // Count these first, so that a reader that is dropped meanwhile cannot hide a writer.
+        let acquires = Arc::strong_count(&**handle);
+        let Some(entry) = map.get_mut(&handle.reentry_key).filter(|entry| entry.id == handle.id)
+        else {
+            return acquires == 1;
+        };
+        let caller = Arc::downgrade(handle);
+        entry.readers.retain(|reader| reader.strong_count() > 0 && !reader.ptr_eq(&caller));
+        entry.readers.push(caller);
+        let has_no_writer = entry.readers.len() == acquires;
+        entry.is_shared |= has_no_writer;
+        has_no_writer
     }
 
     /// Unregisters a lease before it passes to another process, so that no request can reuse it.
