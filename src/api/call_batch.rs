@@ -1,17 +1,25 @@
 //! Handles `CallBatch`, which runs many acquires and releases in one request.
 //!
-//! The response waits for the slowest call, so an acquire in a batch never joins a wait queue.
+//! The response waits for the slowest call, so an acquire in a batch never joins a wait queue. For
+//! the same reason, a client can have a batch rejected if it spans several node groups.
+
+use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use redlockd_cluster::coordinator::acquire::attempt::Grant;
+use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use super::acquire::{Queueing, has_wait};
+use super::convert;
 use super::error::{ApiError, ApiErrorDetail, ErrorCode};
 use super::field_error::{check_batch_length, invalid_field};
 use super::handle::{Api, RequestContext};
 use crate::proto::call::Request;
 use crate::proto::call_result::Outcome;
 use crate::proto::{self, proto_duration};
+
+/// The most routing prefixes in one error, which gRPC sends in headers of a limited size.
+const MAX_LISTED_PREFIXES: usize = 32;
 
 impl Api {
     /// Handles `CallBatch`: runs each call as a separate request, with a context from
@@ -34,6 +42,53 @@ impl Api {
             grants.extend(grant);
         }
         Ok((proto::CallBatchResponse { results }, grants))
+    }
+
+    /// Fails if `calls` belong to several node groups. The error lists their routing prefixes.
+    ///
+    /// A migrating prefix needs two groups, so it matches neither of them alone.
+    pub(crate) fn check_single_group(
+        &self,
+        calls: &[proto::Call],
+        new_context: impl Fn() -> RequestContext,
+    ) -> Result<(), ApiError> {
+        let routes = self.coordinator.routes();
+        if routes.is_empty() {
+            return Ok(());
+        }
+        let authorizer = new_context().authorizer;
+        authorizer.authenticate()?;
+        let visible = authorizer.visibility();
+        let (mut prefixes, mut groups) = (BTreeSet::new(), BTreeSet::new());
+        // A malformed call fails without contacting any group.
+        let entries = calls.iter().filter_map(|call| match call.request.as_ref()? {
+            Request::Acquire(acquire) => Some(routes.entry(&acquire.name)),
+            Request::Release(release) => {
+                Some(routes.entry(convert::lock_id(&release.lock_id).ok()?.name.as_str()))
+            }
+        });
+        for entry in entries {
+            // The error must not reveal the prefixes of other tenants.
+            let entry = entry.filter(|(prefix, _)| {
+                visible.as_ref().is_none_or(|rights| rights.can_see_prefix(prefix))
+            });
+            prefixes.extend(entry.map(|(prefix, _)| &**prefix));
+            groups.insert(entry.map_or((DEFAULT_GROUP, DEFAULT_GROUP), |(_, place)| {
+                (&**place.group(), &**place.destination())
+            }));
+        }
+        if groups.len() < 2 {
+            return Ok(());
+        }
+        self.coordinator.metrics().count_batch_split();
+        let prefixes = Vec::from_iter(prefixes.into_iter().take(MAX_LISTED_PREFIXES)).join("\n");
+        Err(ApiError {
+            detail: ApiErrorDetail::Facts("MIXED_GROUPS", vec![("prefixes", prefixes)]),
+            ..ApiError::new(
+                ErrorCode::FailedPrecondition,
+                "the calls belong to several node groups, so none was run; send one batch per prefix",
+            )
+        })
     }
 
     async fn run_call(

@@ -23,6 +23,9 @@ use super::half_close::HalfCloseFlag;
 use super::status::too_long;
 use super::timeout::timeout;
 
+/// The header with which a client has its `CallBatch` rejected if it spans several node groups.
+const SINGLE_GROUP_HEADER: &str = "redlock-single-group";
+
 /// The tonic implementation of all services in the `redlock.v1` package.
 #[derive(Clone)]
 pub struct GrpcService(Api);
@@ -188,7 +191,11 @@ impl CallBatchService for GrpcService {
         &self,
         request: Request<proto::CallBatchRequest>,
     ) -> Result<Response<proto::CallBatchResponse>, Status> {
+        let needs_single_group = request.metadata().contains_key(SINGLE_GROUP_HEADER);
         let (message, new_context) = self.split_batch(request);
+        if needs_single_group {
+            self.0.check_single_group(&message.calls, &new_context)?;
+        }
         let (results, grants) = self.0.call_batch(message, new_context).await?;
         let mut response = Response::new(results);
         response.extensions_mut().insert(PendingGrant::all(grants));

@@ -46,6 +46,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
          last 20 ms found the lock held.",
     ),
     (
+        "redlock_batch_splits_total",
+        MetricKind::Counter,
+        "CallBatch requests rejected because their calls belong to several node groups.",
+    ),
+    (
         "redlock_deadlocks",
         MetricKind::Gauge,
         "Deadlock cycles currently detected. Only waiters that declare the locks they hold are \

@@ -167,6 +167,7 @@ pub struct Metrics {
     handovers: Counter,
     wakeups: Vec<Counter>,
     hints: Counter,
+    batch_splits: Counter,
     watchers: GaugeContribution,
     sessions: Gauge,
     session_leases: Gauge,
@@ -236,6 +237,7 @@ impl Metrics {
                 |label| counter!("redlock_wakeups_total", "cause" => label),
             ),
             hints: counter!("redlock_hints_total"),
+            batch_splits: counter!("redlock_batch_splits_total"),
             watchers: GaugeContribution::new(gauge!("redlock_watchers")),
             sessions: gauge!("redlock_sessions"),
             session_leases: gauge!("redlock_session_leases"),
@@ -321,6 +323,12 @@ impl Metrics {
     /// just found to be held.
     pub fn hint(&self) {
         self.hints.increment(1);
+    }
+
+    /// Counts a CallBatch request that its client must split by node group.
+    #[doc(hidden)]
+    pub fn count_batch_split(&self) {
+        self.batch_splits.increment(1);
     }
 
     /// Sets the number of clients that watch locks in this node group.

@@ -6,6 +6,7 @@ use tonic::Code;
 
 use crate::support::*;
 
+mod batches;
 mod long_holds;
 mod migration;
 mod migration_preconditions;

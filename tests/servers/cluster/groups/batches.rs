@@ -1,0 +1,41 @@
+//! Tests `CallBatch` requests whose calls belong to several node groups.
+
+use redlockd::proto::call_result::Outcome;
+use tonic_types::StatusExt;
+
+use super::*;
+use crate::support::batches::{acquire_call, call_batch, grant_of, release_call, send_batch};
+
+async fn single_group_batch(
+    proxy: &Proxy,
+    calls: Vec<proto::Call>,
+) -> Result<Vec<Outcome>, tonic::Status> {
+    let mut request = tonic::Request::new(proto::CallBatchRequest { calls });
+    request.metadata_mut().insert("redlock-single-group", 1.into());
+    send_batch(proxy, request).await
+}
+
+#[tokio::test]
+async fn a_batch_of_several_groups_is_rejected_only_on_request() {
+    let world = TwoGroups::new(r#""eu/", "de/", "fr/""#);
+    let proxy = world.proxy(&[]).await;
+    let acquire =
+        |name| acquire_call(proto::AcquireRequest { ttl: seconds(280), ..request_for(name) });
+
+    let calls = vec![acquire("eu/1"), acquire("de/1"), release_call("malformed")];
+    let results = single_group_batch(&proxy, calls).await.unwrap();
+    let lock_id = &grant_of(&results[0]).unwrap().lock_id;
+
+    let mixed = vec![acquire("orders/1"), acquire("de/2"), release_call(lock_id)];
+    let status = single_group_batch(&proxy, mixed.clone()).await.unwrap_err();
+    let info = status.get_details_error_info().unwrap();
+    assert_eq!((status.code(), &*info.reason), (Code::FailedPrecondition, "MIXED_GROUPS"));
+    assert_eq!(info.metadata["prefixes"], "de/\neu/");
+
+    // Every call succeeds now, so none has run before.
+    let results = call_batch(&proxy, mixed).await.unwrap();
+    assert!(results[..2].iter().all(|result| grant_of(result).is_some()), "{results:?}");
+    let Outcome::Release(release) = &results[2] else { panic!("{results:?}") };
+    assert_eq!(release.outcome(), ReleaseOutcome::Released);
+    assert_eq!(proxy.metric_sum("redlock_batch_splits_total", "").await, 1.0);
+}
