@@ -52,10 +52,15 @@ func (a *acquisition) abandon(at *proxy) {
 	request := a.request
 	request.Abandon = true
 	try := func(via *proxy) error {
+		connections := via.batcher.laneFor(request.Name).connections
+		if err := via.takePermit(a.client.acquires, connections); err != nil {
+			return err
+		}
 		request.Attempt = a.attempts.Add(1)
 		ctx, cancel := context.WithTimeout(a.client.acquires, callTimeout)
 		defer cancel()
 		grant, err := via.acquire(ctx, request)
+		connections.release()
 		a.client.discard(grant)
 		return err
 	}
@@ -75,6 +80,6 @@ func (a *acquisition) abandon(at *proxy) {
 func (c *Client) discard(grant *grant) {
 	if grant != nil {
 		// If the release fails, the lease expires after its TTL.
-		_ = c.release(c.calls, grant.from, endedLease{lockID: grant.LockID, end: grant.end})
+		_ = c.release(c.calls, grant.from, endedLease{name: grant.name, lockID: grant.LockID, end: grant.end})
 	}
 }

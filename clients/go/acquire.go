@@ -23,6 +23,7 @@ const (
 // grant is a newly granted lease and the proxy that granted it.
 type grant struct {
 	*granted
+	name string
 	from *proxy
 	// sent is the time just before the request was sent, and end is the lease's expiry time.
 	sent, end time.Duration
@@ -209,14 +210,14 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 	if err := p.send(ctx, connections, lockService+"Acquire", request, &response); err != nil {
 		return nil, err
 	}
-	return p.toGrant(response, sent)
+	return p.toGrant(request.Name, response, sent)
 }
 
 // toGrant converts the response to an acquire that was sent no earlier than sent.
-func (p *proxy) toGrant(response acquireResponse, sent time.Duration) (*grant, error) {
+func (p *proxy) toGrant(name string, response acquireResponse, sent time.Duration) (*grant, error) {
 	switch granted, contended := response.Granted, response.Contended; {
 	case granted != nil && granted.LockID != "" && granted.Token > 0:
-		return &grant{granted: granted, from: p, sent: sent, end: granted.end(sent, now())}, nil
+		return &grant{granted: granted, name: name, from: p, sent: sent, end: granted.end(sent, now())}, nil
 	case contended != nil:
 		return nil, contended.toError()
 	}

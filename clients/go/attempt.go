@@ -2,12 +2,16 @@ package redlockd
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 )
 
 // attempt is one Acquire request in flight.
 type attempt struct {
 	halfCloser
+	// dequeuedAt is the time at which the request stopped waiting behind other calls of this client.
+	// It is [never] during that wait, and 0 without one.
+	dequeuedAt atomic.Int64
 	// done is closed once the request has ended and grant and err are set.
 	done  chan struct{}
 	grant *grant
@@ -30,7 +34,7 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 	c.run(func() {
 		defer close(current.done)
 		defer current.cancel()
-		current.grant, current.err = c.sendAttempt(sending, proxy, request, &current.halfCloser)
+		current.grant, current.err = c.sendAttempt(sending, proxy, request, current)
 	})
 	err := c.await(ctx, current, proxy, time.Duration(request.Wait), margin)
 	if err == nil {
@@ -55,22 +59,46 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 
 // sendAttempt sends an attempt, in a call batch if possible. The error is errMustQueue if the next
 // attempt must follow at once.
-func (c *Client) sendAttempt(ctx context.Context, proxy *proxy, request acquireRequest, closer *halfCloser) (*grant, error) {
-	if !request.isBatchable() {
-		return proxy.acquire(ctx, request)
+func (c *Client) sendAttempt(ctx context.Context, proxy *proxy, request acquireRequest, current *attempt) (*grant, error) {
+	if request.isBatchable() {
+		defer proxy.batcher.trackCall()()
 	}
-	defer proxy.batcher.trackCall()()
-	sent := now()
-	switch result, err := proxy.callInBatch(c.calls, callRequest{Acquire: &request}, closer); {
-	case err == errNotBatched:
-		return proxy.acquire(ctx, request)
-	case err != nil:
+	if request.Wait == 0 || request.isBatchable() {
+		current.dequeuedAt.Store(int64(never))
+		if grant, err := c.sendInLane(ctx, proxy, request, current); err != errNotBatched {
+			return grant, err
+		}
+		current.dequeuedAt.Store(int64(now()))
+	}
+	// A request that waits at the proxy must hold no permit.
+	return proxy.acquire(ctx, request)
+}
+
+// sendInLane sends an attempt within the limits of its lane. The error is errNotBatched if the request
+// has a wait and must be sent singly.
+func (c *Client) sendInLane(ctx context.Context, proxy *proxy, request acquireRequest, current *attempt) (*grant, error) {
+	lane := proxy.batcher.laneFor(request.Name)
+	if err := proxy.takePermit(ctx, lane.acquires); err != nil {
 		return nil, err
-	case result.MustQueue != nil:
-		return nil, errMustQueue
-	default:
-		return proxy.toGrant(result.Acquire, sent)
 	}
+	defer lane.acquires.release()
+	if request.isBatchable() {
+		switch result, sent, err := proxy.callInBatch(c.calls, lane, callRequest{Acquire: &request}, current); {
+		case err == errNotBatched && request.Wait == 0:
+		case err != nil:
+			return nil, err
+		case result.MustQueue != nil:
+			return nil, errMustQueue
+		default:
+			return proxy.toGrant(request.Name, result.Acquire, sent)
+		}
+	}
+	if err := proxy.takePermit(ctx, lane.connections); err != nil {
+		return nil, err
+	}
+	defer lane.connections.release()
+	current.dequeuedAt.Store(int64(now()))
+	return proxy.acquire(ctx, request)
 }
 
 // await returns nil when the attempt has ended, or the reason to stop waiting for it.
@@ -101,7 +129,12 @@ func (c *Client) await(ctx context.Context, current *attempt, proxy *proxy, wait
 			}
 			checked = nil
 		case <-timeout.C:
-			return proxy.transportError(context.DeadlineExceeded)
+			// The time behind other calls does not count as long as the proxy is serving those.
+			left := saturatingAdd(time.Duration(current.dequeuedAt.Load()), wait+margin) - now()
+			if left = atMost(left, proxy.timeUntilSilent()); left <= 0 || margin < callTimeout {
+				return proxy.transportError(context.DeadlineExceeded)
+			}
+			timeout.Reset(left)
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-c.open.Done():

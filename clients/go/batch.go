@@ -136,6 +136,9 @@ func (p *proxy) resultCountError(method string, got, want int, entries string) e
 // isBatchRejection reports whether a response comes from an older proxy, or from a gateway that does
 // not forward the request.
 func isBatchRejection(status int, err error) bool {
+	if failed, ok := err.(*Invalid); ok && failed.mixedPrefixes != "" {
+		return false
+	}
 	switch status {
 	case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound, http.StatusMethodNotAllowed,
 		http.StatusRequestEntityTooLarge, http.StatusNotImplemented:

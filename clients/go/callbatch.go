@@ -5,14 +5,15 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http/httptrace"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
 // A call batch is a CallBatch request with acquires and releases that were ready at the same moment.
-// The goroutine of its first call, the leader, yields the processor so that other runnable calls can
-// join. It then sends the batch. No call waits for a timer or for an earlier batch.
+// The goroutine of its first call, the leader, waits until its lane has a free connection, and yields
+// the processor so that other runnable calls can join. It then sends the batch, without any timer.
 
 const (
 	callBatchMethod = "redlock.v1.CallBatchService/CallBatch"
@@ -38,8 +39,9 @@ type callBatcher struct {
 	yield func()
 
 	mu sync.Mutex
-	// open is the batch that new calls join, or nil.
-	open *callBatch
+	// defaultLane serves the lock names that match no key of prefixLanes.
+	defaultLane *lane
+	prefixLanes map[string]*lane
 	// disabledUntil is the time until which calls are sent singly because the proxy rejected a batch.
 	disabledUntil time.Duration
 }
@@ -49,8 +51,9 @@ type callBatcher struct {
 type callBatch struct {
 	calls []*batchedCall
 	// size is an upper bound on the length of the request body, in bytes.
-	size    int
-	hasWait bool
+	size int
+	// sent is the time at which the batch stopped waiting for a connection.
+	sent time.Duration
 	// done is closed once the result or the error of every call is set.
 	done chan struct{}
 }
@@ -59,10 +62,10 @@ type callBatch struct {
 type batchedCall struct {
 	// encoded is the JSON form of a callRequest.
 	encoded []byte
-	// closer is the interruption state of an acquire, or nil for a release.
-	closer *halfCloser
-	result callResult
-	err    error
+	// attempt is the state of an acquire, or nil for a release.
+	attempt *attempt
+	result  callResult
+	err     error
 }
 
 // trackCall counts a call as in flight until the returned function runs.
@@ -72,67 +75,85 @@ func (b *callBatcher) trackCall() func() {
 }
 
 // callInBatch sends a call together with the others that are ready, and waits for its result even if
-// the call is interrupted. The error is errNotBatched if the call must be sent singly instead.
-// Canceling ctx cancels the whole batch. The caller must have called trackCall.
-func (p *proxy) callInBatch(ctx context.Context, request callRequest, closer *halfCloser) (callResult, error) {
+// the call is interrupted. It also returns a time before the batch was sent. The error is
+// errNotBatched if the call must be sent singly instead. Canceling ctx cancels the whole batch. The
+// caller must have called trackCall.
+func (p *proxy) callInBatch(ctx context.Context, lane *lane, request callRequest, current *attempt) (callResult, time.Duration, error) {
 	if p.batcher.inFlight.Load() == 1 {
-		return callResult{}, errNotBatched
+		return callResult{}, 0, errNotBatched
 	}
-	call := &batchedCall{closer: closer, err: errNotBatched}
+	call := &batchedCall{attempt: current, err: errNotBatched}
 	// A callRequest always encodes.
 	call.encoded, _ = json.Marshal(request)
-	switch batch, isLeader := p.batcher.join(call, request.Acquire != nil && request.Acquire.Wait > 0); {
-	case isLeader:
-		p.batcher.collect(batch)
-		if len(batch.calls) > 1 {
-			p.sendCalls(ctx, batch)
-		}
-		close(batch.done)
-	case batch != nil:
-		<-batch.done
+	batch, isLeader := p.batcher.join(lane, call)
+	if batch == nil {
+		return callResult{}, 0, errNotBatched
 	}
-	return call.result, call.err
+	if isLeader {
+		p.leadBatch(ctx, lane, batch)
+	}
+	<-batch.done
+	return call.result, batch.sent, call.err
+}
+
+// leadBatch keeps a batch open until its lane has a free connection, and then sends it.
+func (p *proxy) leadBatch(ctx context.Context, lane *lane, batch *callBatch) {
+	defer close(batch.done)
+	err := p.takePermit(ctx, lane.connections)
+	batch.sent = now()
+	p.batcher.collect(lane, batch)
+	if err != nil {
+		for _, call := range batch.calls {
+			call.err = err
+		}
+		return
+	}
+	defer lane.connections.release()
+	if len(batch.calls) > 1 {
+		p.sendCalls(ctx, batch)
+	}
 }
 
 // join adds a call to the open batch, or makes it the leader of a new one if it does not fit. The
 // batch is nil while batching is disabled.
-func (b *callBatcher) join(call *batchedCall, hasWait bool) (batch *callBatch, isLeader bool) {
+func (b *callBatcher) join(lane *lane, call *batchedCall) (batch *callBatch, isLeader bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.disabledUntil > 0 && now() < b.disabledUntil {
 		return nil, false
 	}
 	size := len(call.encoded) + len(",")
-	isLeader = b.open == nil || !fitsInBatch(len(b.open.calls)+1, b.open.size+size)
+	isLeader = lane.open == nil || !fitsInBatch(len(lane.open.calls)+1, lane.open.size+size)
 	if isLeader {
-		b.open = &callBatch{size: len(callBatchPrefix + callBatchSuffix), done: make(chan struct{})}
+		lane.open = &callBatch{size: len(callBatchPrefix + callBatchSuffix), done: make(chan struct{})}
 	}
-	batch = b.open
-	batch.calls, batch.size, batch.hasWait = append(batch.calls, call), batch.size+size, batch.hasWait || hasWait
+	batch = lane.open
+	batch.calls, batch.size = append(batch.calls, call), batch.size+size
 	return batch, isLeader
 }
 
 // collect yields for as long as calls join a batch, and then closes it to new calls.
-func (b *callBatcher) collect(batch *callBatch) {
+func (b *callBatcher) collect(lane *lane, batch *callBatch) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for yields, length := 0, 0; yields < maxYields && length < len(batch.calls) && b.open == batch; yields++ {
+	for yields, length := 0, 0; yields < maxYields && length < len(batch.calls) && lane.open == batch; yields++ {
 		length = len(batch.calls)
 		b.mu.Unlock()
 		b.yield()
 		b.mu.Lock()
 	}
-	if b.open == batch {
-		b.open = nil
+	if lane.open == batch {
+		lane.open = nil
 	}
 }
 
 // sendCalls sends a batch and sets the outcome of its calls. A call that must be sent singly keeps
 // errNotBatched. So does an interrupted one, whose own context then prevents the request.
 func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
-	pool := p.calls
-	if batch.hasWait {
-		pool = p.waitBatches
+	for _, call := range batch.calls {
+		if call.attempt != nil {
+			call.attempt.dequeuedAt.Store(int64(batch.sent))
+		}
 	}
 	body := batch.encode(make([]byte, 0, batch.size))
 	ctx, cancel := context.WithCancel(ctx)
@@ -150,9 +171,15 @@ func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
 		}
 	}})
 	var response callBatchResponse
-	secrets, err := p.sendBatch(ctx, pool, callBatchMethod, body, &response)
+	secrets, err := p.sendBatch(ctx, p.calls, callBatchMethod, body, &response)
 	if err == errBatchRejected {
-		p.batcher.reject(batch)
+		p.batcher.disable()
+		batch.markRejected()
+		return
+	}
+	if failed, ok := err.(*Invalid); ok && failed.mixedPrefixes != "" {
+		p.batcher.addLanes(strings.Split(failed.mixedPrefixes, "\n"))
+		batch.markRejected()
 		return
 	}
 	markUnsent(err, gotConn.Load())
@@ -173,13 +200,18 @@ func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
 	}
 }
 
-// reject disables batching after the proxy or a gateway has rejected a batch.
-func (b *callBatcher) reject(batch *callBatch) {
-	for _, call := range batch.calls {
-		if call.closer != nil {
-			call.closer.leaveBatch()
+// markRejected records that no call of the batch has run.
+func (b *callBatch) markRejected() {
+	for _, call := range b.calls {
+		if call.attempt != nil {
+			call.attempt.leaveBatch()
+			call.attempt.dequeuedAt.Store(int64(never))
 		}
 	}
+}
+
+// disable suspends batching after the proxy or a gateway has rejected the method.
+func (b *callBatcher) disable() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.disabledUntil = now() + batchRetryInterval
@@ -203,7 +235,7 @@ func (b *callBatch) removeInterrupted(body []byte) {
 	all := b.calls
 	b.calls = all[:0]
 	for _, call := range all {
-		if call.closer == nil || call.closer.enterBatch() {
+		if call.attempt == nil || call.attempt.enterBatch() {
 			b.calls = append(b.calls, call)
 		}
 	}

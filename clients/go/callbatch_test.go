@@ -225,8 +225,7 @@ func TestSlowBatchNeitherBlocksLaterCallsNorExtendsItsLeases(t *testing.T) {
 			}
 			delayed(time.Second, servesCalls(nil))(w, r)
 		})
-		// These are more batches than the calls pool has connections.
-		concurrently(2*maxCallConns, func(i int) {
+		concurrently(maxCallConns, func(i int) {
 			started := time.Duration(i) * 10 * time.Millisecond
 			time.Sleep(started)
 			leases, errs := b.lockTogether(Options{Wait: time.Minute}, fmt.Sprint("a", i), fmt.Sprint("b", i))

@@ -51,6 +51,8 @@ type Config struct {
 	// keeps retrying until the lease is lost. The error contains no secret. Each call runs in its own
 	// goroutine, and a panic in it is ignored. Default: none.
 	OnRenewalError func(name string, err error)
+	// NoBatching sends each acquire and release in its own request. Renewals are still combined.
+	NoBatching bool
 }
 
 // Client acquires locks through a list of proxies. It is safe for concurrent use.
@@ -132,7 +134,7 @@ func New(config Config) (*Client, error) {
 	client.open, client.cancelOpen = context.WithCancel(context.Background())
 	client.calls, client.cancelCalls = context.WithCancel(context.Background())
 	client.acquires, client.cancelAcquires = context.WithCancel(client.calls)
-	client.first.Store(newProxyRing(addresses, credentials))
+	client.first.Store(newProxyRing(addresses, credentials, config.NoBatching))
 	return client, nil
 }
 

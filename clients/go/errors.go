@@ -125,6 +125,8 @@ type Invalid struct {
 
 	// field is the request field that a proxy rejected, or empty.
 	field string
+	// mixedPrefixes lists, one per line, the routing prefixes of a batch that spans node groups.
+	mixedPrefixes string
 }
 
 // Is reports whether target is [ErrInvalid].

@@ -140,7 +140,7 @@ func (h *heldLock) startRelease(isForced bool) {
 	h.cancelContexts()
 	c, first := h.client, h.last
 	lease := endedLease{
-		lockID: *h.lockID, end: h.end, storedUntil: h.storedUntil, minHoldUntil: h.minHoldUntil,
+		name: h.name, lockID: *h.lockID, end: h.end, storedUntil: h.storedUntil, minHoldUntil: h.minHoldUntil,
 		// Decide this now, because the lease can expire before the goroutine runs.
 		wasValid: h.lost == nil || now() < h.end,
 	}

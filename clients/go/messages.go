@@ -260,3 +260,18 @@ func (r *errorResponse) invalidField() string {
 	word, _, _ := strings.Cut(r.Message, " ")
 	return strings.TrimSuffix(word, ":")
 }
+
+// mixedPrefixes returns the routing prefixes, one per line, if the proxy has rejected a batch for
+// spanning several node groups.
+func (r *errorResponse) mixedPrefixes() string {
+	for _, detail := range r.Details {
+		var info struct {
+			Reason   string
+			Metadata struct{ Prefixes string }
+		}
+		if detail.Type == "google.rpc.ErrorInfo" && json.Unmarshal(detail.Debug, &info) == nil && info.Reason == "MIXED_GROUPS" {
+			return info.Metadata.Prefixes
+		}
+	}
+	return ""
+}

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -20,8 +21,10 @@ const (
 	// callTimeout is the timeout for a call that does not wait for a lock. It is also the interval
 	// between health checks while a call waits.
 	callTimeout = 2 * time.Second
+	// maxCallConns limits the connections for the acquires and releases of one lane.
+	maxCallConns = 128
 	// These constants limit the connections in each pool of one proxy.
-	maxCallConns    = 32
+	maxAllCallConns = 8 * maxCallConns
 	maxRenewalConns = 32
 	maxWaitConns    = 1024
 	// maxResponseSize limits a response body, in bytes. A batch response can reach about 1 MB.
@@ -38,11 +41,11 @@ type proxy struct {
 	credentials *credentials
 	// waits is the pool for requests that wait for a lock, and occupy a connection meanwhile.
 	// renewals is the pool for scheduled renewals and health checks, which must not queue behind the
-	// program's calls. waitBatches is the pool for call batches that contain an acquire with a wait.
-	// It is as large as waits, but its releases do not queue behind waiters. calls is the pool for all
-	// other requests.
-	calls, waits, renewals, waitBatches *http.Transport
-	batcher                             callBatcher
+	// program's calls. calls is the pool for all other requests.
+	calls, waits, renewals *http.Transport
+	batcher                callBatcher
+	// respondedAt is the time of the latest successful response in the calls pool.
+	respondedAt atomic.Int64
 	// noBatchUntil is the time until which renewals are sent singly because the proxy rejected a
 	// batch. The client's mutex guards it.
 	noBatchUntil time.Duration
@@ -55,14 +58,16 @@ type proxy struct {
 }
 
 // newProxyRing links one proxy per address into a ring and returns the first.
-func newProxyRing(addresses []address, credentials *credentials) *proxy {
+func newProxyRing(addresses []address, credentials *credentials, noBatching bool) *proxy {
 	var first, last *proxy
 	for _, at := range addresses {
 		proxy := &proxy{address: at, credentials: credentials}
-		proxy.calls, proxy.waits = transport(at, credentials, maxCallConns), transport(at, credentials, maxWaitConns)
+		proxy.calls, proxy.waits = transport(at, credentials, maxAllCallConns), transport(at, credentials, maxWaitConns)
 		proxy.renewals = transport(at, credentials, maxRenewalConns)
-		proxy.waitBatches = transport(at, credentials, maxWaitConns)
-		proxy.batcher.yield = runtime.Gosched
+		proxy.batcher.yield, proxy.batcher.defaultLane = runtime.Gosched, newLane("")
+		if noBatching {
+			proxy.batcher.disabledUntil = never
+		}
 		if first == nil {
 			first, last = proxy, proxy
 		}
@@ -90,7 +95,7 @@ func transport(at address, credentials *credentials, connections int) *http.Tran
 }
 
 func (p *proxy) pools() []*http.Transport {
-	return []*http.Transport{p.calls, p.waits, p.renewals, p.waitBatches}
+	return []*http.Transport{p.calls, p.waits, p.renewals}
 }
 
 func (p *proxy) closeIdle() {
@@ -129,6 +134,7 @@ func (p *proxy) post(ctx context.Context, pool *http.Transport, method string, b
 	case lockService + "Acquire", lockService + "Release":
 	case callBatchMethod:
 		post.Header.Set("Connect-Timeout-Ms", strconv.FormatInt(batchedCallTimeout.Milliseconds(), 10))
+		post.Header.Set("Redlock-Single-Group", "1")
 	default:
 		// This entry sends no header. It makes the transport repeat the request if a load balancer
 		// has closed the pooled connection. Acquires and releases must count their own retries.
@@ -149,6 +155,9 @@ func (p *proxy) post(ctx context.Context, pool *http.Transport, method string, b
 	text, err := io.ReadAll(io.LimitReader(reply.Body, maxResponseSize+1))
 	if err != nil {
 		return 0, nil, p.transportError(err)
+	}
+	if pool == p.calls && reply.StatusCode == http.StatusOK {
+		p.respondedAt.Store(int64(now()))
 	}
 	secrets = secretsOf(body, bearer)
 	return reply.StatusCode, secrets, p.decode(reply, text, response, secrets)
@@ -214,7 +223,7 @@ func (p *proxy) toError(failure errorResponse, secrets []string) error {
 	message := sanitize(joinLines(failure.Message))
 	switch failure.Code {
 	case "invalid_argument", "failed_precondition":
-		return &Invalid{Detail: message, field: failure.invalidField()}
+		return &Invalid{Detail: message, field: failure.invalidField(), mixedPrefixes: failure.mixedPrefixes()}
 	case "unauthenticated", "permission_denied":
 		return &NotAllowed{message}
 	}

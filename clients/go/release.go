@@ -12,7 +12,7 @@ var errNotHeld = errors.New("the nodes no longer stored it at the time of the re
 
 // endedLease is a lease to release.
 type endedLease struct {
-	lockID string
+	name, lockID string
 	// end is the lease's expiry time, and storedUntil the end of a hold that outlasts it, or 0.
 	end, storedUntil time.Duration
 	// minHoldUntil is the time until which the lock must stay unavailable.
@@ -29,8 +29,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) er
 	var errs proxyErrors
 	mayHaveReleased := false
 	for proxy := first; ; proxy = c.passOver(proxy) {
-		request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(atLeast(0, lease.minHoldUntil-now()))}
-		response, err := c.sendRelease(ctx, proxy, request)
+		response, err := c.sendRelease(ctx, proxy, lease)
 		switch {
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil
@@ -58,14 +57,24 @@ func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) er
 }
 
 // sendRelease makes one release attempt, in a call batch if possible.
-func (c *Client) sendRelease(ctx context.Context, proxy *proxy, request releaseRequest) (response releaseResponse, err error) {
+func (c *Client) sendRelease(ctx context.Context, proxy *proxy, lease endedLease) (response releaseResponse, err error) {
+	lane := proxy.batcher.laneFor(lease.name)
+	if err := proxy.takePermit(ctx, lane.releases); err != nil {
+		return response, err
+	}
+	defer lane.releases.release()
+	request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(atLeast(0, lease.minHoldUntil-now()))}
 	// Close cancels batches, so a release that outlasts Close is sent singly.
 	if ctx == c.calls {
 		defer proxy.batcher.trackCall()()
-		if result, err := proxy.callInBatch(ctx, callRequest{Release: &request}, nil); err != errNotBatched {
+		if result, _, err := proxy.callInBatch(ctx, lane, callRequest{Release: &request}, nil); err != errNotBatched {
 			return result.Release, err
 		}
 	}
+	if err := proxy.takePermit(ctx, lane.connections); err != nil {
+		return response, err
+	}
+	defer lane.connections.release()
 	var gotConn atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { gotConn.Store(true) }})
 	err = proxy.call(ctx, proxy.calls, lockService+"Release", request, &response)

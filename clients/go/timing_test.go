@@ -72,7 +72,7 @@ func TestTimingBacklogOfOtherCallsDoesNotDelayARenewal(t *testing.T) {
 				mustLock(t, client, Options{TTL: 3 * time.Second})
 			}
 			first.on("Get", hangs)
-			for i := 0; i < 2*maxCallConns; i++ {
+			for i := 0; i <= maxAllCallConns; i++ {
 				go func() { _, _, _ = client.Leader(context.Background(), "b") }()
 			}
 			time.Sleep(1500 * time.Millisecond)
