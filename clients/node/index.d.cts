@@ -154,6 +154,8 @@ export interface ClientOptions {
   tokenFile?: string;
   /** The name to expect in the proxies' certificates. Default: the host in each address. */
   serverName?: string;
+  /** Whether acquires and releases that are ready together share a request. Default: true. */
+  batching?: boolean;
   /** The default label that identifies this client as a lock's holder. Default: `user@host:pid`. */
   owner?: string;
   /**

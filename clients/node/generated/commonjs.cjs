@@ -47,16 +47,17 @@ startsWith("/"))return UNIX+path;throw new import_error_classes.Invalid(`${sanit
 //")?trimmed:`http://${trimmed}`;const reason=URL.canParse(full)?problem(new URL(full)):"not a valid URL";if(!reason)return new URL(full).origin;throw new import_error_classes.Invalid(
 `${sanitize(trimmed.replace(/\/\/.*@/s,"//***@"))}: ${reason}; expected a URL such as http://127.0.0.1:50051`)}var DEFAULT_SERVER="http://127.0.0.1:50051";var EXAMPLE='{ servers: ["http://host:50051"] }';var MAX_OWNER_BYTES=128;var CREDENTIAL_VARIABLES={caFile:"REDLOCKD_\
 CA_FILE",certFile:"REDLOCKD_CERT_FILE",keyFile:"REDLOCKD_KEY_FILE",tokenFile:"REDLOCKD_TOKEN_FILE",serverName:"REDLOCKD_SERVER_NAME"};var CLIENT_OPTIONS=["serve\
-rs",...Object.keys(CREDENTIAL_VARIABLES),"owner","onRenewalError"];function user(){try{return import_node_os.default.userInfo().username}catch{return"unknown"}}
-function defaultOwner(){const label=Buffer.from(`${user()}@${import_node_os.default.hostname()}:${process.pid}`.replace(/[\p{C};]/gu,""));return label.subarray(
-0,MAX_OWNER_BYTES).toString().replace(/\ufffd+$/,"")}function serversFromVariable(list){if(!list?.trim())return[DEFAULT_SERVER];const servers=list.split(",").filter(
-server=>server.trim());if(servers.length===0)throw new import_error_classes.Invalid("REDLOCKD_SERVER contains no address; set it to a URL such as http://host:50\
-051");return servers}function clientSettings(options,env){checkKeys(options,CLIENT_OPTIONS,EXAMPLE);const{servers=serversFromVariable(env.REDLOCKD_SERVER),owner,
-onRenewalError}=options;if(!Array.isArray(servers)||servers.length===0||servers.some(server=>typeof server!=="string")){throw new import_error_classes.Invalid(`\
-servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenewalError!==void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid(
-"onRenewalError must be a function");const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=options[key]??(options.servers?void 0:
-env[CREDENTIAL_VARIABLES[key]])}if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certF\
-ile and keyFile");return{servers:servers.map(address),credentials,owner:owner??defaultOwner(),onRenewalError}}var import_node_worker_threads=require("node:worker_threads");var import_worker_source=__toESM(require("../generated/worker-source.cjs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
+rs",...Object.keys(CREDENTIAL_VARIABLES),"owner","onRenewalError","batching"];function user(){try{return import_node_os.default.userInfo().username}catch{return"\
+unknown"}}function defaultOwner(){const label=Buffer.from(`${user()}@${import_node_os.default.hostname()}:${process.pid}`.replace(/[\p{C};]/gu,""));return label.
+subarray(0,MAX_OWNER_BYTES).toString().replace(/\ufffd+$/,"")}function serversFromVariable(list){if(!list?.trim())return[DEFAULT_SERVER];const servers=list.split(
+",").filter(server=>server.trim());if(servers.length===0)throw new import_error_classes.Invalid("REDLOCKD_SERVER contains no address; set it to a URL such as ht\
+tp://host:50051");return servers}function clientSettings(options,env){checkKeys(options,CLIENT_OPTIONS,EXAMPLE);const{servers=serversFromVariable(env.REDLOCKD_SERVER),
+owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.length===0||servers.some(server=>typeof server!=="string")){throw new import_error_classes.Invalid(
+`servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenewalError!==void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid(
+"onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="boolean")throw new import_error_classes.Invalid("batching must be true or false");
+const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}
+if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certFile and keyFile");return{servers:servers.
+map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_worker_threads=require("node:worker_threads");var import_worker_source=__toESM(require("../generated/worker-source.cjs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
 uptime()*1e3,uptime:()=>import_node_os2.default.uptime()*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function uptimeOffset({awake,uptime}){
 let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<
 MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.

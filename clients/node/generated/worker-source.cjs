@@ -22,8 +22,9 @@ secret,"***");return text.split("\\n").map(sanitize).join("; ")}function decodeR
 code!=="string"){const kind=sanitize(contentType??"no content type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status},\\
  \${kind}); check the address and any load balancer\`);throw withFailureDetails(error2,{isMethodRejected,isRateLimited})}const error=new(FINAL_ERRORS[body.code]??
 import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.
-find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;
-throw withFailureDetails(error,{isResponse:true,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
+find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const info=detail("ErrorInfo");if(info?.reason==="MIXED_GROUPS")throw withFailureDetails(error,{isResponse:true,
+mixedPrefixes:String(info.metadata?.prefixes??"")});const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;throw withFailureDetails(
+error,{isResponse:true,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
 const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.length!==requests.length){throw new import_error_classes.Unavailable(
 "the batch response does not have one result per call; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(
 result.failed,requests[index],token):result??{})}}function decodeFailure({code,message,field,retryAfter},request,token){const text=redact(message||\`the call fai\\
@@ -103,9 +104,9 @@ onsist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentia
 this.address=address;this.#route=route(address);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
 host: \${checkPrintable("host",this.#route.authority)}\\r
 content-type: application/json\\r
-\`}post(path,token,body,onOutcome,proxyTimeout){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
+\`}post(path,token,body,onOutcome,proxyTimeout,headers=""){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
 \`;const timeout=proxyTimeout===void 0?"":\`connect-timeout-ms: \${proxyTimeout}\\r
-\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\`;return this.#takeConnection().send(()=>{const text=typeof body===
+\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;return this.#takeConnection().send(()=>{const text=typeof body===
 "string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
 \${text}\`},onOutcome)}pace(){if(this.#route.isEncrypted&&this.#idle.length===0)return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
@@ -113,9 +114,9 @@ for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connec
 push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-
 IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.
 isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
-/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var LOCK_SERVICE_PATHS={Acquire:"/redlock.v1.LockService/Acqui\\
-re",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>GATEWAY_ERRORS.
-includes(response.status)?decodeResponse(response,[]):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var LOCK_SERVICE_PATHS={
+Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
+/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,[]):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
 LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(
 RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,
@@ -123,54 +124,54 @@ encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,messa
 return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message===
 "function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;
 stopWaiting();try{if(outcome instanceof Error)throw outcome;resolve({sent,response:decode(outcome,token)})}catch(error){if(wasPending&&exchange.isSent&&!failureDetails(
-error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout);const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(
-timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);
-exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};
-const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)cancellation.onCancel=fail;if(!isWaiting)
-return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;while(this.#waiting.size>
-0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){for(const fail of waiting)fail(
-new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){try{await this.#send(HEALTH_PATH,
-{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2,batcher:batcher2},{lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const wasHeld=clock2.
+error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout,path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)
+return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)
+return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{
+[resolve,reject]=settlers}))};const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)cancellation.
+onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;
+while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){for(const fail of waiting)
+fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){try{await this.#send(HEALTH_PATH,
+{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
 now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
-late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered});
-wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.
-now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){const{
-isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.
-calls,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
+late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered},
+lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||
+clock2.now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){
+const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;throw error}};return proxies2.retry(attempt,
+{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
 var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
-randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
-this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait}async acquire(){try{return await this.#waitForGrant()}catch(error){
-for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#abandon(proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,
-proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:semaphores2.calls;const options={semaphore,first,
-until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)
-return result;first=result.proxy;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)
-throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();
-if(turn)await turn;const{sent,response}=await this.#send(proxy,false);if(response.contended){const{owner="",reason="",name,retryAfter,holdLeft}=response.contended;
-const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.
-name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){
-for(;;){const now=this.#context.clock.now();const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),MAX_REQUEST_WAIT);const message=this.#message(
-now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
-proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,
-options)}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,
-notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MO\\
-DE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+
-1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
-ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
-const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
-now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
-includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
-error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an\\
- atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
-fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a va\\
-lid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(clock2,sent,granted);if(expiry-this.#spec.
-notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,
-token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(
-failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
-const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
-semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
-options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{lockId:granted.
-lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes(
-"LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
+this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait;this.#lane=context2.batcher.lanes.find(
+spec.name)}async acquire(){try{return await this.#waitForGrant()}catch(error){for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#abandon(
+proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
+clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation};const result=await proxies2.
+retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(
+result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.
+signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,false);if(response.contended){const{owner="",
+reason="",name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return{
+sent,proxy,error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,response.granted??{})}catch(error){this.#releaseUnwanted(
+proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-
+now,0)),MAX_REQUEST_WAIT);const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:
+this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);
+return await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){
+const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_\\
+ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,
+attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK\\
+_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
+void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
+0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
+const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
+holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
+\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){
+const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
+"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(
+clock2,sent,granted);if(expiry-this.#spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the gran\\
+t arrived");return{name:this.#spec.name,lockId,token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(
+proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).
+then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.
+waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(
+at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;
+cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field===
+"holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -180,26 +181,30 @@ until:clock2.now()+RETRY_TIMEOUT,cancellation})}var MAX_BATCH_ITEMS=256;var MAX_
 this.items=[first];this.#bytes=EMPTY_BATCH_BYTES+bytes}tryAdd(item,bytes){const total=this.#bytes+",".length+bytes;if(this.items.length===MAX_BATCH_ITEMS||total>
 MAX_BATCH_BYTES)return false;this.items.push(item);this.#bytes=total;return true}};var BatchRejections=class{#clock;#until=new Map;constructor(clock2){this.#clock=
 clock2}has(proxy){const until=this.#until.get(proxy);return until!==void 0&&this.#clock.now()<until}record(proxy,error){const{isMethodRejected=false}=failureDetails(
-error);if(isMethodRejected)this.#until.set(proxy,this.#clock.now()+BATCH_RETRY_INTERVAL);return isMethodRejected}};var MAX_LENT_PERMITS=1024;var isPending=call=>call.isPending;var CallBatcher=class{#permits;#cleanup;#rejections;#lentPermits=0;#open=new Map;constructor({clock:clock2,
-semaphores:semaphores2,cleanup:cleanup2}){this.#permits=semaphores2.calls;this.#cleanup=cleanup2;this.#rejections=new BatchRejections(clock2)}call(proxy,method,message,options={}){
-if(this.#rejections.has(proxy))return proxy.call(method,message,options);return new Promise((resolve,reject)=>{const{cancellation}=options;cancellation?.throwIfCancelled();
-const json=\`{"\${method==="Acquire"?"acquire":"release"}":\${JSON.stringify(message)}}\`;const call={method,message,options,json,isPending:true,isSent:false,hasLentPermit:false,
-resolve,reject};if(cancellation)cancellation.onCancel=error=>this.#interrupt(call,error);this.#enqueue(proxy,call)})}#enqueue(proxy,call){const bytes=Buffer.byteLength(
-call.json);if(!this.#open.get(proxy)?.tryAdd(call,bytes)){const batch=new Batch(call,bytes);this.#open.set(proxy,batch);this.#cleanup.add(new Promise(resolve=>setImmediate(
-()=>resolve(this.#flush(proxy,batch)))))}else if(this.#lentPermits<MAX_LENT_PERMITS){call.hasLentPermit=true;this.#lentPermits++;this.#permits.addPermit()}}#flush(proxy,batch){
-if(this.#open.get(proxy)===batch)this.#open.delete(proxy);const calls=batch.items.filter(isPending);if(calls.length>1)return this.#sendBatch(proxy,calls);if(calls.
-length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){if(!call.isPending)return;try{this.#settle(call,await proxy.call(call.method,call.message,
-call.options))}catch(error){this.#settle(call,error)}}async#sendBatch(proxy,calls){const encode=()=>{calls=calls.filter(isPending);for(const call of calls)call.
-isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(response,calls.map(({message})=>message),
+error);if(isMethodRejected)this.#until.set(proxy,this.#clock.now()+BATCH_RETRY_INTERVAL);return isMethodRejected}};var MAX_CALL_CONNECTIONS=64;var MAX_LANES=256;var newLane=(prefix,permits)=>({prefix,permits,lentPermits:0,open:new Map});var Lanes=class{#default;#prefixed=[];constructor(permits){
+this.#default=newLane("",permits)}find(name){return this.#prefixed.find(({prefix})=>(name.startsWith("//")?\`\${name}/\`:name).startsWith(prefix))??this.#default}add(prefix){
+if(!prefix||this.#prefixed.length===MAX_LANES||this.#prefixed.some(lane=>lane.prefix===prefix))return;this.#prefixed.push(newLane(prefix,new Semaphore(MAX_CALL_CONNECTIONS)));
+this.#prefixed.sort((a,b)=>b.prefix.length-a.prefix.length)}};var MAX_LENT_PERMITS=1024;var isPending=call=>call.isPending;var CallBatcher=class{#cleanup;#rejections;#isEnabled;constructor({clock:clock2,semaphores:semaphores2,
+cleanup:cleanup2},isEnabled=true){this.lanes=new Lanes(semaphores2.calls);this.#isEnabled=isEnabled;this.#cleanup=cleanup2;this.#rejections=new BatchRejections(
+clock2)}call(proxy,method,message,options={},lane=this.lanes.find("")){if(!this.#isEnabled||this.#rejections.has(proxy))return proxy.call(method,message,options);
+return new Promise((resolve,reject)=>{const{cancellation}=options;cancellation?.throwIfCancelled();const json=\`{"\${method==="Acquire"?"acquire":"release"}":\${JSON.
+stringify(message)}}\`;const call={lane,method,message,options,json,isPending:true,isSent:false,hasLentPermit:false,resolve,reject};if(cancellation)cancellation.
+onCancel=error=>this.#interrupt(call,error);this.#enqueue(proxy,call)})}#enqueue(proxy,call){const{lane}=call;const bytes=Buffer.byteLength(call.json);if(!lane.
+open.get(proxy)?.tryAdd(call,bytes)){const batch=new Batch(call,bytes);lane.open.set(proxy,batch);this.#cleanup.add(new Promise(resolve=>setImmediate(()=>resolve(
+this.#flush(proxy,batch)))))}else if(lane.lentPermits<MAX_LENT_PERMITS){call.hasLentPermit=true;lane.lentPermits++;lane.permits.addPermit()}}#flush(proxy,batch){
+const{open}=batch.items[0].lane;if(open.get(proxy)===batch)open.delete(proxy);const calls=batch.items.filter(isPending);if(calls.length>1)return this.#sendBatch(
+proxy,calls);if(calls.length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){if(!call.isPending)return;try{this.#settle(call,await proxy.call(
+call.method,call.message,call.options))}catch(error){this.#settle(call,error)}}async#sendBatch(proxy,calls){const encode=()=>{calls=calls.filter(isPending);for(const call of calls)
+call.isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(response,calls.map(({message})=>message),
 token);const deliver=({sent,response})=>calls.forEach((call,index)=>{const result=response.results[index];this.#settle(call,result instanceof Error?result:{sent,
 response:result[call.method==="Acquire"?"acquire":"release"]??{}})});const fail=error=>calls.forEach(call=>this.#settle(call,error));let late;try{deliver(await proxy.
-callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;if(error instanceof import_error_classes.Invalid||this.#rejections.
-record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)
-this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(
-proxy,call)};return call.hasLentPermit?this.#permits.run(send):send()}#interrupt(call,error){if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.
-options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){if(call.isPending&&call.options.cancellation)call.
-options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){this.#lentPermits--;this.#permits.removePermit()}call.isPending=false;if(outcome instanceof
-Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
+callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;for(const prefix of failureDetails(error).mixedPrefixes?.split("\\n")??
+[])this.lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?
+this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){
+call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(proxy,call)};return call.hasLentPermit?call.lane.permits.run(send):send()}#interrupt(call,error){
+if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){
+if(call.isPending&&call.options.cancellation)call.options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.
+permits.removePermit()}call.isPending=false;if(outcome instanceof Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
 (this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises5=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
@@ -243,38 +248,38 @@ min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.renewal=context2.sche
 Infinity)return;this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){
 return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.lockId,ttl:formatDuration(
 this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed){const minHoldUntil=failed?0:this.#minHoldEnd;
-const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{lockId:this.detach(),first:this.#proxy,...times})}detach(){
-this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.
-min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.
-renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.
-calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){
-if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.
-min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{proxies2.markFailed(proxy);this.#cancelTimer.
-renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;if(renewed){
-const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));
-this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable(
-"the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,
-sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
-proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?
-new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.
-end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){
-this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)
-return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.name,lockId:this.detach(),first:this.#proxy,
+...times})}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;
+const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call(
+"Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrad\\
+e",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-
+this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;
+if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{
+proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){
+const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);
+this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){
+throw new import_error_classes.Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=
+Math.min(this.#expiry,leaseExpiry(clock2,sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer stor\\
+e it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.
+onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=
+true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,
+()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximu\\
+m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
-now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=256;var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;
-var clock=new Clock(import_node_worker_threads.workerData.clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(
-servers.map(address=>new RedlockProxy(address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler(
-{clock,timers,proxies,semaphores});var batcher=new CallBatcher({clock,semaphores,cleanup});var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};
-var pending2={};var held={};var deadlinePage;var outbox=[];var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(
-credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(
-()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();
-const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2[id]={cancellation,result};let grant;try{grant=
-await result}finally{delete pending2[id]}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&
-post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,
-token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(
-failed)??Promise.resolve(false);function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={
-lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(
+now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
+var clock=new Clock(import_node_worker_threads.workerData.clock);var semaphores={calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new Semaphore(
+1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);
+var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher({clock,semaphores,cleanup},batching);var context={clock,timers,
+proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];var hasLoadedCredentials=false;function requireCredentials(){
+if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.
+push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){
+deadlinePage=page;requireCredentials();const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2[id]={cancellation,
+result};let grant;try{grant=await result}finally{delete pending2[id]}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),
+onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});
+held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(
+id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}
+var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(
 context,spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
 "no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.
 now()>=validUntil);releaseLease(lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),

@@ -44,6 +44,7 @@ export class AcquireRequest {
   #spec;
   #cancellation;
   #waitDeadline;
+  #lane;
   #requestId = newRequestId();
   #attempt = 0;
   /** @type {number | undefined} */
@@ -75,6 +76,7 @@ export class AcquireRequest {
     this.#spec = spec;
     this.#cancellation = cancellation;
     this.#waitDeadline = context.clock.now() + spec.wait;
+    this.#lane = context.batcher.lanes.find(spec.name);
   }
 
   /** Resolves to the grant. After a failure, withdraws the attempts whose result is unknown. */
@@ -93,7 +95,7 @@ export class AcquireRequest {
     /** @type {RedlockProxy | undefined} */
     let first;
     for (;;) {
-      const semaphore = this.#waitDeadline > clock.now() ? semaphores.waits : semaphores.calls;
+      const semaphore = this.#waitDeadline > clock.now() ? semaphores.waits : this.#lane.permits;
       const options = { semaphore, first, until: this.#waitDeadline + RETRY_TIMEOUT, cancellation: this.#cancellation };
       const result = await proxies.retry((proxy) => this.#tryAcquire(proxy), options);
       if ("lockId" in result) return result;
@@ -144,7 +146,7 @@ export class AcquireRequest {
       };
       try {
         if (isAbandon || this.#spec.wait > 0) return await proxy.call("Acquire", message, options);
-        return await this.#context.batcher.call(proxy, "Acquire", message, options);
+        return await this.#context.batcher.call(proxy, "Acquire", message, options, this.#lane);
       } catch (error) {
         this.#adaptOrThrow(/** @type {Error} */ (error), message);
       }
@@ -234,7 +236,7 @@ export class AcquireRequest {
   #releaseUnwanted(proxy, { granted }) {
     if (!granted?.lockId) return;
     const { cleanup, clock } = this.#context;
-    cleanup.add(release(this.#context, { lockId: granted.lockId, first: proxy, expiry: clock.now() + this.#spec.firstTtl }));
+    cleanup.add(release(this.#context, { name: this.#spec.name, lockId: granted.lockId, first: proxy, expiry: clock.now() + this.#spec.firstTtl }));
   }
 }
 

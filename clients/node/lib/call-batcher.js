@@ -1,22 +1,25 @@
 // Combines the acquires and releases of one event loop iteration into `CallBatch` requests. A batch
 // never waits for more calls or for an earlier batch.
 //
-// Each call arrives with a permit of the `calls` semaphore, which limits connections. A batch needs
+// Each call arrives with a permit of its lane's semaphore, which limits connections. A batch needs
 // only one connection, so the calls that join it lend their permits to later calls.
 
 import { Batch, BatchRejections } from "./batch.js";
 import { Invalid } from "./errors.js";
-import { decodeBatchResponse } from "./response.js";
+import { Lanes } from "./lanes.js";
+import { decodeBatchResponse, failureDetails } from "./response.js";
 
+/** @import { Lane } from "./lanes.js" */
 /** @import { CallOptions, Decode, RedlockProxy, Reply } from "./proxy.js" */
 /** @import { Context, Message } from "./types.js" */
 
-/** The limit on lent permits, which keeps a backlog from overloading the proxy. */
+/** The limit on a lane's lent permits, which keeps a backlog from overloading the proxy. */
 const MAX_LENT_PERMITS = 1_024;
 
 /**
  * @typedef {object} BatchedCall
  * @property {"Acquire" | "Release"} method
+ * @property {Lane} lane
  * @property {Message} message
  * @property {CallOptions} options
  * @property {string} json the call as an element of `CallBatchRequest.calls`
@@ -31,34 +34,29 @@ const MAX_LENT_PERMITS = 1_024;
 const isPending = (call) => call.isPending;
 
 export class CallBatcher {
-  #permits;
   #cleanup;
   #rejections;
-  #lentPermits = 0;
-  /**
-   * The unsent batch of each proxy that further calls join.
-   * @type {Map<RedlockProxy, Batch<BatchedCall>>}
-   */
-  #open = new Map();
+  #isEnabled;
 
   /** @param {Pick<Context, "clock" | "semaphores" | "cleanup">} context */
-  constructor({ clock, semaphores, cleanup }) {
-    this.#permits = semaphores.calls;
+  constructor({ clock, semaphores, cleanup }, isEnabled = true) {
+    this.lanes = new Lanes(semaphores.calls);
+    this.#isEnabled = isEnabled;
     this.#cleanup = cleanup;
     this.#rejections = new BatchRejections(clock);
   }
 
   /**
    * Makes a call that does not wait for a lock, with the same outcomes as `RedlockProxy.call`.
-   * @type {(proxy: RedlockProxy, method: BatchedCall["method"], message: Message, options?: CallOptions) => Promise<Reply>}
+   * @type {(proxy: RedlockProxy, method: BatchedCall["method"], message: Message, options?: CallOptions, lane?: Lane) => Promise<Reply>}
    */
-  call(proxy, method, message, options = {}) {
-    if (this.#rejections.has(proxy)) return proxy.call(method, message, options);
+  call(proxy, method, message, options = {}, lane = this.lanes.find("")) {
+    if (!this.#isEnabled || this.#rejections.has(proxy)) return proxy.call(method, message, options);
     return new Promise((resolve, reject) => {
       const { cancellation } = options;
       cancellation?.throwIfCancelled();
       const json = `{"${method === "Acquire" ? "acquire" : "release"}":${JSON.stringify(message)}}`;
-      const call = { method, message, options, json, isPending: true, isSent: false, hasLentPermit: false, resolve, reject };
+      const call = { lane, method, message, options, json, isPending: true, isSent: false, hasLentPermit: false, resolve, reject };
       if (cancellation) cancellation.onCancel = (error) => this.#interrupt(call, error);
       this.#enqueue(proxy, call);
     });
@@ -66,22 +64,24 @@ export class CallBatcher {
 
   /** @type {(proxy: RedlockProxy, call: BatchedCall) => void} */
   #enqueue(proxy, call) {
+    const { lane } = call;
     const bytes = Buffer.byteLength(call.json);
-    if (!this.#open.get(proxy)?.tryAdd(call, bytes)) {
+    if (!lane.open.get(proxy)?.tryAdd(call, bytes)) {
       const batch = new Batch(call, bytes);
-      this.#open.set(proxy, batch);
+      lane.open.set(proxy, batch);
       // An exiting process waits for this task, so that it does not drop the releases.
       this.#cleanup.add(new Promise((resolve) => setImmediate(() => resolve(this.#flush(proxy, batch)))));
-    } else if (this.#lentPermits < MAX_LENT_PERMITS) {
+    } else if (lane.lentPermits < MAX_LENT_PERMITS) {
       call.hasLentPermit = true;
-      this.#lentPermits++;
-      this.#permits.addPermit();
+      lane.lentPermits++;
+      lane.permits.addPermit();
     }
   }
 
   /** @type {(proxy: RedlockProxy, batch: Batch<BatchedCall>) => Promise<void> | undefined} */
   #flush(proxy, batch) {
-    if (this.#open.get(proxy) === batch) this.#open.delete(proxy);
+    const { open } = batch.items[0].lane;
+    if (open.get(proxy) === batch) open.delete(proxy);
     const calls = batch.items.filter(isPending);
     if (calls.length > 1) return this.#sendBatch(proxy, calls);
     if (calls.length === 1) this.#sendSingle(proxy, calls[0]);
@@ -118,7 +118,8 @@ export class CallBatcher {
       deliver(await proxy.callBatch(encode, decode, (reply) => (late = reply).catch(() => {})));
     } catch (caught) {
       const error = /** @type {Error} */ (caught);
-      // One malformed call makes a proxy reject the whole body, although it supports the method.
+      for (const prefix of failureDetails(error).mixedPrefixes?.split("\n") ?? []) this.lanes.add(prefix);
+      // A proxy that supports the method still rejects a body with a malformed call or mixed groups.
       if (error instanceof Invalid || this.#rejections.record(proxy, error)) {
         await Promise.all(calls.map((call) => (call.isPending ? this.#resend(proxy, call) : this.#settle(call, error))));
       } else if (late) {
@@ -140,7 +141,7 @@ export class CallBatcher {
       await proxy.pace();
       await this.#sendSingle(proxy, call);
     };
-    return call.hasLentPermit ? this.#permits.run(send) : send();
+    return call.hasLentPermit ? call.lane.permits.run(send) : send();
   }
 
   /**
@@ -157,8 +158,8 @@ export class CallBatcher {
   #settle(call, outcome) {
     if (call.isPending && call.options.cancellation) call.options.cancellation.onCancel = undefined;
     if (call.isPending && call.hasLentPermit) {
-      this.#lentPermits--;
-      this.#permits.removePermit();
+      call.lane.lentPermits--;
+      call.lane.permits.removePermit();
     }
     call.isPending = false;
     if (outcome instanceof Error) call.reject(outcome);

@@ -60,12 +60,13 @@ export class HttpPool {
    * @param {string | (() => string)} body a function is called once the connection is established
    * @param {OnOutcome} onOutcome
    * @param {number} [proxyTimeout] the timeout that the proxy applies, in milliseconds
+   * @param {string} [headers] further header lines, each with its line ending
    * @returns {Exchange}
    */
-  post(path, token, body, onOutcome, proxyTimeout) {
+  post(path, token, body, onOutcome, proxyTimeout, headers = "") {
     const authorization = token === undefined ? "" : `authorization: Bearer ${checkPrintable("bearer token", token)}\r\n`;
     const timeout = proxyTimeout === undefined ? "" : `connect-timeout-ms: ${proxyTimeout}\r\n`;
-    const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}${timeout}`;
+    const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}${timeout}${headers}`;
     return this.#takeConnection().send(() => {
       const text = typeof body === "string" ? body : body();
       return `${head}content-length: ${Buffer.byteLength(text)}\r\n\r\n${text}`;

@@ -47,6 +47,8 @@ const GATEWAY_ERRORS = [502, 503, 504];
 const HEALTH_PATH = "/grpc.health.v1.Health/Check";
 const RENEW_BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
 const CALL_BATCH_PATH = "/redlock.v1.CallBatchService/CallBatch";
+/** Makes the proxy reject a batch that spans node groups, instead of waiting for the slowest. */
+const SINGLE_GROUP_HEADER = "redlock-single-group: 1\r\n";
 const LOCK_SERVICE_PATHS = {
   Acquire: "/redlock.v1.LockService/Acquire",
   Check: "/redlock.v1.LockService/Check",
@@ -131,7 +133,7 @@ export class RedlockProxy {
           if (wasPending && exchange.isSent && !failureDetails(error).isResponse) onUnanswered?.(Promise.reject(error));
           reject(error);
         }
-      }, proxyTimeout);
+      }, proxyTimeout, path === CALL_BATCH_PATH ? SINGLE_GROUP_HEADER : "");
       const stopWaiting = () => {
         if (!isPending) return;
         isPending = false;

@@ -12,9 +12,10 @@ import { failureDetails, formatDuration } from "./response.js";
  * unavailable until `minHoldUntil`.
  *
  * @param {Context} context
- * @param {{ lockId: string, expiry: number, first?: RedlockProxy, periodEnd?: number, minHoldUntil?: number }} lease
+ * @param {{ name: string, lockId: string, expiry: number, first?: RedlockProxy, periodEnd?: number, minHoldUntil?: number }} lease
  */
-export function release({ proxies, clock, semaphores, batcher }, { lockId, expiry, first, periodEnd = 0, minHoldUntil = 0 }) {
+export function release({ proxies, clock, batcher }, { name, lockId, expiry, first, periodEnd = 0, minHoldUntil = 0 }) {
+  const lane = batcher.lanes.find(name);
   const wasHeld = clock.now() < expiry;
   // An attempt whose response was lost may have succeeded, in which case the retry finds no lease.
   let mayHaveReleased = false;
@@ -27,7 +28,7 @@ export function release({ proxies, clock, semaphores, batcher }, { lockId, expir
     };
     try {
       const message = keep > 0 ? { lockId, keepFor: formatDuration(keep) } : { lockId };
-      const { response } = await batcher.call(proxy, "Release", message, { onUnanswered });
+      const { response } = await batcher.call(proxy, "Release", message, { onUnanswered }, lane);
       wasSent = true;
       if (response.outcome === "RELEASE_OUTCOME_RELEASED") return true;
       // The lease may also have expired during the release, after the work had finished.
@@ -39,5 +40,5 @@ export function release({ proxies, clock, semaphores, batcher }, { lockId, expir
       throw error;
     }
   };
-  return proxies.retry(attempt, { semaphore: semaphores.calls, first, until: Math.max(expiry, periodEnd) });
+  return proxies.retry(attempt, { semaphore: lane.permits, first, until: Math.max(expiry, periodEnd) });
 }

@@ -93,7 +93,7 @@ export class LeaseRenewer {
   release(failed) {
     const minHoldUntil = failed ? 0 : this.#minHoldEnd;
     const times = { expiry: this.#expiry, periodEnd: this.#minHoldEnd, minHoldUntil };
-    return release(this.#context, { lockId: this.detach(), first: this.#proxy, ...times });
+    return release(this.#context, { name: this.#grant.name, lockId: this.detach(), first: this.#proxy, ...times });
   }
 
   /** Stops all timers without releasing the lease, and returns its lock ID. */

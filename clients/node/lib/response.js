@@ -12,6 +12,7 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
  * @property {boolean} [isRateLimited] whether a capacity limit kept the call from running
  * @property {boolean} [isStaleConnection] whether the peer had closed a reused connection
  * @property {boolean} [isMethodRejected] whether the proxy, or a gateway, does not accept the method
+ * @property {string} [mixedPrefixes] the routing prefixes, one per line, of a batch that spans node groups
  * @property {string} [field] the request field that the proxy rejected
  * @property {number} [retryAfter] the suggested retry delay, in milliseconds
  */
@@ -96,6 +97,8 @@ export function decodeResponse({ status, contentType, text }, requests, token) {
   /** @type {Message[]} */
   const details = Array.isArray(body.details) ? body.details : [];
   const detail = (/** @type {string} */ type) => details.find((detail) => detail?.type === `google.rpc.${type}`)?.debug;
+  const info = detail("ErrorInfo");
+  if (info?.reason === "MIXED_GROUPS") throw withFailureDetails(error, { isResponse: true, mixedPrefixes: String(info.metadata?.prefixes ?? "") });
   const delay = detail("RetryInfo")?.retryDelay;
   const field = detail("BadRequest")?.fieldViolations?.[0]?.field;
   throw withFailureDetails(error, { isResponse: true, isMethodRejected, isRateLimited, field, retryAfter: delay ? parseDuration(delay) : undefined });

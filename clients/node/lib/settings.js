@@ -20,7 +20,7 @@ const CREDENTIAL_VARIABLES = {
   tokenFile: "REDLOCKD_TOKEN_FILE",
   serverName: "REDLOCKD_SERVER_NAME",
 };
-const CLIENT_OPTIONS = ["servers", ...Object.keys(CREDENTIAL_VARIABLES), "owner", "onRenewalError"];
+const CLIENT_OPTIONS = ["servers", ...Object.keys(CREDENTIAL_VARIABLES), "owner", "onRenewalError", "batching"];
 
 function user() {
   try {
@@ -54,16 +54,17 @@ function serversFromVariable(list) {
  */
 export function clientSettings(options, env) {
   checkKeys(options, CLIENT_OPTIONS, EXAMPLE);
-  const { servers = serversFromVariable(env.REDLOCKD_SERVER), owner, onRenewalError } = options;
+  const { servers = serversFromVariable(env.REDLOCKD_SERVER), owner, onRenewalError, batching } = options;
   if (!Array.isArray(servers) || servers.length === 0 || servers.some((server) => typeof server !== "string")) {
     throw new Invalid(`servers must be an array of one or more addresses, as in ${EXAMPLE}`);
   }
   if (onRenewalError !== undefined && typeof onRenewalError !== "function") throw new Invalid("onRenewalError must be a function");
+  if (batching !== undefined && typeof batching !== "boolean") throw new Invalid("batching must be true or false");
   /** @type {Credentials} */
   const credentials = {};
   for (const key of /** @type {(keyof Credentials)[]} */ (Object.keys(CREDENTIAL_VARIABLES))) {
     credentials[key] = options[key] ?? (options.servers ? undefined : env[CREDENTIAL_VARIABLES[key]]);
   }
   if (!credentials.certFile !== !credentials.keyFile) throw new Invalid("a client certificate requires both certFile and keyFile");
-  return { servers: servers.map(address), credentials, owner: owner ?? defaultOwner(), onRenewalError };
+  return { servers: servers.map(address), credentials, owner: owner ?? defaultOwner(), onRenewalError, batching };
 }

@@ -56,7 +56,7 @@ export class WorkerHandle {
   #leases = new Map();
 
   /**
-   * @param {{ servers: string[], credentials: Credentials }} settings
+   * @param {{ servers: string[], credentials: Credentials, batching?: boolean }} settings
    * @param {ClientOptions["onRenewalError"]} onRenewalError
    */
   constructor(settings, onRenewalError) {

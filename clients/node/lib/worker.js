@@ -14,6 +14,7 @@ import { Clock } from "./clock.js";
 import { checkCredentials } from "./credentials.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
+import { MAX_CALL_CONNECTIONS } from "./lanes.js";
 import { unpackSpec } from "./options.js";
 import { RedlockProxy } from "./proxy.js";
 import { RenewalScheduler } from "./renewal-scheduler.js";
@@ -26,16 +27,16 @@ import { Timers } from "./timers.js";
 const MAX_MESSAGES_PER_EVENT = 256;
 
 const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPort);
-/** @type {{ servers: string[], credentials: Credentials, reportsRenewalErrors: boolean }} */
-const { servers, credentials, reportsRenewalErrors } = workerData;
+/** @type {{ servers: string[], credentials: Credentials, batching?: boolean, reportsRenewalErrors: boolean }} */
+const { servers, credentials, batching, reportsRenewalErrors } = workerData;
 const clock = new Clock(workerData.clock);
 /** Limits on concurrent requests, each of which uses a connection. Renewals have their own limit. */
-const semaphores = { calls: new Semaphore(64), renewals: new Semaphore(64), waits: new Semaphore(1_000) };
+const semaphores = { calls: new Semaphore(MAX_CALL_CONNECTIONS), renewals: new Semaphore(64), waits: new Semaphore(1_000) };
 const proxies = new ProxyPool(servers.map((address) => new RedlockProxy(address, credentials, clock)), clock);
 const cleanup = new CleanupTasks();
 const timers = new Timers(clock);
 const scheduler = new RenewalScheduler({ clock, timers, proxies, semaphores });
-const batcher = new CallBatcher({ clock, semaphores, cleanup });
+const batcher = new CallBatcher({ clock, semaphores, cleanup }, batching);
 /** @type {Context} */
 const context = { clock, timers, proxies, semaphores, cleanup, batcher, scheduler };
 

@@ -263,3 +263,22 @@ test("a malformed call fails alone and does not stop batches", async () => {
   await lock("cd");
   assert.equal(batches()[1], "c,d");
 });
+
+const mixedGroups = (prefixes) => () =>
+  refused(400, "failed_precondition", "mixed", [{ type: "google.rpc.ErrorInfo", debug: { reason: "MIXED_GROUPS", metadata: { prefixes } } }]);
+
+test("calls are batched by their routing prefix once a proxy has reported it", async () => {
+  await start({ CallBatch: onceThen(mixedGroups("//eu/\neu/\neu/x"), (batch) => runCallBatch(batch, (method, message) => (method === "Acquire" ? grant(message) : NOT_HELD))) });
+  await lock(["a", "eu/1"]);
+  await release(await lock(["b", "eu", "eu/2", "eu/3", "eu/x", "//eu"]));
+  assert.deepEqual(singles().sort(), ["//eu", "a", "eu/1", "eu/x"]);
+  assert.deepEqual(batches(), ["a,eu/1", "b,eu", "eu/2,eu/3", "rl1_b,rl1_eu", "rl1_eu/2,rl1_eu/3"]);
+});
+
+test("the backlog of one routing prefix does not delay another", async () => {
+  await start({ CallBatch: onceThen(mixedGroups("eu/"), after(1_000, grantBatch)) });
+  await lock(["a", "eu/a"]);
+  const backlog = begin(numbered(1_200).map((number) => `eu/${number}`));
+  assert.deepEqual([outcomes(await lock("b")), sim.now], [["b"], 0]);
+  await sim.run(backlog);
+});
