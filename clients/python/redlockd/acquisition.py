@@ -133,6 +133,7 @@ class Acquisition:
 
     async def _send(self, proxy: Proxy, fields: Message, wait: float) -> tuple[float, Message]:
         """Sends an attempt, and repeats it in another form if the proxy rejects this one."""
+        is_poll = self._request.wait > 0 and not wait
         while True:
             self._attempt, self._proxy = self._attempt + 1, proxy
             self._response_deadline = clock.now() + wait + CALL_TIMEOUT
@@ -141,7 +142,7 @@ class Acquisition:
                 message.pop(field, None)
             try:
                 return await proxy.call(
-                    ACQUIRE, message, wait + CALL_TIMEOUT, self._on_unknown_result, self._has_healthy_proxy
+                    ACQUIRE, message, wait + CALL_TIMEOUT, self._on_unknown_result, self._has_healthy_proxy, is_poll
                 )
             except Invalid as error:
                 if error._field in _OPTIONAL_FIELDS and error._field in message:

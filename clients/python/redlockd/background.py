@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import itertools
+import math
 import os
 import selectors
 import socket
@@ -247,10 +248,12 @@ class Permits:
     def __init__(self, scheduler: Scheduler, count: int) -> None:
         self._scheduler = scheduler
         self._free = count
+        #: The time at which a call with a permit last succeeded.
+        self.last_success = -math.inf
         self._queue: dict[Task[Any], None] = {}
 
-    async def acquire(self, deadline: float) -> bool:
-        """Takes a permit. Returns false if none became free before `deadline`."""
+    async def acquire(self, deadline: Callable[[], float]) -> bool:
+        """Takes a permit. Returns false if none became free before `deadline()`, which may advance."""
         if self._free:
             self._free -= 1
             return True
@@ -258,8 +261,8 @@ class Permits:
         assert task is not None, "permits are only for background tasks"
         self._queue[task] = None
         try:
-            while task in self._queue and clock.now() < deadline:
-                await Wait(deadline)
+            while task in self._queue and clock.now() < deadline():
+                await Wait(deadline())
             return task not in self._queue
         except BaseException:
             if task not in self._queue:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 from collections import deque
 from typing import Callable
 
@@ -17,6 +18,9 @@ from .interrupts import is_interrupt, reraise_interrupt
 from .messages import RELEASE, RENEW, RENEW_BATCH, SERVICE, Message, decode, encode, parse_batch_failure, parse_error
 from .response import MalformedResponse, Response
 
+if sys.platform != "win32":
+    import resource
+
 #: Timeout in seconds for a call that does not wait for a lock. Also the interval between health
 #: checks while a call waits.
 CALL_TIMEOUT = 2.0
@@ -25,10 +29,16 @@ CALL_TIMEOUT = 2.0
 #: poll.
 MAX_WAITERS = 256
 
-# Maximum number of background calls of one kind that are in flight without waiting for a lock.
-_MAX_CONCURRENT_CALLS = 32
+# Bounds of the limit on background acquires that are in flight without waiting for a lock. Releases
+# have a limit of the same size.
+_MIN_CALL_LIMIT, _MAX_CALL_LIMIT = 32, 128
 
-_MAX_IDLE_CONNECTIONS = MAX_WAITERS + 3 * _MAX_CONCURRENT_CALLS
+_MAX_CONCURRENT_RENEWALS = 32
+
+# Requests poll only while `MAX_WAITERS` connections are in use, so they get few further ones.
+_MAX_CONCURRENT_POLLS = 32
+
+_MAX_IDLE_CONNECTIONS = MAX_WAITERS + 2 * _MAX_CALL_LIMIT + _MAX_CONCURRENT_RENEWALS
 
 # Seconds for which an idle connection is kept. Some load balancers drop older ones silently.
 _IDLE_TIMEOUT = 30.0
@@ -79,9 +89,10 @@ class Proxy:
         self._scheduler = scheduler
         self._dialer = Dialer(address)
         # Separate limits, so that no backlog delays a renewal, and acquires do not delay releases.
-        self._request_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
-        self._release_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
-        self._renewal_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
+        self._request_permits = Permits(scheduler, _call_limit())
+        self._release_permits = Permits(scheduler, _call_limit())
+        self._renewal_permits = Permits(scheduler, _MAX_CONCURRENT_RENEWALS)
+        self._poll_permits = Permits(scheduler, _MAX_CONCURRENT_POLLS)
         self._connections: set[Connection] = set()
         self._idle: deque[Connection] = deque()
         self._is_closed = False
@@ -121,20 +132,21 @@ class Proxy:
         timeout: float,
         on_unknown_result: OnUnknownResult | None = None,
         has_alternative: Callable[[], bool] = bool,
+        is_poll: bool = False,
     ) -> tuple[float, Message]:
         """Calls a method. Returns the time just before the request was sent, and the response.
 
         The call ends after `timeout` seconds, on cancellation, or when a health check gets no
         response. It also ends if the proxy is not serving and `has_alternative` returns true.
-        `on_unknown_result` must pass the connection that it receives to `receive_late`.
+        `on_unknown_result` must pass the connection that it receives to `receive_late`. `is_poll`
+        marks an acquire whose caller waits without a place in the proxy's wait queue.
         """
         deadline = clock.now() + timeout
         token = self._credentials.token()
         permits = None
         if self._scheduler.is_current_thread and "wait" not in message and method != _HEALTH:
-            permits = self._permits_for(method, message)
-            if not await permits.acquire(deadline):
-                raise Unavailable(f"{self}: the request timed out behind other requests of this client")
+            permits = self._poll_permits if is_poll else self._permits_for(method, message)
+            deadline = await self._take_permit(permits, timeout)
         connection = response = None
         try:
             connection = self._take_idle() or await self._connect(min(deadline, clock.now() + CALL_TIMEOUT))
@@ -170,7 +182,24 @@ class Proxy:
             raise _with_doubt(parse_error(result, message, token), response.status != _TOO_MANY_REQUESTS)
         if method != _HEALTH:
             self._last_success, self._last_failure = self._last_response, -math.inf
+        if permits is not None:
+            permits.last_success = self._last_response
         return sent, result
+
+    async def _take_permit(self, permits: Permits, timeout: float) -> float:
+        """Waits for a permit, and returns the deadline of the call.
+
+        Each call that succeeds meanwhile restarts the timeout, so a backlog times out only at a
+        proxy that has stopped serving it. A renewal keeps its deadline, because its lease runs out.
+        """
+        started = clock.now()
+
+        def deadline() -> float:
+            return (started if permits is self._renewal_permits else max(started, permits.last_success)) + timeout
+
+        if not await permits.acquire(deadline):
+            raise Unavailable(f"{self}: the request timed out behind other requests of this client")
+        return deadline()
 
     def _permits_for(self, method: str, message: Message) -> Permits:
         if method in (RENEW, RENEW_BATCH) and "downgrade" not in message:
@@ -270,6 +299,16 @@ class Proxy:
         """Closes a forked child's copies of the sockets, so that they end with the parent."""
         for connection in list(self._connections):
             connection.close()
+
+
+def _call_limit() -> int:
+    """Returns the limit on concurrent calls of one kind, which leaves file descriptors to the program."""
+    if sys.platform == "win32":
+        return _MIN_CALL_LIMIT
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if descriptors == resource.RLIM_INFINITY:
+        return _MAX_CALL_LIMIT
+    return max(_MIN_CALL_LIMIT, min(descriptors // 8, _MAX_CALL_LIMIT))
 
 
 def _with_doubt(error: BaseException, is_in_doubt: bool) -> BaseException:

@@ -169,6 +169,7 @@ class Backlog(MockTestCase):
         self.is_blocking, self.renewed = False, threading.Event()
         for module in (proxy, redlockd.manager, redlockd.acquisition):
             self.enter(patch.object(module, "CALL_TIMEOUT", 120))
+        self.enter(patch.object(proxy, "_call_limit", lambda: 32))
         self.server = self.start(handler)
         self.locks = self.client(self.server)
         self.addCleanup(self.renewed.set)
