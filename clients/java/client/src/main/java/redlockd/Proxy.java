@@ -26,6 +26,7 @@ import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.AcquireResponse;
+import redlock.v1.Lock.ReleaseRequest;
 import redlock.v1.Lock.RenewBatchRequest;
 import redlock.v1.Lock.RenewFailed;
 import redlock.v1.Lock.RenewRequest;
@@ -78,6 +79,8 @@ final class Proxy {
   /** A separate connection for renewals, so that they never queue behind other calls. */
   private final Transport renewals;
 
+  private final CallQueue acquires = new CallQueue();
+  private final CallQueue releases = new CallQueue();
   private final Set<CompletableFuture<?>> waiters = new HashSet<>();
   private Future<?> nextHealthCheck;
   private volatile long noBatchUntil;
@@ -105,7 +108,17 @@ final class Proxy {
    */
   <Q extends Message, R> CompletableFuture<Reply<R>> call(
       MethodDescriptor<Q, R> method, Q request) {
-    return send(isRenewal(request) ? renewals : calls, method, request, CALL_TIMEOUT);
+    CompletableFuture<Reply<R>> reply = new CompletableFuture<>();
+    Transport transport = isRenewal(request) ? renewals : calls;
+    Runnable sending = () -> send(transport, method, request, CALL_TIMEOUT, reply);
+    if (request instanceof AcquireRequest) {
+      acquires.add(reply, sending);
+    } else if (request instanceof ReleaseRequest) {
+      releases.add(reply, sending);
+    } else {
+      sending.run();
+    }
+    return reply;
   }
 
   private static boolean isRenewal(Message request) {
@@ -118,8 +131,8 @@ final class Proxy {
     if (wait == 0) {
       return call(LockServiceGrpc.getAcquireMethod(), request);
     }
-    CompletableFuture<Reply<AcquireResponse>> reply =
-        send(waits, LockServiceGrpc.getAcquireMethod(), request, wait + CALL_TIMEOUT);
+    CompletableFuture<Reply<AcquireResponse>> reply = new CompletableFuture<>();
+    send(waits, LockServiceGrpc.getAcquireMethod(), request, wait + CALL_TIMEOUT, reply);
     if (waiters.isEmpty()) {
       nextHealthCheck = loop.schedule(CALL_TIMEOUT, this::checkHealth);
     }
@@ -146,9 +159,12 @@ final class Proxy {
             });
   }
 
-  private <Q extends Message, R> CompletableFuture<Reply<R>> send(
-      Transport transport, MethodDescriptor<Q, R> method, Q request, long timeout) {
-    CompletableFuture<Reply<R>> reply = new CompletableFuture<>();
+  private <Q extends Message, R> void send(
+      Transport transport,
+      MethodDescriptor<Q, R> method,
+      Q request,
+      long timeout,
+      CompletableFuture<Reply<R>> reply) {
     Executor completer = isRenewal(request) ? task -> loop.schedule(0, task) : loop;
     long sentAt = LeaseClock.now();
     try {
@@ -169,7 +185,6 @@ final class Proxy {
     } catch (RuntimeException e) {
       loop.execute(() -> reply.completeExceptionally(convert(e, transport, request)));
     }
-    return reply;
   }
 
   /** Returns whether the method or the request's size was refused, so that a retry is futile. */

@@ -6,14 +6,51 @@ import static redlockd.Await.LONG;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
+import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.AcquireResponse;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.LockServiceGrpc;
 
-/** Renewals bypass other calls, on the event loop and on the network. */
+/** A backlog of calls waits in the client, and renewals bypass it. */
 class BacklogTest {
+  @Test
+  void backlogIsSentInTurnUntilTheProxyStopsResponding() throws Exception {
+    int limit = CallQueue.MAX_IN_FLIGHT;
+    EventLoop loop = new EventLoop();
+    ScriptedProxy server = new ScriptedProxy(new InMemoryProxy(InMemoryLimits.DEFAULT_MAX_TTL));
+    List<CompletableFuture<Object>> responses = new CopyOnWriteArrayList<>();
+    server.respond = request -> AcquireResponse.getDefaultInstance();
+    server.rewrite =
+        (request, response) -> {
+          responses.add(new CompletableFuture<>());
+          return responses.get(responses.size() - 1);
+        };
+    Proxy proxy = new Proxy("memory", loop, () -> server);
+    List<CompletableFuture<?>> replies = new CopyOnWriteArrayList<>();
+    for (int i = 0; i < limit + 4; i++) {
+      AcquireRequest request = AcquireRequest.newBuilder().setAttempt(i).build();
+      loop.execute(() -> replies.add(proxy.acquire(request)));
+    }
+    loop.execute(() -> replies.get(limit).cancel(false));
+    Await.until("the backlog", () -> replies.size() == limit + 4);
+    assertThat(responses).hasSize(limit);
+
+    responses.get(0).complete(AcquireResponse.getDefaultInstance());
+    responses.get(1).completeExceptionally(ScriptedProxy.brokenConnection());
+    Await.until("two more calls", () -> responses.size() == limit + 2);
+    assertThat(server.requests(AcquireRequest.class)).noneMatch(one -> one.getAttempt() == limit);
+
+    // No call has succeeded since this one was sent.
+    responses.get(limit).completeExceptionally(ScriptedProxy.brokenConnection());
+    Throwable unsent = Await.result(replies.get(limit + 3).handle((reply, error) -> error));
+    assertThat(((UnavailableException) unsent).hadNoEffect).isTrue();
+    assertThat(responses).hasSize(limit + 2);
+  }
+
   @Test
   void renewalCompletesBeforeTheBacklogIsWorkedOff() throws Exception {
     EventLoop loop = new EventLoop();
