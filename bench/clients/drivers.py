@@ -28,6 +28,8 @@ MAX_IN_FLIGHT = 200
 def build_driver(language: str, is_baseline: bool) -> list[str]:
     """Builds a language's current or baseline driver, and returns the command that starts it."""
     if language == "rust":
+        if "RUST_HOLDER" not in os.environ:
+            raise BenchmarkError("RUST_HOLDER is not set; set it to `redlockd-bench holder`")
         return shlex.split(os.environ["RUST_HOLDER"])
     if language == "java":
         options = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]

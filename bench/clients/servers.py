@@ -48,11 +48,15 @@ class Servers(NamedTuple):
                 return keys
 
 
+def clean_environment() -> dict[str, str]:
+    """Returns the environment without the caller's redlockd settings."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("REDLOCK")}
+
+
 @contextlib.contextmanager
 def running(command: list[str], stdin: int | None = None, stdout: int | None = None) -> Iterator[subprocess.Popen[str]]:
     """Runs a process until the block ends. The caller's redlockd settings do not apply to it."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("REDLOCK")}
-    with subprocess.Popen(command, stdin=stdin, stdout=stdout, env=environment, text=True) as process:
+    with subprocess.Popen(command, stdin=stdin, stdout=stdout, env=clean_environment(), text=True) as process:
         try:
             yield process
         finally:
@@ -68,12 +72,12 @@ def find_proxy() -> str:
 
 
 @contextlib.contextmanager
-def start_servers(binary: str) -> Iterator[Servers]:
+def start_servers(binary: str, *options: str) -> Iterator[Servers]:
     """Runs the lock nodes, the token counter and the given proxy binary on free loopback ports."""
     with contextlib.ExitStack() as stack:
-        ports_by_pid = dict(stack.enter_context(_start_redis()) for _ in range(NODE_COUNT + 1))
+        ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(NODE_COUNT + 1))
         counter, *nodes = ports_by_pid.values()
-        command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]
+        command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", *options]
         command += ["--nodes-urls", ",".join(f"redis://127.0.0.1:{port}" for port in nodes)]
         command += ["--fencing-url", f"redis://127.0.0.1:{counter}", "--nodes-bootstrap", "now", "--log-level", "error"]
         proxy = stack.enter_context(running(command, stdout=subprocess.PIPE))
@@ -98,7 +102,7 @@ def _wait_until_ready(address: str) -> None:
 
 
 @contextlib.contextmanager
-def _start_redis() -> Iterator[tuple[int, int]]:
+def start_redis() -> Iterator[tuple[int, int]]:
     """Runs a Redis server. Yields its process ID and port."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]

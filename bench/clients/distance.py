@@ -1,0 +1,208 @@
+"""The distance rows: many workers with a distant proxy, and a local lock beside a distant group."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import random
+import statistics
+import tempfile
+import time
+from collections.abc import AsyncIterator
+
+from drivers import DRIVER_TIMEOUT, build_driver
+from relay import start_relay
+from results import Result
+from servers import BenchmarkError, clean_environment, find_proxy, start_redis, start_servers
+
+# All times are in seconds.
+ROUND_TRIP, JOB_TIME, TTL = 0.2, 1.0, 10
+WARM_UP, WINDOW, WINDOWS = 6.0, 5.0, 3
+DEFAULT_WORKERS = 800
+# Leases that must stay valid throughout a run, which outlasts their TTL.
+HELD_LEASES = 20
+LATENCY_PAIRS = 25
+# The calls of one moment. The Go client sends the first ones singly, so two would form no batch.
+LOCAL_BURST, MIXED_BURST = ["bench/"] * 8, ["bench/", "bench/", "global/", "bench/", "bench/"] * 2
+
+# The Java driver starts a thread per command, so a row would measure that instead of the client.
+TITLES = {"go": "Go", "python": "Python asyncio", "node": "Node.js", "rust": "Rust"}
+DEFAULT_DISTANCE_ROWS = ["distant-go", "distant-python", "groups-node", "groups-go"]
+DISTANCE_ROWS = [*DEFAULT_DISTANCE_ROWS, "distant-node", "distant-rust"]
+
+
+class AsyncDriver:
+    """A conformance driver with any number of commands in flight."""
+
+    def __init__(self, commands: asyncio.StreamWriter) -> None:
+        #: The events that report a failed call or a lost lease.
+        self.failures: list[str] = []
+        self._commands = commands
+        self._unsent: list[bytes] = []
+        self._numbers = itertools.count(1)
+        self._pending: dict[int, asyncio.Future[str]] = {}
+
+    async def lock(self, prefix: str) -> int | None:
+        """Acquires a new name. Returns the number of its lease, or `None` after a failure."""
+        number = next(self._numbers)
+        event = await self._call(number, do="lock", name=f"{prefix}{number}", ttl=TTL * 1000, wait=0)
+        return number if event == "held" else None
+
+    async def release(self, number: int | None) -> bool:
+        """Releases the result of `lock`. Returns whether the lease was held until then."""
+        return number is not None and await self._call(number, do="release") == "released"
+
+    async def read_events(self, events: asyncio.StreamReader) -> None:
+        """Passes each event to its command, until the driver exits."""
+        async for line in events:
+            event = json.loads(line)
+            if event["is"] not in ("held", "released"):
+                self.failures.append(line.decode().strip())
+            if (result := self._pending.pop(event["id"], None)) and not result.done():
+                result.set_result(event["is"])
+
+    def _call(self, number: int, **command: object) -> asyncio.Future[str]:
+        loop = asyncio.get_running_loop()
+        # One write carries the commands of one moment, so that the client can batch them.
+        if not self._unsent:
+            loop.call_soon(self._flush)
+        self._unsent.append(json.dumps({**command, "id": number}).encode() + b"\n")
+        self._pending[number] = loop.create_future()
+        return self._pending[number]
+
+    def _flush(self) -> None:
+        self._commands.write(b"".join(self._unsent))
+        self._unsent.clear()
+
+
+@contextlib.asynccontextmanager
+async def _start_driver(command: list[str], proxy: str) -> AsyncIterator[AsyncDriver]:
+    pipe, environment = asyncio.subprocess.PIPE, {**clean_environment(), "REDLOCKD_SERVER": proxy}
+    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environment)
+    assert process.stdin and process.stdout
+    driver = AsyncDriver(process.stdin)
+    reading = asyncio.create_task(driver.read_events(process.stdout))
+    try:
+        yield driver
+    finally:
+        failures = list(driver.failures)
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await asyncio.gather(reading, process.wait(), return_exceptions=True)
+    if failures:
+        raise BenchmarkError(f"{len(failures)} calls failed or lost their lease, such as {failures[0]}")
+
+
+async def _count_jobs(command: list[str], proxy: str, workers: int) -> list[float]:
+    """Returns the jobs per second of each window."""
+    finished = 0
+
+    async def work() -> None:
+        nonlocal finished
+        await asyncio.sleep(random.uniform(0, JOB_TIME + 2 * ROUND_TRIP))
+        while True:
+            lease = await driver.lock("bench/")
+            await asyncio.sleep(JOB_TIME * random.uniform(0.9, 1.1))
+            if await driver.release(lease):
+                finished += 1
+
+    async with _start_driver(command, proxy) as driver:
+        held = await asyncio.gather(*(driver.lock("bench/") for _ in range(HELD_LEASES)))
+        tasks = [asyncio.create_task(work()) for _ in range(workers)]
+        await asyncio.sleep(WARM_UP)
+        rates = []
+        for _ in range(WINDOWS):
+            finished, started = 0, time.monotonic()
+            await asyncio.sleep(WINDOW)
+            rates.append(finished / (time.monotonic() - started))
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*map(driver.release, held))
+    return rates
+
+
+async def _time_local_locks(command: list[str], proxy: str) -> list[tuple[float, float]]:
+    """Returns pairs of the milliseconds for the slowest local lock: beside distant ones, and alone."""
+
+    async def cycle(prefix: str) -> float:
+        started = time.monotonic()
+        lease = await driver.lock(prefix)
+        elapsed = time.monotonic() - started
+        await driver.release(lease)
+        return elapsed * 1000
+
+    async def burst(prefixes: list[str]) -> float:
+        await asyncio.sleep(ROUND_TRIP)  # Each burst starts with idle processes.
+        times = await asyncio.gather(*map(cycle, prefixes))
+        return max(elapsed for elapsed, prefix in zip(times, prefixes) if prefix in LOCAL_BURST)
+
+    async with _start_driver(command, proxy) as driver:
+        return [(await burst(MIXED_BURST), await burst(LOCAL_BURST)) for _ in range(LATENCY_PAIRS)]
+
+
+def _measure_distant_proxy(language: str, workers: int) -> Result:
+    command = build_driver(language, is_baseline=False)
+    with contextlib.ExitStack() as stack:
+        servers = stack.enter_context(start_servers(find_proxy(), "--nodes-timeout", "1s"))
+        (port,) = stack.enter_context(start_relay([int(servers.proxy.rpartition(":")[2])], ROUND_TRIP))
+        counting = _count_jobs(command, f"http://127.0.0.1:{port}", workers)
+        rates = asyncio.run(asyncio.wait_for(counting, 2 * DRIVER_TIMEOUT))
+    rate, possible = statistics.median(rates), workers / (JOB_TIME + 2 * ROUND_TRIP)
+    required = 0.875 if language == "go" else 0.7
+    return Result(
+        name=f"distant-{language}",
+        title=f"{TITLES[language]}, {workers:,} workers and a distant proxy, over the possible rate",
+        unit="jobs/s",
+        value=rate,
+        baseline=possible,
+        ratio=rate / possible,
+        range=(min(rates) / possible, max(rates) / possible),
+        required=required,
+        goal=required,
+        better="higher",
+    )
+
+
+def _measure_distant_group(language: str) -> Result:
+    command = build_driver(language, is_baseline=False)
+    with contextlib.ExitStack() as stack:
+        ports = [stack.enter_context(start_redis())[1] for _ in range(3)]
+        urls = [f"redis://127.0.0.1:{port}" for port in stack.enter_context(start_relay(ports, ROUND_TRIP))]
+        config = stack.enter_context(tempfile.NamedTemporaryFile("w"))
+        config.write(f'[groups.global]\nprefixes = ["global/"]\nnodes.urls = {urls}\nnodes.timeout = "1s"\n')
+        config.flush()
+        servers = stack.enter_context(start_servers(find_proxy(), "--config", config.name))
+        pairs = asyncio.run(asyncio.wait_for(_time_local_locks(command, servers.proxy), 2 * DRIVER_TIMEOUT))
+    ratios = [beside / alone for beside, alone in pairs]
+    return Result(
+        name=f"groups-{language}",
+        title=f"{TITLES[language]}, a local lock beside a distant group, over one alone",
+        unit="ms",
+        value=statistics.median(beside for beside, _ in pairs),
+        baseline=statistics.median(alone for _, alone in pairs),
+        ratio=statistics.median(ratios),
+        range=(min(ratios), max(ratios)),
+        required=2,
+        goal=2,
+        better="lower",
+    )
+
+
+def run_distance_rows(names: list[str], workers: int) -> list[Result]:
+    """Measures the rows and prints their table."""
+    print("| Comparison | Value | Baseline | Ratio | Range | Required | Goal | Result |")
+    print("| --- | ---: | ---: | ---: | --- | --- | --- | --- |", flush=True)
+    results = []
+    for name in names:
+        kind, language = name.split("-")
+        try:
+            row = _measure_distant_group(language) if kind == "groups" else _measure_distant_proxy(language, workers)
+        except asyncio.TimeoutError:
+            raise BenchmarkError(f"the driver of {name} exited or timed out; see its error above") from None
+        values = f"{row.value:,.1f} {row.unit} | {row.baseline:,.1f} {row.unit}"
+        print(f"| {row.title} | {values} | {row.format_comparison()} |", flush=True)
+        results.append(row)
+    print("\nNo call failed, and no lease was lost.")
+    return results
