@@ -6,7 +6,6 @@ use tonic::Code;
 
 use crate::support::*;
 
-mod batches;
 mod long_holds;
 mod migration;
 mod migration_preconditions;

@@ -1,10 +1,12 @@
 //! Tests `CallBatch` requests whose calls belong to several node groups.
 
 use redlockd::proto::call_result::Outcome;
+use redlockd::proto::{self, ReleaseOutcome};
+use tonic::Code;
 use tonic_types::StatusExt;
 
-use super::*;
 use crate::support::batches::{acquire_call, call_batch, grant_of, release_call, send_batch};
+use crate::support::*;
 
 async fn single_group_batch(
     proxy: &Proxy,
@@ -17,8 +19,22 @@ async fn single_group_batch(
 
 #[tokio::test]
 async fn a_batch_of_several_groups_is_rejected_only_on_request() {
-    let world = TwoGroups::new(r#""eu/", "de/", "fr/""#);
-    let proxy = world.proxy(&[]).await;
+    let [home, eu] = [(); 2].map(|()| Cluster {
+        nodes: (0..3).map(|_| Redis::start(&[])).collect(),
+        fence: Redis::start(&DURABLE),
+    });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let config = format!(
+        "[groups.eu]\nprefixes = ['eu/', 'de/', 'fr/']\nnodes.urls = {:?}\nfencing.url = {:?}",
+        eu.urls(),
+        eu.fence.url()
+    );
+    std::fs::write(&file, config).unwrap();
+    let proxy = Proxy::start(&home, &["--config", file.path().to_str().unwrap()]).await;
+    until("both groups to grant", || async {
+        proxy.nodes().await.groups.iter().all(|group| group.not_ready.is_empty()).then_some(())
+    })
+    .await;
     let acquire =
         |name| acquire_call(proto::AcquireRequest { ttl: seconds(280), ..request_for(name) });
 
