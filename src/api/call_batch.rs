@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use redlockd_cluster::coordinator::acquire::attempt::Grant;
+use redlockd_engine::mutant;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use super::acquire::{Queueing, has_wait};
@@ -77,7 +78,7 @@ impl Api {
                 (&**place.group(), &**place.destination())
             }));
         }
-        if groups.len() < 2 {
+        if groups.len() < 2 || mutant!("batch-spans-groups") {
             return Ok(());
         }
         self.coordinator.metrics().count_batch_split();

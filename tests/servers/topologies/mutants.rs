@@ -5,7 +5,8 @@ use std::process::Command;
 use redlockd_engine::mutants::ON_REAL_SERVERS;
 
 /// Each mutant, with the test that must catch it.
-const CATCHERS: [(&str, &str); 12] = [
+const CATCHERS: [(&str, &str); 13] = [
+    ("batch-spans-groups", "a_batch_of_several_groups_is_rejected"),
     ("slot-scans-keep-the-prefix", "a_lock_survives_a_killed_primary"),
     ("migrating-slot-is-used", "a_migrating_slot_fails_every_call"),
     ("migration-is-not-data-loss", "an_abandoned_migration_does_not_free_a_lock"),

@@ -371,6 +371,7 @@ pub const ALL: &[(&str, &str)] = &[
 #[doc(hidden)]
 #[rustfmt::skip]
 pub const ON_REAL_SERVERS: &[(&str, &str)] = &[
+    ("batch-spans-groups", "a batch with calls to several node groups waits for the slowest group"),
     ("slot-scans-keep-the-prefix",
      "a scan of a Redis Cluster hash slot leaves the hash tag in each key, so one lock has a \
       different name on each node"),
