@@ -149,12 +149,21 @@ impl LeaseState {
         self.status.borrow().lost.is_some()
     }
 
-    fn expiry_error(&self, state: &LeaseStatus) -> Lost {
+    /// Returns whether the lease is valid until its maximum hold time.
+    pub(super) fn lasts_until_max_hold(&self) -> bool {
+        self.ends_at_max_hold(&self.status.borrow())
+    }
+
+    fn ends_at_max_hold(&self, state: &LeaseStatus) -> bool {
         // The proxy's drift margin makes the last grant end slightly before the maximum hold.
         let margin = if state.risk.is_none() { state.notice } else { Duration::ZERO };
-        if self.max_hold_deadline.is_some_and(|hold_ends| {
+        self.max_hold_deadline.is_some_and(|hold_ends| {
             hold_ends.saturating_duration_since(state.valid_until) <= margin
-        }) {
+        })
+    }
+
+    fn expiry_error(&self, state: &LeaseStatus) -> Lost {
+        if self.ends_at_max_hold(state) {
             return Lost {
                 reason: LossReason::MaxHold,
                 detail: "the lease reached its maximum hold time (max_hold)".to_owned(),

@@ -172,10 +172,8 @@ impl LockStateMachine {
         }
         let state = Arc::new(state);
         entry.state = Some(state.clone());
-        entry.phase = LockPhase::Held {
-            lease: granted.lease,
-            overdue_at: Some(renewal_overdue_at(now, &state)),
-        };
+        entry.phase =
+            LockPhase::Held { lease: granted.lease, overdue_at: renewal_overdue_at(now, &state) };
         self.overdue.remove(&id);
         if entry.release.take().is_some() {
             // The caller has cancelled the acquire. From here on, that is the release of a lease.
@@ -223,8 +221,7 @@ impl LockStateMachine {
         let Some(state) = &entry.state else { return };
         state.extend(now, end);
         if let LockPhase::Held { lease, .. } = entry.phase {
-            entry.phase =
-                LockPhase::Held { lease, overdue_at: Some(renewal_overdue_at(now, state)) };
+            entry.phase = LockPhase::Held { lease, overdue_at: renewal_overdue_at(now, state) };
             self.overdue.remove(&id);
         }
         self.update_timer(id);
@@ -553,8 +550,9 @@ fn is_auth_error(code: u32) -> bool {
 ///
 /// The deadline is just after half of the lease's validity has passed. That is late enough for the
 /// proxy's own expiry warning to arrive first, and early enough to complete a failover.
-fn renewal_overdue_at(now: Instant, state: &LeaseState) -> Instant {
+/// Returns `None` if the lease lasts until its maximum hold, so that no renewal is expected.
+fn renewal_overdue_at(now: Instant, state: &LeaseState) -> Option<Instant> {
     let validity = state.valid_until().saturating_duration_since(now);
     let left = state.lost_at().saturating_duration_since(now);
-    now + (validity * 17 / 32).min(left * 3 / 4)
+    (!state.lasts_until_max_hold()).then(|| now + (validity * 17 / 32).min(left * 3 / 4))
 }

@@ -869,7 +869,9 @@ fn max_hold_is_enforced_across_adoption() {
         harness.receive(keep_alive, renewed(adopted, 9_000));
     }
     assert_eq!(state.valid_until(), start + ms(20_000));
-    harness.advance_time(ms(2_600));
+    harness.advance_time(ms(2_000));
+    assert!(!harness.machine.needs_failover(), "no further renewal is due");
+    harness.advance_time(ms(600));
     assert!(state.is_marked_lost());
 }
 
