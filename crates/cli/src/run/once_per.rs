@@ -78,6 +78,12 @@ impl<'a> PeriodicJob<'a> {
         let current = calendar.period_at(now)?;
         let period = match force {
             Some(Some(label)) => forced_period(&calendar, current, label)?,
+            Some(None) if looks_like_period(&args.name, &current) => {
+                let name = text::name(&args.name);
+                return Err(CliError::usage(format!(
+                    "the lock name {name} looks like a period; write --force={name} with `=`"
+                )));
+            }
             _ => current,
         };
         let opens_at =
@@ -351,6 +357,12 @@ impl<'a> PeriodicJob<'a> {
             code,
         }
     }
+}
+
+/// Returns whether `name` differs from the label of `period` only in its digits.
+fn looks_like_period(name: &str, period: &Period) -> bool {
+    let shape = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "0");
+    shape(name) == shape(&period.label)
 }
 
 /// Returns the period that `--force=LABEL` names, which is `current` or the one before.

@@ -209,6 +209,8 @@ async fn force_reruns_the_current_or_the_previous_period_and_marks_a_success() {
     assert_eq!(machine.at("2026-12-26 12:00:00").attempt("a --once-per day"), "");
     let stale = machine.run("a --once-per day --force=2026-12-24", PRINT);
     assert_failed(&stale, USAGE, &["2026-12-24 is neither", "2026-12-25", "2026-12-26"]);
+    let spaced = machine.run("--once-per day --force 2026-12-25 a", PRINT);
+    assert_failed(&spaced, USAGE, &["--force=2026-12-25"]);
 
     // It ignores `--not-before`, and waits for a running job.
     let job = machine.start("c --once-per day").await;
