@@ -2,8 +2,9 @@
 --
 -- KEYS   the identity key
 -- ARGV   these words, each preceded by its length and a colon: the expected identity (empty: none),
---        the new identity (empty: keep it), the Sentinel service's config-epoch (empty: none), and
---        the text and TTL in ms of each in-use entry to refresh
+--        the new identity (empty: keep it), the Sentinel service's config-epoch (empty: none), whether
+--        the new identity needs a membership record (empty: no), and the text and TTL in ms of each
+--        in-use entry to refresh
 -- Reply  {identity, 0, entry, ms, entry, ms, ..}
 --
 -- The in-use entries are the lines of one string, each behind its expiry in ms on this node's clock.
@@ -19,7 +20,8 @@ operations.j = function(key, packed)
   local in_use_key, epoch_key = 'redlockd:in-use:servers', 'redlockd:epoch'
   local words, stored = unpack_keys(packed), call('MGET', key, in_use_key, epoch_key)
   local identity = stored[1] or ''
-  if identity ~= words[1] then words = {identity, '', ''} end
+  if identity ~= words[1] then words = {identity, '', '', ''} end
+  if words[4] ~= '' and record == '' then words[2] = '' end
 
   if words[3] ~= '' and words[3] ~= stored[3] then
     if stored[3] and record ~= '' then
@@ -39,9 +41,9 @@ operations.j = function(key, packed)
     lines[#lines + 1] = string.format('%.0f ', now + ms) .. text
     result[#result + 1], result[#result + 2] = text, ms
   end
-  for at = 4, #words, 2 do keep(words[at], tonumber(words[at + 1])) end
+  for at = 5, #words, 2 do keep(words[at], tonumber(words[at + 1])) end
   for expiry, text in string.gmatch(stored[2] or '', '(%d+) ([^\n]*)') do keep(text, expiry - now) end
-  if words[4] then try('SET', in_use_key, table.concat(lines, '\n'), 'PX', longest) end
+  if words[5] then try('SET', in_use_key, table.concat(lines, '\n'), 'PX', longest) end
   return result
 end
 

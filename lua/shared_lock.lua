@@ -25,7 +25,7 @@
 -- while the lock is shared.
 --
 -- This is a script because another holder could take the key between a read and a write. All
--- operations are safe to repeat.
+-- operations but J are safe to repeat.
 --
 -- `init_rare_operations` also spans the files that follow this one, and ends in batch_end.lua.
 

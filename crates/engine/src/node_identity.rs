@@ -164,6 +164,9 @@ pub struct IdentityUpdate {
     pub expected: Arc<str>,
     /// The identity to store, or `None` to keep it.
     pub new: Option<NodeIdentity>,
+    /// Whether `new` is stored only beside a membership record. Without one, a new cluster ID could
+    /// not be told from that of another cluster.
+    pub needs_record: bool,
     /// The in-use entries to refresh.
     pub in_use: Vec<InUseEntry>,
     /// The Sentinel service's `config-epoch`. A change invalidates the membership record.
@@ -229,7 +232,7 @@ impl fmt::Display for IdentityError {
                 f,
                 "the server belongs to {}, but this proxy belongs to {}; correct nodes.urls, the \
                  DNS record or nodes.cluster_id. To reuse a server that its cluster no longer \
-                 needs, run `redlockd reassign {node}`",
+                 needs, run `redlockd reassign {node} --config FILE`",
                 cluster(stored),
                 cluster(own)
             ),
@@ -237,7 +240,7 @@ impl fmt::Display for IdentityError {
                 f,
                 "the server is the node {}, but this proxy gives it another name, {node}; list \
                  nodes.names in the order of nodes.urls. To reuse a server that was replaced, run \
-                 `redlockd reassign {node}`",
+                 `redlockd reassign {node} --config FILE`",
                 redlock_types::text::visible(stored)
             ),
             Self::Vacated => f.write_str(

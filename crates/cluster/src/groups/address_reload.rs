@@ -119,6 +119,12 @@ impl NodeGroup {
             if !is_acceptable {
                 return Err(AddressChangeError::NodeFails(name, why));
             }
+            // A superseded server counts as quarantined, also while its successor is in use.
+            if has_moved == Some(true)
+                && let Some(why) = self.read_membership(|view| view.blocked_message(node)).flatten()
+            {
+                return Err(AddressChangeError::NodeFails(name, why));
+            }
         }
         let continues =
             self.membership().zip(old.membership()).is_none_or(|(new, old)| new.continues(old));

@@ -20,6 +20,7 @@ pub fn operation(update: &IdentityUpdate) -> Op {
         update.expected.to_string(),
         update.new.as_ref().map(ToString::to_string).unwrap_or_default(),
         update.config_epoch.map(|epoch| epoch.to_string()).unwrap_or_default(),
+        if update.needs_record { "1" } else { "" }.to_owned(),
     ];
     let entries =
         update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);

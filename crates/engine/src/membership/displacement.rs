@@ -119,7 +119,7 @@ impl MembershipView {
     /// Returns the newest in-use entry for `node`, if its incarnation ID is at least `least`.
     ///
     /// An entry is obsolete if its endpoint now has a server with other data, as after a restart.
-    fn server_in_use(
+    pub(super) fn server_in_use(
         &self,
         node: NodeIndex,
         least: IncarnationId,

@@ -79,7 +79,13 @@ impl MembershipView {
             let is_known = |record: &MembershipRecord| {
                 previous.cluster_id.is_some() || shares_incarnation(record, &previous.latest)
             };
-            previous.nodes.iter().any(|old| old.server.accepted == *accepted)
+            // A wrong DNS answer can have led `previous` to a server that is not the one in use.
+            let is_same = |old: NodeIndex| {
+                let in_use = previous.server_in_use(old, IncarnationId::NONE);
+                previous.nodes[old].server.accepted == *accepted
+                    && in_use.is_none_or(|(entry, _)| accepted.as_ref() == Some(&entry.endpoint))
+            };
+            (0..previous.nodes.len()).any(is_same)
                 || (self.is_intact(node) && self.record(node).is_some_and(is_known))
         }) || previous.nodes.iter().all(|old| old.server.accepted.is_none())
     }
@@ -286,6 +292,7 @@ impl MembershipView {
         IdentityUpdate {
             expected: reading.text.clone(),
             new: is_due.then_some(new),
+            needs_record: self.cluster_id.is_none(),
             ..IdentityUpdate::default()
         }
     }

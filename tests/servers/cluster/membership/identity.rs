@@ -227,3 +227,15 @@ async fn an_id_that_reached_one_node_is_completed_after_a_restart() {
         contended(&mut proxy.client().await, request_for("held")).await;
     }
 }
+
+/// The servers start with records and without an ID, as in an upgrade.
+#[tokio::test]
+async fn a_data_loss_just_before_the_id_is_created_heals() {
+    for _ in 0..4 {
+        let cluster = Cluster::start(3);
+        let _proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        cluster.nodes[0].cli(&["FLUSHALL"]);
+        wait_for_rejoin(&cluster.nodes[0]).await;
+        cluster.wait_for_id().await;
+    }
+}
