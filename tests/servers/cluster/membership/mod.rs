@@ -59,7 +59,7 @@ async fn hold_on_first(
         .iter()
         .for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
     // For 20 ms after a grant, the proxy refuses the lock without a request to the nodes.
-    tokio::time::sleep(Duration::from_millis(20)).await;
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     grant
 }
 
