@@ -22,9 +22,36 @@ pub struct InstructionBaseline {
     pub compiler: String,
     /// The instruction count per iteration, keyed by workload name.
     pub instructions: BTreeMap<String, u64>,
+    /// The counts of each release, oldest first. Renewing the baseline keeps them.
+    #[serde(default)]
+    pub releases: Vec<ReleaseCounts>,
+}
+
+/// The instruction counts that one release stored.
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+pub struct ReleaseCounts {
+    /// The version of the release.
+    pub version: String,
+    /// The instruction count per iteration, keyed by workload name.
+    #[serde(flatten)]
+    pub instructions: BTreeMap<String, u64>,
 }
 
 impl InstructionBaseline {
+    /// Returns the change of `counted` since each release, and whether it exceeds the count of the
+    /// last release by more than the tolerance.
+    pub fn compare_with_releases(&self, work: Workload, counted: u64) -> (String, bool) {
+        let (mut changes, mut is_too_high) = (Vec::new(), false);
+        for ReleaseCounts { version, instructions } in &self.releases {
+            let stored = instructions.get(work.name()).copied();
+            let comparison = BaselineComparison { work, counted, stored };
+            let Some(change) = comparison.change() else { continue };
+            changes.push(format!("{:+.1} % since {version}", change * 100.0));
+            is_too_high = change > 0.0 && !comparison.is_within_tolerance();
+        }
+        (changes.join(", "), is_too_high)
+    }
+
     /// Reads the baseline from a TOML file.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = fs::read_to_string(path).map_err(|error| {
@@ -34,10 +61,7 @@ impl InstructionBaseline {
             )
         })?;
         toml::from_str(&text).map_err(|error| {
-            format!(
-                "invalid baseline file {}: {error}; run `make micro-renew` to regenerate it",
-                path.display()
-            )
+            format!("invalid baseline file {}: {error}; restore it from Git", path.display())
         })
     }
 
@@ -141,6 +165,20 @@ mod tests {
         assert!(comparison(1_020, Some(1_000)).to_string().contains("+2.00 %"));
     }
 
+    fn release(version: &str, count: u64) -> ReleaseCounts {
+        let instructions = [(Workload::Sequential.name().to_owned(), count)].into();
+        ReleaseCounts { version: version.to_owned(), instructions }
+    }
+
+    #[test]
+    fn only_a_loss_since_the_last_release_fails() {
+        let releases = vec![release("0.1.0", 500), release("0.1.1", 1_000)];
+        let baseline = InstructionBaseline { releases, ..InstructionBaseline::default() };
+        let compare = |counted| baseline.compare_with_releases(Workload::Sequential, counted);
+        assert_eq!(compare(1_050).0, "+110.0 % since 0.1.0, +5.0 % since 0.1.1");
+        assert_eq!([800, 1_050, 1_051].map(|counted| compare(counted).1), [false, false, true]);
+    }
+
     #[test]
     fn baseline_round_trips_through_a_file() {
         let folder = tempfile::tempdir().expect("failed to create a temporary directory");
@@ -154,6 +192,7 @@ mod tests {
         let figures = InstructionBaseline {
             compiler: "rustc 1".to_owned(),
             instructions: [("codec".to_owned(), 17)].into(),
+            releases: vec![release("0.1.0", 16)],
         };
         figures.write(&path).expect("failed to write the baseline file");
         assert_eq!(InstructionBaseline::read(&path), Ok(figures.clone()));

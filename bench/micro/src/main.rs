@@ -92,7 +92,11 @@ fn check(path: &Path) -> Result<bool, String> {
         let stored = figures.instructions.get(work.name()).copied();
         let comparison = BaselineComparison { work, counted: count(work)?, stored };
         println!("{comparison}");
-        all_good &= comparison.is_within_tolerance();
+        let (changes, is_too_high) = figures.compare_with_releases(work, comparison.counted);
+        if !changes.is_empty() {
+            println!("         {changes}{}", if is_too_high { ", NOT within 5 %" } else { "" });
+        }
+        all_good &= comparison.is_within_tolerance() && !is_too_high;
     }
     if !all_good {
         println!("\n{}", advice(&figures, COMPILER));
@@ -101,8 +105,9 @@ fn check(path: &Path) -> Result<bool, String> {
 }
 
 fn renew(path: &Path) -> Result<(), String> {
+    let releases = if path.exists() { InstructionBaseline::read(path)?.releases } else { vec![] };
     let mut figures =
-        InstructionBaseline { compiler: COMPILER.to_owned(), ..InstructionBaseline::default() };
+        InstructionBaseline { compiler: COMPILER.to_owned(), releases, ..Default::default() };
     for work in Workload::ALL {
         let counted = count(work)?;
         println!("{counted:>8} instructions {}", work.unit());
