@@ -13,9 +13,8 @@ import time
 from collections.abc import AsyncIterator
 
 from drivers import DRIVER_TIMEOUT, build_driver
-from relay import start_relay
 from results import Result
-from servers import BenchmarkError, clean_environment, find_proxy, start_redis, start_servers
+from servers import BenchmarkError, clean_environment, find_proxy, start_redis, start_relay, start_servers
 
 # All times are in seconds.
 ROUND_TRIP, JOB_TIME, TTL = 0.2, 1.0, 10
@@ -146,7 +145,7 @@ def _measure_distant_proxy(language: str, workers: int) -> Result:
     command = build_driver(language, is_baseline=False)
     with contextlib.ExitStack() as stack:
         servers = stack.enter_context(start_servers(find_proxy(), "--nodes-timeout", "1s"))
-        (port,) = stack.enter_context(start_relay([int(servers.proxy.rpartition(":")[2])], ROUND_TRIP))
+        port = stack.enter_context(start_relay(int(servers.proxy.rpartition(":")[2]), ROUND_TRIP))
         counting = _count_jobs(command, f"http://127.0.0.1:{port}", workers)
         rates = asyncio.run(asyncio.wait_for(counting, 2 * DRIVER_TIMEOUT))
     rate, possible = statistics.median(rates), workers / (JOB_TIME + 2 * ROUND_TRIP)
@@ -169,7 +168,7 @@ def _measure_distant_group(language: str) -> Result:
     command = build_driver(language, is_baseline=False)
     with contextlib.ExitStack() as stack:
         ports = [stack.enter_context(start_redis())[1] for _ in range(3)]
-        urls = [f"redis://127.0.0.1:{port}" for port in stack.enter_context(start_relay(ports, ROUND_TRIP))]
+        urls = [f"redis://127.0.0.1:{stack.enter_context(start_relay(port, ROUND_TRIP))}" for port in ports]
         config = stack.enter_context(tempfile.NamedTemporaryFile("w"))
         config.write(f'[groups.global]\nprefixes = ["global/"]\nnodes.urls = {urls}\nnodes.timeout = "1s"\n')
         config.flush()

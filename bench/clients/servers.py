@@ -72,14 +72,30 @@ def find_proxy() -> str:
 
 
 @contextlib.contextmanager
-def start_servers(binary: str, *options: str) -> Iterator[Servers]:
-    """Runs the lock nodes, the token counter and the given proxy binary on free loopback ports."""
+def start_relay(port: int, round_trip: float) -> Iterator[int]:
+    """Yields a loopback port that reaches `port` with a further `round_trip` seconds of delay."""
+    command = [str(Path(find_proxy()).with_name("redlockd-bench")), "relay", str(port), str(round(round_trip * 1e6))]
+    with running(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        yield int(process.stdout.readline())
+
+
+@contextlib.contextmanager
+def start_servers(binary: str, *options: str, distances: tuple[float, ...] = ()) -> Iterator[Servers]:
+    """Runs the lock nodes, the token counter and the given proxy binary on free loopback ports.
+
+    `distances` has a round trip in milliseconds for each node. With it, the nodes issue the tokens.
+    """
     with contextlib.ExitStack() as stack:
-        ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(NODE_COUNT + 1))
-        counter, *nodes = ports_by_pid.values()
+        ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(len(distances) or NODE_COUNT + 1))
+        nodes = list(ports_by_pid.values())
         command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", *options]
+        if distances:
+            nodes = [stack.enter_context(start_relay(port, ms / 1000)) for port, ms in zip(nodes, distances)]
+        else:
+            command += ["--fencing-url", f"redis://127.0.0.1:{nodes.pop(0)}"]
         command += ["--nodes-urls", ",".join(f"redis://127.0.0.1:{port}" for port in nodes)]
-        command += ["--fencing-url", f"redis://127.0.0.1:{counter}", "--nodes-bootstrap", "now", "--log-level", "error"]
+        command += ["--nodes-bootstrap", "now", "--log-level", "error"]
         proxy = stack.enter_context(running(command, stdout=subprocess.PIPE))
         output = proxy.stdout
         assert output

@@ -14,6 +14,7 @@
 
 use std::fmt::Display;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
@@ -30,10 +31,10 @@ mod targets;
 
 use commands::completion::{self, EarlyExit};
 use commands::contended::{self, ContendedArgs};
-use commands::holder;
 use commands::load::{self, LoadArgs};
 use commands::report::ReportArgs;
 use commands::suite::{self, SuiteArgs};
+use commands::{holder, relay};
 use servers::{BenchServers, ClusterSize};
 
 /// The allocator that redlockd uses. All in-process targets share it, so they are compared on equal
@@ -69,6 +70,12 @@ enum Command {
     /// Hold locks with the Rust client, as instructed on standard input
     #[command(hide = true)]
     Holder,
+    /// Relay a loopback port with added latency
+    #[command(hide = true)]
+    Relay {
+        port: u16,
+        round_trip_us: u64,
+    },
 }
 
 fn main() -> ExitCode {
@@ -85,7 +92,9 @@ fn main() -> ExitCode {
     let validation = match &cli.command {
         Command::Load(args) => args.check(),
         Command::Suite(args) => args.check(),
-        Command::Contended(_) | Command::Report(_) | Command::Holder => Ok(()),
+        Command::Contended(_) | Command::Report(_) | Command::Holder | Command::Relay { .. } => {
+            Ok(())
+        }
     };
     if let Err(error) = validation {
         return exit_with_error(&error, EXIT_USAGE);
@@ -111,6 +120,10 @@ fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => exit_with_error(&error, EXIT_FAILED),
         },
+        Command::Relay { port, round_trip_us } => {
+            relay::run(port, Duration::from_micros(round_trip_us))
+                .map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS)
+        }
         Command::Report(args) => args
             .run()
             .map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS),

@@ -5,5 +5,6 @@ pub mod completion;
 pub mod contended;
 pub mod holder;
 pub mod load;
+pub mod relay;
 pub mod report;
 pub mod suite;

@@ -19,7 +19,7 @@ use redlockd::dev::{self, Cluster, Server};
 
 use crate::Error;
 
-mod delay_relay;
+pub mod delay_relay;
 pub mod etcd;
 pub mod external;
 pub mod fault;
@@ -116,23 +116,25 @@ impl BenchServers {
     /// Starts temporary Redis servers and proxies. Must be called from the main thread; see
     /// [`dev::start`].
     pub fn start(args: &ServersArgs, size: ClusterSize) -> Result<Self, Error> {
-        Self::start_at(args, size, None)
+        Self::start_at(args, size, &[])
     }
 
-    /// Like [`Self::start`] with the default size, but adds `round_trip` to every Redis request.
-    pub fn start_distant(args: &ServersArgs, round_trip: Duration) -> Result<Self, Error> {
-        Self::start_at(args, ClusterSize::default(), Some(round_trip))
+    /// Starts one proxy, and one node for each of `round_trips`, which a relay adds to its requests.
+    /// A counter server is as far away as the first node.
+    pub fn start_distant(args: &ServersArgs, round_trips: &[Duration]) -> Result<Self, Error> {
+        let size = ClusterSize { nodes: round_trips.len().try_into()?, proxies: 1 };
+        Self::start_at(args, size, round_trips)
     }
 
     fn start_at(
         args: &ServersArgs,
         size: ClusterSize,
-        round_trip: Option<Duration>,
+        round_trips: &[Duration],
     ) -> Result<Self, Error> {
         let cluster = dev::start(size.nodes, !args.quorum_counter, args.redis_server.as_deref())?;
-        let mut relays = Vec::new();
+        let (mut relays, mut round_trips) = (Vec::new(), round_trips.iter().cycle());
         let mut url = |server: &Server| -> Result<String, Error> {
-            let Some(round_trip) = round_trip else { return Ok(server.url()) };
+            let Some(&round_trip) = round_trips.next() else { return Ok(server.url()) };
             let relay = DelayRelay::start(
                 server.url().trim_start_matches("redis://").parse()?,
                 round_trip,

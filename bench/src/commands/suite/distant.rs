@@ -24,7 +24,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     {
         let mut args = suite.args.servers.clone();
         args.quorum_counter = quorum_counter;
-        let servers = BenchServers::start_distant(&args, ROUND_TRIP)?;
+        let servers = BenchServers::start_distant(&args, &[ROUND_TRIP; 5])?;
         servers.wait_until_ready().await?;
         let run = suite.bench.prepare_target(BenchTarget::Unary, &servers, CLIENTS).await?;
         let run = suite.bench.run_interleaved(vec![run], CLIENTS).await?.remove(0);

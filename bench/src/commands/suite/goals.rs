@@ -47,6 +47,10 @@ pub enum GoalId {
     QuorumStreamRslock64,
     QuorumCommands,
     QuorumBytes,
+    EqualDistances1,
+    EqualDistances64,
+    UnequalDistances1,
+    UnequalDistances64,
 }
 
 use GoalDirection::{Higher, Lower};
@@ -55,7 +59,7 @@ use GoalId::*;
 /// A goal's ID, description, unit, preferred direction, required value and stricter goal value.
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
-const GOALS: [GoalDefinition; 41] = [
+const GOALS: [GoalDefinition; 45] = [
     (
         StreamBare64,
         "throughput ratio, stream vs. bare Redis commands, 64 clients",
@@ -369,6 +373,38 @@ const GOALS: [GoalDefinition; 41] = [
         Lower,
         Some(4_000.0),
         Some(2_500.0),
+    ),
+    (
+        EqualDistances1,
+        "throughput ratio, stream vs. rslock, 1 client, nodes 1 ms away",
+        "",
+        Higher,
+        None,
+        Some(0.9),
+    ),
+    (
+        EqualDistances64,
+        "throughput ratio, stream vs. rslock, 64 clients, nodes 1 ms away",
+        "",
+        Higher,
+        None,
+        Some(1.0),
+    ),
+    (
+        UnequalDistances1,
+        "throughput ratio, stream vs. rslock, 1 client, nodes 0.3, 1 and 2 ms away",
+        "",
+        Higher,
+        None,
+        Some(1.3),
+    ),
+    (
+        UnequalDistances64,
+        "throughput ratio, stream vs. rslock, 64 clients, nodes 0.3, 1 and 2 ms away",
+        "",
+        Higher,
+        None,
+        Some(1.0),
     ),
 ];
 

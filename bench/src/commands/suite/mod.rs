@@ -2,12 +2,13 @@
 //! goals.
 //!
 //! - [`compare`], [`hung`], [`rates`], [`quorum_counter`], [`threads`], [`feature_overhead`],
-//!   [`distant`] and [`redis_instructions`] make up the default suite, which takes about ten minutes.
+//!   [`distant`], [`deployment`] and [`redis_instructions`] make up the default suite.
 //! - [`held`], [`leases`], [`sessions`], [`nodes`], [`proxies`] and a longer run of [`hung`] make
 //!   up the `--long` suite.
 //! - [`goals`] defines the goals. [`long_ttl`], [`memory`] and [`session_close`] are shared.
 
 mod compare;
+mod deployment;
 mod distant;
 mod feature_overhead;
 mod goals;
@@ -64,6 +65,8 @@ enum SuiteBenchmark {
     AllOn,
     /// Measure the round trips per acquire with Redis servers that are 10 ms away
     Distant,
+    /// Compare redlockd with rslock on three nodes that are 0.3 to 2 ms away
+    Deployment,
     /// Count a Redis node's instructions per cycle with the quorum counter (needs valgrind)
     Instructions,
     /// Compare performance with a million held locks and with ten
@@ -89,7 +92,8 @@ enum SuiteBenchmark {
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
     /// Run the long benchmarks (held, leases, sessions, nodes, proxies, long-hung) instead of the
-    /// standard ones (compare, hung, rates, quorum, threads, all-on, distant, instructions)
+    /// standard ones (compare, hung, rates, quorum, threads, all-on, distant, deployment,
+    /// instructions)
     #[arg(long)]
     long: bool,
     /// Run only these benchmarks
@@ -175,6 +179,7 @@ impl SuiteArgs {
                 SuiteBenchmark::Threads,
                 SuiteBenchmark::AllOn,
                 SuiteBenchmark::Distant,
+                SuiteBenchmark::Deployment,
                 SuiteBenchmark::Instructions,
             ],
             (true, true) => vec![
@@ -245,6 +250,9 @@ impl SuiteRunner<'_> {
         }
         if parts.contains(&SuiteBenchmark::Distant) {
             distant::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Deployment) {
+            deployment::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Instructions) {
             redis_instructions::measure(self).await?;
