@@ -9,7 +9,7 @@
 -- This is a script because the counter's base must not change before it is written back. Safe to
 -- repeat.
 
-arity.y = 3
+arity.y = 2
 operations.y = function(_, key, has_quorum_counter)
   -- The expiry is in the past, so no key is left.
   call('SET', key, 1, 'NX', 'PXAT', 1)

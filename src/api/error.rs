@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
-use redlockd_cluster::coordinator::{NoQuorum, NodeDiagnostic};
+use redlockd_cluster::coordinator::{NoQuorum, NoQuorumCause, NodeDiagnostic};
 use redlockd_cluster::metrics::RequestOutcome;
 use redlockd_engine::deadlock::{DeadlockCycle, DeadlockParticipant};
 use redlockd_engine::lease::LockName;
@@ -253,13 +253,15 @@ impl From<InvalidField> for ApiError {
 
 impl From<NoQuorum> for ApiError {
     fn from(error: NoQuorum) -> Self {
-        let (is_split_vote, NoQuorum { needed, nodes }) = (error.is_split_vote(), error);
-        let message = match needed {
-            _ if is_split_vote => {
+        let (cause, NoQuorum { needed, nodes }) = (error.cause(), error);
+        let message = match cause {
+            NoQuorumCause::SplitVote => {
                 "no quorum: the nodes' votes stayed split, so no caller holds the lock; retry"
                     .to_owned()
             }
-            0 => "no node group can serve this request right now; retry later".to_owned(),
+            NoQuorumCause::NoGroup => {
+                "no node group can serve this request right now; retry later".to_owned()
+            }
             _ => format!(
                 "no quorum: at least {needed} of {} nodes must respond; retry later",
                 nodes.len()

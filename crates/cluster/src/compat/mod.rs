@@ -1,7 +1,11 @@
-//! Methods of earlier releases that have been renamed or replaced. The proxy does not call them.
+//! Methods of earlier releases that have been renamed or replaced, and the conversions into released
+//! types that cannot grow. The proxy calls only the conversions.
 
 mod background_scan;
 mod batch_flush_methods;
 mod first_release;
 mod leases;
+mod no_quorum_encoding;
+mod op_encoding;
 mod renamed_methods;
+mod topology_encoding;

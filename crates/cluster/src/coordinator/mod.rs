@@ -157,23 +157,17 @@ pub struct NoQuorum {
     pub nodes: Vec<NodeDiagnostic>,
 }
 
-impl NoQuorum {
-    /// The message prefix that marks a `NoQuorum` error as a split vote.
-    ///
-    /// Each node's message starts with it. A flag would be simpler, but adding a field to the
-    /// struct would break the public API.
-    const SPLIT_VOTE: &str = "split vote: ";
-
-    fn into_split_vote(mut self) -> Self {
-        self.nodes.iter_mut().for_each(|node| node.said.insert_str(0, Self::SPLIT_VOTE));
-        self
-    }
-
-    /// Returns whether enough nodes replied, but no caller had the votes of a quorum.
-    #[doc(hidden)]
-    pub fn is_split_vote(&self) -> bool {
-        self.nodes.first().is_some_and(|node| node.said.starts_with(Self::SPLIT_VOTE))
-    }
+/// The cause of a [`NoQuorum`] error.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NoQuorumCause {
+    /// Too few nodes replied.
+    TooFewReplies,
+    /// Enough nodes replied, but no caller had the votes of a quorum.
+    SplitVote,
+    /// No node group can serve the request.
+    NoGroup,
 }
 
 impl Coordinator {

@@ -10,8 +10,8 @@ use redlockd_engine::node_identity::{IdentityReading, IdentityUpdate, InUseEntry
 use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::ceil_millis;
 
-use super::operation_codec::pack;
 use super::reserved_keys::IDENTITY_KEY;
+use super::typed_operation::{Operation, pack};
 use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op};
 
 /// Builds the operation that applies `update` and reads the identity.
@@ -25,7 +25,7 @@ pub fn operation(update: &IdentityUpdate) -> Op {
     let entries =
         update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);
     let words: Vec<Arc<str>> = head.into_iter().chain(entries).map(Arc::from).collect();
-    Op::ReadNotes { key: IDENTITY_KEY.into(), keys: pack(&words) }
+    Operation::Identity { packed_update: &pack(&words) }.on(IDENTITY_KEY)
 }
 
 /// The server process at the other end of a connection.

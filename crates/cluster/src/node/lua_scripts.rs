@@ -9,12 +9,12 @@ use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::resync_writes::ResyncOp;
 
-use super::operation_codec::{Operation, WRITE_PROBE};
+use super::typed_operation::Operation;
 use super::{Op, channel_number};
 
-pub(crate) use super::operation_codec::CopyPrecondition;
-pub use super::operation_codec::pack;
 pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
+pub(crate) use super::typed_operation::CopyPrecondition;
+pub use super::typed_operation::pack;
 
 /// A Lua script with its SHA-1 hash.
 #[derive(Clone, Debug)]
@@ -233,8 +233,7 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
             args.extend([Text(members), Number(ms), Text(packed_keys)]);
         }
         Operation::ProbeWrites { key, has_quorum_counter } => {
-            // The script ignores its third argument.
-            args.extend([Text(key), Number(has_quorum_counter.into()), Text(WRITE_PROBE)]);
+            args.extend([Text(key), Number(has_quorum_counter.into())]);
         }
         Operation::WriteHold { action, value, ms } => {
             args.extend([Text(action), Text(value), Number(ms)]);
@@ -461,7 +460,7 @@ mod tests {
             (Op::add_tombstones("a b".into(), 5, "1:k".into()), "e|1|a b|5|1:k".to_owned()),
             (Op::read_tombstones(7), "f|1|7".to_owned()),
             (Op::test_permissions(key(), true), "p|1|1".to_owned()),
-            (Op::probe_writes("lock:", "k", true), "y|1|lock:k|1|redlockd:probe".to_owned()),
+            (Op::probe_writes("lock:", "k", true), "y|1|lock:k|1".to_owned()),
             (Op::ballot("read".to_owned()), "b|1|read".to_owned()),
             (Op::read_hold_index("0".into()), "i|1|0".to_owned()),
             (Op::update_hold_index(&[(key(), 20)]), "g|1|1:k2:20".to_owned()),

@@ -31,11 +31,10 @@ pub mod link;
 pub mod lua_scripts;
 pub mod membership;
 pub mod operation;
-mod operation_codec;
 pub mod operation_queue;
 pub mod pipeline;
 pub mod redis;
-mod reserved_keys;
+pub(crate) mod reserved_keys;
 pub mod resp;
 pub mod routing;
 pub mod script_replies;
@@ -46,6 +45,7 @@ mod stream;
 pub mod subscription;
 pub mod tcp_connect;
 pub mod time_and_random;
+pub(crate) mod typed_operation;
 pub mod write_probe;
 
 #[doc(hidden)]

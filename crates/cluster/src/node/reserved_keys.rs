@@ -14,4 +14,15 @@ pub const BLOCK_KEY: &str = "redlockd:fence:ceiling";
 pub const COUNTERS_KEY: &str = "redlockd:fence:buckets";
 
 /// The Redis key of a server's cluster ID and node name (see `redlockd_engine::node_identity`).
-pub(super) const IDENTITY_KEY: &str = "redlockd:identity";
+pub(crate) const IDENTITY_KEY: &str = "redlockd:identity";
+
+/// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
+pub(crate) const TOMBSTONE_KEY: &str = "redlockd:ended";
+
+/// The key that stores the decision to commit or abort the migration of a lock name prefix.
+///
+/// See `redlockd_engine::migration`.
+pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
+
+/// The key of the hold index (see `redlockd_engine::long_hold`).
+pub(crate) const HOLD_INDEX_KEY: &str = "redlockd:holds";

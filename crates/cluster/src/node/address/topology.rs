@@ -1,8 +1,4 @@
 //! Parses `redis+cluster://` and `redis+sentinel://` URLs, whose nodes have no fixed address.
-//!
-//! [`RedisAddress`] is public API, so adding a field would be a breaking change. A [`Topology`] is
-//! therefore encoded as several lines in the `host` of a TCP transport, and only
-//! [`RedisAddress::topology`] decodes it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +6,7 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use super::{RedisAddress, Transport, database, host, mistakes, password, percent_decode, user};
+use super::{RedisAddress, database, host, mistakes, password, percent_decode, user};
 
 /// The default hash slots for a Redis Cluster URL without `?slots=`. Each slot acts as one lock
 /// node.
@@ -98,39 +94,6 @@ impl Topology {
             }
         }
     }
-
-    fn to_lines(&self) -> String {
-        match self {
-            Self::Slot { slot, slots, seeds } => {
-                format!("cluster\n{}\n{slot}\n{}\n", join(seeds), join(slots))
-            }
-            Self::Sentinel { service, sentinels, username, password_file } => format!(
-                "sentinel\n{}\n{service}\n{}\n{}",
-                join(sentinels),
-                username.as_deref().unwrap_or_default(),
-                password_file.clone().unwrap_or_default().display(),
-            ),
-        }
-    }
-
-    fn from_lines(text: &str) -> Option<Self> {
-        let lines: Vec<&str> = text.splitn(5, '\n').collect();
-        let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-        match lines[..] {
-            ["cluster", seeds, slot, slots, _] => Some(Self::Slot {
-                slot: slot.parse().ok()?,
-                slots: slot_list(slots).ok()?,
-                seeds: host_list(seeds, 0).ok()?,
-            }),
-            ["sentinel", sentinels, service, username, password_file] => Some(Self::Sentinel {
-                service: service.to_owned(),
-                sentinels: host_list(sentinels, 0).ok()?,
-                username: given(username),
-                password_file: given(password_file).map(PathBuf::from),
-            }),
-            _ => None,
-        }
-    }
 }
 
 impl RedisAddress {
@@ -148,22 +111,12 @@ impl RedisAddress {
         scheme.parse(rest).map_err(|why| mistakes::explain(&why, &url))
     }
 
-    /// Returns how the node's server is found, or `None` if the node has a fixed address.
-    #[doc(hidden)]
-    pub fn topology(&self) -> Option<Topology> {
-        match &self.transport {
-            Transport::Tcp { host, .. } => Topology::from_lines(host),
-            Transport::Unix { .. } => None,
-        }
-    }
-
     /// Sets the credentials for logging in to the Sentinels. Does nothing for a non-Sentinel URL.
     #[doc(hidden)]
     pub fn set_sentinel_login(&mut self, username: Option<String>, password_file: Option<PathBuf>) {
-        if let (Some(Topology::Sentinel { service, sentinels, .. }), Transport::Tcp { host, .. }) =
-            (self.topology(), &mut self.transport)
-        {
-            *host = Topology::Sentinel { service, sentinels, username, password_file }.to_lines();
+        if let Some(Topology::Sentinel { service, sentinels, .. }) = self.topology() {
+            let topology = Topology::Sentinel { service, sentinels, username, password_file };
+            self.transport = topology.to_transport(self.is_encrypted());
         }
     }
 }
@@ -225,7 +178,7 @@ impl Scheme {
         };
         let (username, password) = (user(name)?, secret.map(password).transpose()?);
         let address = |topology: Topology| RedisAddress {
-            transport: Transport::Tcp { host: topology.to_lines(), port: 0, tls: self.tls },
+            transport: topology.to_transport(self.tls),
             database,
             username: username.clone(),
             password: password.clone(),
@@ -280,7 +233,7 @@ fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String>
     Ok((vec![node], database(number)?))
 }
 
-fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
+pub(crate) fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
     let one = |(entry, number): (&str, usize)| {
         let invalid = |why: &str| format!("host {number} of the Redis URL is invalid ({why})");
         let url = Url::parse(&format!("redis://{}", entry.trim()))
@@ -294,7 +247,7 @@ fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
     text.split(',').zip(1..).map(one).collect()
 }
 
-fn slot_list(text: &str) -> Result<Vec<u16>, String> {
+pub(crate) fn slot_list(text: &str) -> Result<Vec<u16>, String> {
     let slot = |text: &str| text.trim().parse().ok().filter(|slot| *slot < SLOT_COUNT);
     let slots: Vec<u16> = text.split(',').map(slot).collect::<Option<_>>().ok_or_else(|| {
         format!("each entry of ?slots= must be a number from 0 to {}", SLOT_COUNT - 1)
@@ -305,7 +258,7 @@ fn slot_list(text: &str) -> Result<Vec<u16>, String> {
     }
 }
 
-fn join(items: &[impl ToString]) -> String {
+pub(crate) fn join(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::node::Op;
 use crate::node::lua_scripts::MAX_BATCH;
-use crate::node::operation_codec::Operation;
+use crate::node::typed_operation::Operation;
 
 /// The minimum round-trip time to a server at which batches are sent to it concurrently.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);

@@ -9,7 +9,7 @@ use std::iter::repeat_n;
 use redlockd_engine::reply::Reply;
 
 use crate::node::Op;
-use crate::node::operation_codec::Operation;
+use crate::node::typed_operation::Operation;
 
 /// A batch in which consecutive tombstone operations with the same TTL have been merged into one.
 pub(super) struct MergedTombstones<'a> {

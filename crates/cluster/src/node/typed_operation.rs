@@ -1,8 +1,4 @@
-//! Encodes newer operations as existing [`Op`] variants, and decodes them again.
-//!
-//! `Op` is public API, so adding a variant would be a breaking change. Each newer operation reuses
-//! a variant whose reply has the same form, and is marked by a reserved key or prefix. The
-//! constructors here add those marks, and [`Op::view`] decodes them into an [`Operation`].
+//! The operations for which the released enum [`Op`] has no variant.
 //!
 //! A tombstone records that a lease has ended. A long hold is a lock key that outlives its lease,
 //! and the hold index is the sorted set in which a node lists its long holds.
@@ -11,33 +7,9 @@ use std::sync::Arc;
 
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::long_hold::HoldWrite;
-use redlockd_engine::resync_writes::ResyncOp;
 
 use super::Op;
-use super::reserved_keys::{IDENTITY_KEY, RECORD_KEY};
-
-/// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
-const TOMBSTONE_KEY: &str = "redlockd:ended";
-
-/// The key that stores the decision to commit or abort the migration of a lock name prefix.
-///
-/// See `redlockd_engine::migration`.
-const BALLOT_KEY: &str = "redlockd:migration";
-
-/// The key of the hold index (see `redlockd_engine::long_hold`).
-const HOLD_INDEX_KEY: &str = "redlockd:holds";
-
-/// The marker prefix that makes an [`Op::Teach`] run `holds.lua`.
-///
-/// It goes in the `mark` field, and the operation then writes a long hold. Without the prefix, the
-/// field is a recovery ID.
-const HOLD_ACTION: &str = "hold:";
-
-/// The marker that makes an [`Op::Note`] run `permissions.lua`. It goes in the `list` field.
-const PERMISSION_TEST: &str = "redlockd:check";
-
-/// The marker that makes an [`Op::Note`] run `write_probe.lua`. It goes in the `list` field.
-pub(super) const WRITE_PROBE: &str = "redlockd:probe";
+use super::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, TOMBSTONE_KEY};
 
 /// The precondition for copying a long hold to a node.
 pub(crate) enum CopyPrecondition {
@@ -49,13 +21,13 @@ pub(crate) enum CopyPrecondition {
 }
 
 /// The prefix of a cursor that pages through the holders of one shared lock.
-const HOLDER_CURSOR: char = '@';
+pub(crate) const HOLDER_CURSOR: char = '@';
 
 /// The decoded form of an [`Op`], with a separate variant for each kind of operation.
 ///
 /// Each variant is documented on the `Op` constructor of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation<'a> {
+pub(crate) enum Operation<'a> {
     /// An ordinary operation, which needs no decoding.
     Plain(&'a Op),
     AddTombstones {
@@ -97,45 +69,6 @@ pub(super) enum Operation<'a> {
 }
 
 impl Op {
-    /// Decodes this `Op` into a typed [`Operation`].
-    ///
-    /// The scans built by [`Op::read_keys`] and [`Op::scan_prefix`] stay [`Operation::Plain`].
-    // Inlined, this costs a plain acquire or release one comparison.
-    #[inline(always)]
-    pub(super) fn view(&self) -> Operation<'_> {
-        match self {
-            Self::Note { key, text, ms, list } => match (&**key, &**list) {
-                (TOMBSTONE_KEY, packed_keys) => {
-                    Operation::AddTombstones { members: text, ms: *ms, packed_keys }
-                }
-                (_, PERMISSION_TEST) => Operation::TestPermissions { has_quorum_counter: text },
-                (_, WRITE_PROBE) => {
-                    Operation::ProbeWrites { key: text, has_quorum_counter: *ms > 0 }
-                }
-                _ => Operation::Plain(self),
-            },
-            Self::ReadNotes { key, keys } => match &**key {
-                TOMBSTONE_KEY => Operation::ReadTombstones { skip: keys },
-                IDENTITY_KEY => Operation::Identity { packed_update: keys },
-                BALLOT_KEY => Operation::Ballot { request: keys },
-                HOLD_INDEX_KEY => Operation::ReadHoldIndex { cursor: keys },
-                _ => Operation::Plain(self),
-            },
-            Self::Look { key, keys } if **key == *HOLD_INDEX_KEY => {
-                Operation::UpdateHoldIndex { packed_members: keys }
-            }
-            Self::Teach { mark, lesson: ResyncOp::Hold(value, ms), .. } => {
-                mark.strip_prefix(HOLD_ACTION).map_or(Operation::Plain(self), |action| {
-                    Operation::WriteHold { action, value, ms: *ms }
-                })
-            }
-            Self::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => {
-                Operation::ScanHolders { cursor: from }
-            }
-            _ => Operation::Plain(self),
-        }
-    }
-
     /// Builds the operation that stores tombstones.
     ///
     /// `members` lists the tombstones, separated by spaces. They last for `ms` milliseconds.
@@ -143,7 +76,8 @@ impl Op {
     /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). The tombstone
     /// of a long hold lasts as long as its key.
     pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
-        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
+        Operation::AddTombstones { members: &members, ms, packed_keys: &packed_keys }
+            .on(TOMBSTONE_KEY)
     }
 
     /// Builds the operation that tests the Redis user's permissions. It runs `permissions.lua` on
@@ -151,29 +85,19 @@ impl Op {
     #[doc(hidden)]
     pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
         let text = if has_quorum_counter { "1" } else { "0" };
-        Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
+        Operation::TestPermissions { has_quorum_counter: text }.on(key)
     }
 
     /// Builds the operation that tests whether the server accepts writes.
     ///
     /// It runs `write_probe.lua` on the unused key `key_prefix` + `key`.
     pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
-        let text = [key_prefix, key].concat().into();
-        Self::Note {
-            key: key.into(),
-            text,
-            ms: has_quorum_counter.into(),
-            list: WRITE_PROBE.into(),
-        }
+        Operation::ProbeWrites { key: &[key_prefix, key].concat(), has_quorum_counter }.on(key)
     }
 
     /// Builds the operation that runs `action` from `holds.lua` on the lock `key`.
     fn write_hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
-        Self::Teach {
-            key,
-            mark: format!("{HOLD_ACTION}{action}").into(),
-            lesson: ResyncOp::Hold(value, ms),
-        }
+        Operation::WriteHold { action, value: &value, ms }.on(key)
     }
 
     /// Builds the operation that turns a lock key into a long hold.
@@ -224,7 +148,7 @@ impl Op {
     ///
     /// The first cursor is `0`.
     pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
-        Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
+        Operation::ReadHoldIndex { cursor: &from }.on(HOLD_INDEX_KEY)
     }
 
     /// Builds the operation that updates the node's hold index.
@@ -235,7 +159,7 @@ impl Op {
             .iter()
             .flat_map(|(member, ms)| [member.clone(), ms.to_string().into()])
             .collect();
-        Self::Look { key: HOLD_INDEX_KEY.into(), keys: pack(&words) }
+        Operation::UpdateHoldIndex { packed_members: &pack(&words) }.on(HOLD_INDEX_KEY)
     }
 
     /// Builds the operation that reads the given lock keys. For a shared lock, the reply has only
@@ -256,24 +180,21 @@ impl Op {
     ///
     /// They are ordered by latest expiry first. The page starts at offset `skip`.
     pub(crate) fn read_tombstones(skip: usize) -> Self {
-        Self::ReadNotes { key: TOMBSTONE_KEY.into(), keys: skip.to_string().into() }
+        Operation::ReadTombstones { skip: &skip.to_string() }.on(TOMBSTONE_KEY)
     }
 
     /// Builds the operation that reads or updates the decision to commit or abort a migration.
     ///
     /// See `migration_ballot.lua`.
     pub(crate) fn ballot(request: String) -> Self {
-        Self::ReadNotes { key: BALLOT_KEY.into(), keys: request.into() }
+        Operation::Ballot { request: &request }.on(BALLOT_KEY)
     }
 
     /// Builds the operation that reads one page of the holders of the shared lock `key`. `from` is
     /// the cursor, or `None` for the first page.
     pub(crate) fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
-        Self::Scan {
-            key,
-            from: from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into()),
-            all: true,
-        }
+        let cursor = from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into());
+        Operation::ScanHolders { cursor: &cursor }.on(key)
     }
 }
 
