@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::{UNAVAILABLE, output_exit_code, report_config_errors, runtime};
 use crate::commands::args::BootstrapArgs;
 use crate::commands::preflight;
-use crate::config::{Config, ExtraConfig};
+use crate::config::ProxyConfig;
 use crate::proxy;
 
 /// Runs `redlockd bootstrap`: initialises a new cluster and waits until every Redis node can take
@@ -24,11 +24,11 @@ use crate::proxy;
 /// Starts a proxy without listeners, and gives up when `--wait` has elapsed.
 pub fn run(args: &BootstrapArgs) -> ExitCode {
     let layers = args.layers();
-    let config = match layers.resolve() {
+    let config = match ProxyConfig::resolve(&layers) {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
-    match runtime(1).block_on(until_all_vote(&config, &layers.extra(), args.wait)) {
+    match runtime(1).block_on(until_all_vote(&config, args.wait)) {
         Ok(nodes) => output_exit_code(output::lines(&format!(
             "{nodes} of {nodes} nodes can vote: the cluster is ready to grant locks"
         ))),
@@ -39,15 +39,10 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
     }
 }
 
-async fn until_all_vote(
-    config: &Config,
-    extra: &ExtraConfig,
-    wait: Duration,
-) -> Result<usize, proxy::StartError> {
-    preflight::must_be_safe_to_bootstrap(config, extra).await?.iter().for_each(output::note);
+async fn until_all_vote(config: &ProxyConfig, wait: Duration) -> Result<usize, proxy::StartError> {
+    preflight::must_be_safe_to_bootstrap(config).await?.iter().for_each(output::note);
     let mut background = JoinSet::new();
-    let groups =
-        proxy::start_on(&[Handle::current()], (config, extra), &Registry::new()?, &mut background)?;
+    let groups = proxy::start_on(&[Handle::current()], config, &Registry::new()?, &mut background)?;
     let began = groups.now();
     loop {
         let problems = missing(&groups);

@@ -7,11 +7,12 @@ use redlockd_cli::output;
 use super::{USAGE, check_files, report_config_errors, runtime};
 use crate::commands::args::CheckArgs;
 use crate::commands::preflight::Report;
+use crate::config::ProxyConfig;
 
 /// Validates the configuration, inspects the Redis servers directly and prints the findings.
 pub fn run(args: &CheckArgs) -> ExitCode {
     let layers = args.layers();
-    let config = match layers.resolve() {
+    let config = match ProxyConfig::resolve(&layers) {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
@@ -19,7 +20,7 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         Ok(expiry_warning) => expiry_warning.iter().for_each(output::note),
         Err(exit_code) => return exit_code,
     }
-    match runtime(1).block_on(Report::with_extra(&config, &layers.extra())) {
+    match runtime(1).block_on(Report::inspect(&config)) {
         Ok(report) => {
             if let Err(error) = report.print(args.output) {
                 output::note(error);

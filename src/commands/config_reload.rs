@@ -77,11 +77,11 @@ impl ConfigReloader {
         let file = layers.resolve().map_err(|errors| {
             errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
         })?;
-        let next = proxy.running().with_addresses_of(&file)?;
+        let next = proxy.running().with(proxy.running().with_addresses_of(&file)?);
         password_files::verify(&next).await?;
         let mut groups = proxy.running().each_group().into_iter().zip(next.each_group());
         if !groups.all(|(old, new)| old.has_addresses_of(&new)) {
-            preflight::must_be_safe_to_serve(&next, &self.initial.extra()).await?;
+            preflight::must_be_safe_to_serve(&next).await?;
             proxy.apply(&next, is_retry).await?;
         }
         (self.set_log_filter)(&file);

@@ -10,6 +10,7 @@ use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors};
 use crate::build_profile::IS_OPTIMIZED;
 use crate::commands::args::DevArgs;
 use crate::config::Origin;
+use crate::config::ProxyConfig;
 use crate::dev::redis_cluster::RedisCluster;
 use crate::dev::{self, Cluster, DevError, Server};
 
@@ -31,7 +32,7 @@ pub fn run(args: &DevArgs) -> ExitCode {
     if designated {
         layers.set("fencing.url", placeholder.to_owned(), Origin::Dev);
     }
-    if let Err(errors) = layers.resolve() {
+    if let Err(errors) = ProxyConfig::resolve(&layers) {
         return report_config_errors(&errors);
     }
     let (cluster, urls) = match start_servers(args, designated) {
@@ -57,7 +58,7 @@ pub fn run(args: &DevArgs) -> ExitCode {
     if let Some(fence) = &cluster.fence {
         layers.set("fencing.url", fence.url(), Origin::Dev);
     }
-    match layers.resolve() {
+    match ProxyConfig::resolve(&layers) {
         Err(errors) => report_config_errors(&errors),
         Ok(config) => {
             let line =

@@ -21,7 +21,7 @@ use super::config_reload::{ConfigReloader, ConfigSource};
 use super::{UNAVAILABLE, runtime};
 use crate::build_profile::IS_OPTIMIZED;
 use crate::commands::preflight;
-use crate::config::{Config, Layers, LogFormat};
+use crate::config::{Config, Layers, LogFormat, ProxyConfig};
 use crate::dev::{self, Cluster};
 use crate::proxy;
 
@@ -36,7 +36,7 @@ const UNOPTIMIZED_NOTICE: &str =
 
 /// A configured proxy process with logging initialised, ready to serve.
 pub(super) struct ProxyProcess {
-    config: Config,
+    config: ProxyConfig,
     layers: Layers,
     config_source: Option<ConfigSource>,
     filter: reload::Handle<Targets, Registry>,
@@ -47,7 +47,11 @@ impl ProxyProcess {
     ///
     /// SIGHUP reloads the configuration from `config_source`. If that is `None`, SIGHUP shuts the
     /// proxy down, as expected of a process that is tied to a terminal.
-    pub(super) fn new(config: Config, layers: Layers, config_source: Option<ConfigSource>) -> Self {
+    pub(super) fn new(
+        config: ProxyConfig,
+        layers: Layers,
+        config_source: Option<ConfigSource>,
+    ) -> Self {
         let (filter, handle) = reload::Layer::new(filter(&config));
         // Any non-empty `NO_COLOR` value disables colours (see no-color.org).
         let in_colour = std::io::stderr().is_terminal()
@@ -83,7 +87,7 @@ impl ProxyProcess {
         // Install the handlers first, so that a signal during startup is not missed.
         let signals =
             [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
-        let (config, extra) = (self.config.clone(), self.layers.extra());
+        let config = self.config.clone();
         if !IS_OPTIMIZED {
             info!("{UNOPTIMIZED_NOTICE}");
         }
@@ -111,7 +115,7 @@ impl ProxyProcess {
         let (ready, is_ready) = tokio::sync::oneshot::channel();
         match dev_servers {
             None => {
-                preflight::must_be_safe_to_serve(&config, &extra).await?;
+                preflight::must_be_safe_to_serve(&config).await?;
                 announce(addresses, &config);
             }
             // Announce `dev` only once it can grant locks, because users paste the suggested
@@ -128,8 +132,7 @@ impl ProxyProcess {
             }
         }
         let on_start = |proxy| drop(config_reloader.map(|it| tokio::spawn(it.run(proxy))));
-        proxy::serve_with((config, extra), grpc, http, shutdown, reload_files, ready, on_start)
-            .await
+        proxy::serve_with(config, grpc, http, shutdown, reload_files, ready, on_start).await
     }
 }
 

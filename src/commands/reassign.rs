@@ -22,7 +22,8 @@ use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use super::args::{AddedServerCommand, ReassignArgs};
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors, runtime};
-use crate::config::{Config, ExtraConfig};
+use crate::config::ProxyConfig;
+use crate::config::settings::CLUSTER_ID;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -110,11 +111,11 @@ impl Server {
 /// Runs `redlockd reassign`.
 fn run(args: &ReassignArgs) -> ExitCode {
     let layers = args.layers();
-    let config = match layers.resolve() {
+    let config = match ProxyConfig::resolve(&layers) {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
-    match runtime(1).block_on(reassign(args, &config, &layers.extra())) {
+    match runtime(1).block_on(reassign(args, &config)) {
         Ok(summary) => output_exit_code(output::lines(&summary)),
         Err(error) => {
             output::note(&error);
@@ -138,11 +139,7 @@ fn position(names: &[Arc<str>], wanted: &str, kind: &'static str) -> Result<usiz
     })
 }
 
-async fn reassign(
-    args: &ReassignArgs,
-    config: &Config,
-    extra: &ExtraConfig,
-) -> Result<String, ReassignError> {
+async fn reassign(args: &ReassignArgs, config: &ProxyConfig) -> Result<String, ReassignError> {
     let groups = config.groups.iter().map(|group| group.name.clone());
     let groups = Vec::from_iter(std::iter::once(DEFAULT_GROUP.into()).chain(groups));
     let config = config.each_group().swap_remove(position(&groups, &args.group, "group")?);
@@ -156,7 +153,7 @@ async fn reassign(
     let (targets, cluster) = match target {
         None => (servers, ClusterId::new(SystemEnv.random())),
         Some(node) => {
-            let (server, configured) = (servers.remove(node), extra.of(&config).cluster_id);
+            let (server, configured) = (servers.remove(node), config.get(CLUSTER_ID));
             let cluster = configured.or_else(|| prevailing_id(servers.iter().flatten()));
             (vec![server], cluster.ok_or(ReassignError::NoClusterId)?)
         }

@@ -9,6 +9,7 @@ use super::config_reload::ConfigSource;
 use super::proxy_process::ProxyProcess;
 use super::{check_files, output_exit_code, report_config_errors};
 use crate::commands::args::ServeArgs;
+use crate::config::ProxyConfig;
 
 /// Runs the proxy. With `--print-config` or `--check-config`, only prints or validates the
 /// configuration.
@@ -20,7 +21,7 @@ pub fn run(args: ServeArgs) -> ExitCode {
     } else {
         ExitCode::SUCCESS
     };
-    let config = match layers.resolve() {
+    let config = match ProxyConfig::resolve(&layers) {
         Err(errors) => return report_config_errors(&errors),
         Ok(_) if args.print_config => return print_status,
         Ok(config) => config,

@@ -193,7 +193,7 @@ impl ConfigValidator<'_> {
         let layers = self.layers.for_group(group);
         let mut reader = ConfigValidator { layers: &layers, errors: Vec::new() };
         let (nodes, fencing) = (reader.nodes(), reader.fencing());
-        let nodes = reader.recovery().and(nodes);
+        reader.check_settings();
         let errors = reader
             .errors
             .into_iter()

@@ -5,6 +5,8 @@
 
 use redlock_types::text;
 
+use super::settings;
+
 /// Definition of one configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
@@ -15,6 +17,16 @@ pub struct Key {
     pub(super) shape: ConfigValueKind,
     /// Description shown by `--help` and `--print-config`.
     pub help: &'static str,
+    /// The check of a typed setting, or `None` if `resolve` parses the value into a `Config` field.
+    pub(super) check: Option<ValueCheck>,
+}
+
+/// The validation of a typed setting's value.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ValueCheck {
+    pub is_valid: fn(&str) -> bool,
+    /// The end of the error "the value must be ..".
+    pub expected: &'static str,
 }
 
 /// The kind of value that a key holds, which determines how it is trimmed, printed and masked.
@@ -61,7 +73,7 @@ const fn key(
     shape: ConfigValueKind,
     help: &'static str,
 ) -> Key {
-    Key { path, default, shape, help }
+    Key { path, default, shape, help, check: None }
 }
 
 /// All configuration keys, in the order in which `--print-config` prints them.
@@ -213,27 +225,9 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::Text,
         "How often to check an idle node for data loss and clock jumps, 10ms to 1h",
     ),
-    key(
-        "nodes.failover_margin",
-        "30s",
-        ConfigValueKind::Text,
-        "How long an old primary may stay writable after a failover, 0s to 1h. It delays the quarantine of a promoted \
-         replica",
-    ),
-    key(
-        "nodes.on_data_loss",
-        "wait",
-        ConfigValueKind::Text,
-        "Policy for a node that may have lost locks and cannot be resynced. `wait` stops locking for limits.max_ttl. \
-         `resume` continues at once, and can grant a lost lock twice. A first start stores it on the nodes",
-    ),
-    key(
-        "nodes.cluster_id",
-        "",
-        ConfigValueKind::Text,
-        "Refuse every server with another cluster ID than this one, which `redlockd nodes` shows. By default, the \
-         proxy learns the ID when it starts",
-    ),
+    settings::FAILOVER_MARGIN.key,
+    settings::ON_DATA_LOSS.key,
+    settings::CLUSTER_ID.key,
     key(
         "nodes.bootstrap",
         "wait",
@@ -359,13 +353,7 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::Text,
         "Maximum lease TTL that a request may specify, 10ms to 1h",
     ),
-    key(
-        "limits.max_hold",
-        "35d",
-        ConfigValueKind::Text,
-        "Longest time for which a client can reserve a lock without renewing it (a long hold), 0s to \
-         400d. 0s disables long holds",
-    ),
+    settings::MAX_HOLD.key,
     key(
         "limits.max_inflight",
         "10000",
@@ -415,6 +403,15 @@ pub const KEYS: &[Key] = &[
 ];
 
 impl Key {
+    pub(super) const fn checked(
+        path: &'static str,
+        default: &'static str,
+        help: &'static str,
+        check: ValueCheck,
+    ) -> Self {
+        Self { check: Some(check), ..key(path, default, ConfigValueKind::Text, help) }
+    }
+
     /// Returns the flag name without leading dashes, such as `nodes-timeout`. Secrets have no flag,
     /// because arguments are visible in `ps`.
     pub fn flag(&self) -> Option<String> {

@@ -4,7 +4,6 @@
 //! reports all errors at once. Flags override variables, variables override the file, and the file
 //! overrides the defaults. All defaults are defined in this module.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,11 +13,7 @@ use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;
 use redlockd_engine::lease::TtlBounds;
-use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
-use redlockd_engine::membership::{
-    ClusterConfig, DEFAULT_FAILOVER_MARGIN, FencingCounterKind, NodeGroupConfig,
-};
-use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
+use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::validity::DriftFactor;
 use tracing_subscriber::filter::Targets;
@@ -28,8 +23,10 @@ mod keys;
 mod layers;
 mod log_filter;
 mod opentelemetry;
+mod proxy_config;
 mod reload;
 mod resolve;
+pub(crate) mod settings;
 pub(crate) mod stored_settings;
 mod trace_export;
 
@@ -37,6 +34,7 @@ pub use groups::Group;
 pub use keys::{KEYS, Key};
 pub use layers::{ConfigError, Layers, Origin};
 pub(crate) use opentelemetry::OtelSampler;
+pub(crate) use proxy_config::ProxyConfig;
 pub use redlockd_cluster::tls::nodes::TlsFiles;
 pub use redlockd_cluster::tls::server::ServerTlsFiles;
 
@@ -80,45 +78,6 @@ pub struct Config {
     pub tracing: Tracing,
     /// Logging settings.
     pub log: Log,
-}
-
-/// Settings that cannot be added to [`Config`], because new fields would break its public API.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ExtraConfig {
-    /// The longest `hold_for` duration that a request may specify (`limits.max_hold`).
-    ///
-    /// `hold_for` keeps a lock unavailable even after its lease has ended.
-    pub max_hold: Duration,
-    /// The settings of each node group by name. The default group's name is empty.
-    groups: BTreeMap<Arc<str>, GroupRecovery>,
-}
-
-/// One node group's settings for the recovery of its nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct GroupRecovery {
-    /// The value of `nodes.cluster_id`, or `None` to learn the ID from the nodes.
-    pub cluster_id: Option<ClusterId>,
-    pub on_data_loss: DataLossPolicy,
-    /// Upper bound on how long an old Redis primary keeps accepting writes after a failover
-    /// (`nodes.failover_margin`).
-    pub failover_margin: Duration,
-}
-
-impl Default for ExtraConfig {
-    fn default() -> Self {
-        Self { max_hold: DEFAULT_MAX_HOLD, groups: BTreeMap::new() }
-    }
-}
-
-impl ExtraConfig {
-    /// Returns the settings of `group`, an element of [`Config::each_group`].
-    pub(crate) fn of(&self, group: &Config) -> GroupRecovery {
-        self.groups.get(&group.group).copied().unwrap_or(GroupRecovery {
-            cluster_id: None,
-            on_data_loss: DataLossPolicy::Wait,
-            failover_margin: DEFAULT_FAILOVER_MARGIN,
-        })
-    }
 }
 
 /// Settings for the proxy's front ends: TLS, the Unix socket, CORS and the status page.

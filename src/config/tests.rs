@@ -410,10 +410,13 @@ fn survives_printing(mut original: Layers) -> bool {
     reloaded.add_file(file(&printed).path());
     reloaded.add_opentelemetry(platform);
     let copy = reloaded.resolve().unwrap_or_else(|errors| panic!("{errors:?} in:\n{printed}"));
-    assert_eq!(
-        format!("{copy:?} {:?}", reloaded.extra()),
-        format!("{config:?} {:?}", original.extra())
-    );
+    assert_eq!(format!("{copy:?}"), format!("{config:?}"));
+    for key in KEYS.iter().filter(|key| key.check.is_some()) {
+        assert_eq!(
+            reloaded.raw_value(key).0.text().trim(),
+            original.raw_value(key).0.text().trim()
+        );
+    }
     true
 }
 

@@ -13,13 +13,12 @@ use tracing::info;
 use super::node_groups::start_group;
 use super::reload::audit_proxy_event;
 use crate::access::authorization::AccessRules;
-use crate::config::{Config, ExtraConfig};
+use crate::config::{Config, ProxyConfig};
 
 /// The handle that changes the Redis addresses of a running proxy.
 pub(crate) struct AddressReloader {
     /// The configuration that the proxy runs with.
-    pub(super) running: Config,
-    pub(super) extra: ExtraConfig,
+    pub(super) running: ProxyConfig,
     pub(super) router: Arc<NodeGroupRouter>,
     pub(super) threads: Vec<Handle>,
     pub(super) registry: Arc<Registry>,
@@ -39,7 +38,7 @@ pub(crate) enum AddressReloadError {
 
 impl AddressReloader {
     /// Returns the configuration that the proxy runs with.
-    pub(crate) fn running(&self) -> &Config {
+    pub(crate) fn running(&self) -> &ProxyConfig {
         &self.running
     }
 
@@ -47,7 +46,7 @@ impl AddressReloader {
     /// that fails, which keeps its addresses. `is_retry` is whether `next` was rejected before.
     pub(crate) async fn apply(
         &mut self,
-        next: &Config,
+        next: &ProxyConfig,
         is_retry: bool,
     ) -> Result<(), AddressReloadError> {
         while self.background.try_join_next().is_some() {}
@@ -61,7 +60,7 @@ impl AddressReloader {
             };
             let group = start_group(
                 &self.threads,
-                (&new, &self.extra),
+                &new,
                 &self.registry,
                 &mut self.background,
                 router.client_activity(),
@@ -78,9 +77,7 @@ impl AddressReloader {
 
     /// Hides the metrics of every Redis server that is not in the running configuration.
     fn hide_unused_servers(&self) {
-        let servers = self
-            .running
-            .each_group()
+        let servers = Config::each_group(&self.running)
             .into_iter()
             .flat_map(|group| group.nodes.addresses.into_iter().chain(group.fencing.address));
         self.registry.show_only_servers(servers.map(|address| address.label()));

@@ -22,7 +22,9 @@ use tracing::{info, warn};
 
 use crate::admission::AdmissionControl;
 use crate::api::Api;
-use crate::config::{Config, ExtraConfig, FrontEndConfig, OtelSampler, ServerTlsFiles, Tracing};
+use crate::config::{
+    Config, FrontEndConfig, OtelSampler, ProxyConfig, ServerTlsFiles, Tracing, settings,
+};
 use crate::proto::hold_service_server::HoldServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
@@ -81,13 +83,12 @@ pub async fn serve(
     reload: Arc<Notify>,
     ready: oneshot::Sender<()>,
 ) -> Result<(), StartError> {
-    serve_with((config, ExtraConfig::default()), grpc, http, shutdown, reload, ready, drop).await
+    serve_with(ProxyConfig::with_defaults(config), grpc, http, shutdown, reload, ready, drop).await
 }
 
-/// Runs a proxy like [`serve`], with the additional settings in `extra`. `on_start` receives the
-/// handle that changes the proxy's Redis addresses.
+/// Runs a proxy like [`serve`]. `on_start` receives the handle that changes its Redis addresses.
 pub(crate) async fn serve_with(
-    (config, extra): (Config, ExtraConfig),
+    config: ProxyConfig,
     grpc: TcpListener,
     http: TcpListener,
     shutdown: CancellationToken,
@@ -98,7 +99,7 @@ pub(crate) async fn serve_with(
     let registry = Arc::new(Registry::new()?);
     let mut background = JoinSet::new();
     let threads = ServerThreads::start(config.threads)?;
-    let coordinator = start_on(threads.all(), (&config, &extra), &registry, &mut background)?;
+    let coordinator = start_on(threads.all(), &config, &registry, &mut background)?;
     let limits = &config.limits;
     let admission = AdmissionControl::new(
         limits.max_inflight,
@@ -111,7 +112,7 @@ pub(crate) async fn serve_with(
     let rules = reload::load_rules(&config, &coordinator)?;
     let traces = traces(&config.tracing, &coordinator)?;
     let api = Api::new(coordinator.clone(), admission, limits.ttl, rules.clone())
-        .with_max_hold(extra.max_hold)
+        .with_max_hold(config.get(settings::MAX_HOLD))
         .with_tracer(traces.clone());
 
     let pages = config.faces.page.then(|| status_pages(&config, &api, &coordinator, host));
@@ -142,7 +143,6 @@ pub(crate) async fn serve_with(
     ));
     on_start(AddressReloader {
         running: config.clone(),
-        extra,
         router: coordinator.clone(),
         threads: threads.all().to_vec(),
         registry: registry.clone(),
@@ -231,7 +231,12 @@ pub fn start(
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
-    start_on(&[Handle::current()], (config, &ExtraConfig::default()), registry, background)
+    start_on(
+        &[Handle::current()],
+        &ProxyConfig::with_defaults(config.clone()),
+        registry,
+        background,
+    )
 }
 
 /// Starts the OTLP tracer if a collector endpoint is configured.

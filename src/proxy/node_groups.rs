@@ -25,12 +25,13 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::StartError;
-use crate::config::{Config, ExtraConfig};
+use crate::config::settings::{CLUSTER_ID, FAILOVER_MARGIN, ON_DATA_LOSS};
+use crate::config::{Config, ProxyConfig};
 
 /// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
 pub(crate) fn start_on(
     threads: &[Handle],
-    (config, extra): (&Config, &ExtraConfig),
+    config: &ProxyConfig,
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
@@ -38,7 +39,7 @@ pub(crate) fn start_on(
     let mut all = Vec::new();
     for config in config.each_group() {
         config.nodes.stale_bootstrap.iter().for_each(|why| warn!("{why}"));
-        all.push(start_group(threads, (&config, extra), registry, background, &activity, None)?);
+        all.push(start_group(threads, &config, registry, background, &activity, None)?);
     }
     let groups = NodeGroupRouter::new(all, config.first_routes());
     background.spawn(groups.clone().run_migrations());
@@ -49,7 +50,7 @@ pub(crate) fn start_on(
 /// group that they are to replace, if any.
 pub(super) fn start_group(
     threads: &[Handle],
-    (config, extra): (&Config, &ExtraConfig),
+    config: &ProxyConfig,
     registry: &Registry,
     background: &mut JoinSet<()>,
     activity: &Arc<ClientActivity>,
@@ -59,7 +60,7 @@ pub(super) fn start_group(
     let start = |(index, thread): (usize, &Handle)| {
         let _runtime_guard = thread.enter();
         let previous = previous.map(|group| &group.shards[index]);
-        let shard = start_shard((config, extra), &tls, registry, background, previous, index == 0);
+        let shard = start_shard(config, &tls, registry, background, previous, index == 0);
         WorkerConnections { coordinator: shard.coordinator.with_client_activity(activity), ..shard }
     };
     let name = if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group.clone() };
@@ -68,7 +69,7 @@ pub(super) fn start_group(
 
 /// Starts the coordinator of one node group on the current thread, with its Redis connections.
 fn start_shard(
-    (config, extra): (&Config, &ExtraConfig),
+    config: &ProxyConfig,
     tls: &Option<Arc<NodeTls>>,
     registry: &Registry,
     background: &mut JoinSet<()>,
@@ -104,10 +105,9 @@ fn start_shard(
     let addresses = nodes.addresses.iter().enumerate();
     let membership =
         SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
-    let recovery = extra.of(config);
-    membership.set_failover_margin(recovery.failover_margin);
+    membership.set_failover_margin(config.get(FAILOVER_MARGIN));
     let replaced = previous.and_then(|previous| previous.membership.as_deref());
-    membership.check_identities(recovery.cluster_id, recovery.on_data_loss, replaced);
+    membership.check_identities(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS), replaced);
     let links: Vec<Arc<NodeLink>> = addresses
         .map(|(i, address)| {
             let handle = MembershipHandle::new(&membership, i);

@@ -8,7 +8,8 @@ use redlockd_engine::node_identity::DataLossPolicy;
 use redlockd_engine::preflight::{FindingSeverity, PreflightFinding};
 
 use super::inspection::ObservedServerState;
-use crate::config::{Config, GroupRecovery};
+use crate::config::settings::FAILOVER_MARGIN;
+use crate::config::{Config, ProxyConfig};
 
 /// The label that starts the note about a group with only one node.
 pub(super) const SINGLE_NODE: &str = "single-node";
@@ -16,11 +17,7 @@ pub(super) const SINGLE_NODE: &str = "single-node";
 /// Returns the note that states which events stop locking, for how long, and how to shorten that.
 ///
 /// It is not a finding, because `redlockd check` must succeed for a correct setup.
-pub(super) fn outage_note(
-    config: &Config,
-    recovery: GroupRecovery,
-    members: &MembershipView,
-) -> String {
+pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> String {
     let (settings, nodes) = (members.stored_settings(), &config.nodes.addresses);
     let listed = settings.as_ref().map_or(nodes.len(), |settings| settings.nodes.len());
     let max_ttl =
@@ -38,7 +35,7 @@ pub(super) fn outage_note(
                and its TTL outlasts the pause. A lock that Redis loses can be granted twice";
     }
     let [after_restart, after_failover] =
-        [max_ttl, max_ttl + recovery.failover_margin].map(format_duration);
+        [max_ttl, max_ttl + config.get(FAILOVER_MARGIN)].map(format_duration);
     note += &match nodes[0].topology() {
         Some(Topology::Slot { .. }) => format!(
             "locking stops for {after_failover} after a restart or an unplanned failover, but \

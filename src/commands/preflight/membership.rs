@@ -10,7 +10,8 @@ use redlockd_engine::preflight::{
 };
 
 use super::inspection::ObservedServerState;
-use crate::config::{Config, GroupRecovery};
+use crate::config::ProxyConfig;
+use crate::config::settings::{CLUSTER_ID, ON_DATA_LOSS};
 
 /// The time at which the replies are evaluated. The wait for unreachable nodes is over by then.
 const NOW: Duration = Duration::from_secs(60);
@@ -26,13 +27,9 @@ pub(super) struct StoredMembership {
 
 impl StoredMembership {
     /// Evaluates `observed`, which has `None` for each node that could not be read.
-    pub(super) fn of(
-        config: &Config,
-        recovery: GroupRecovery,
-        observed: &[Option<&ObservedServerState>],
-    ) -> Self {
+    pub(super) fn of(config: &ProxyConfig, observed: &[Option<&ObservedServerState>]) -> Self {
         let mut view = MembershipView::new(config.cluster(), config.nodes.quorum, 0);
-        view.configure_identity(recovery.cluster_id, recovery.on_data_loss);
+        view.configure_identity(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS));
         let servers = || observed.iter().enumerate().filter_map(|(node, it)| Some((node, (*it)?)));
         let mut refusals = vec![None; observed.len()];
         // The first pass only collects the identities.

@@ -22,8 +22,9 @@ use redlockd_engine::preflight::{
 };
 use serde_json::{Value, json};
 
+use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::stored_settings::{differences, policy_difference};
-use crate::config::{Config, ExtraConfig};
+use crate::config::{Config, ProxyConfig};
 
 mod inspection;
 mod maintenance;
@@ -76,11 +77,11 @@ impl Report {
     /// Runs the preflight checks on all configured Redis servers. Fails only if the TLS files
     /// cannot be loaded.
     pub async fn of(config: &Config) -> Result<Self, TlsError> {
-        Self::with_extra(config, &ExtraConfig::default()).await
+        Self::inspect(&ProxyConfig::with_defaults(config.clone())).await
     }
 
-    /// Runs the checks like [`Self::of`], with the additional settings in `extra`.
-    pub(super) async fn with_extra(config: &Config, extra: &ExtraConfig) -> Result<Self, TlsError> {
+    /// Runs the checks like [`Self::of`], with the values of the typed settings.
+    pub(super) async fn inspect(config: &ProxyConfig) -> Result<Self, TlsError> {
         let mut all = Self {
             servers: Vec::new(),
             has_spare_servers: true,
@@ -93,7 +94,7 @@ impl Report {
             findings: Vec::new(),
         };
         for group in config.each_group() {
-            all.add_group(&group, extra).await?;
+            all.add_group(&group).await?;
         }
         // Also detect a server that is listed in more than one group.
         let duplicates = preflight::findings(&all.servers, config.nodes.timeout)
@@ -133,13 +134,12 @@ impl Report {
         Ok(servers)
     }
 
-    async fn add_group(&mut self, config: &Config, extra: &ExtraConfig) -> Result<(), TlsError> {
+    async fn add_group(&mut self, config: &ProxyConfig) -> Result<(), TlsError> {
         let inspected = self.inspect_group(config).await?;
-        let recovery = extra.of(config);
         let observed = inspected.iter().filter(|(_, votes, _)| *votes);
         let observed =
             Vec::from_iter(observed.map(|(.., result)| result.as_ref().ok()?.1.as_ref()));
-        let stored = StoredMembership::of(config, recovery, &observed);
+        let stored = StoredMembership::of(config, &observed);
         let (markers, members) = (&stored.markers, &stored.view);
         let undetectable: Vec<PreflightFinding> =
             inspected.iter().filter_map(undetectable_failover).collect();
@@ -161,7 +161,7 @@ impl Report {
         topology::adapt_findings(
             &mut findings,
             &nodes.collect::<Vec<_>>(),
-            recovery.failover_margin,
+            config.get(FAILOVER_MARGIN),
         );
         stored.adapt_findings(&mut findings, &servers);
         // A replica is the only spare that a single node has.
@@ -187,11 +187,11 @@ impl Report {
         findings.extend(maintenance::empty_prefix_finding(config, members));
         self.add_stored_settings(config, members, &mut findings);
         if servers.iter().any(|server| server.server.is_ok()) {
-            self.stored.push(maintenance::outage_note(config, recovery, members));
+            self.stored.push(maintenance::outage_note(config, members));
         }
         let standby = (0..markers.len()).filter(|node| members.is_standby(*node));
         self.standby.extend(standby.map(|node| servers[node].address.clone()));
-        self.needs_bootstrap |= recovery.on_data_loss == DataLossPolicy::Wait;
+        self.needs_bootstrap |= config.get(ON_DATA_LOSS) == DataLossPolicy::Wait;
         self.has_spare_servers &= preflight::works_without_unusable_servers(&servers);
         self.servers.extend(servers);
         self.findings.extend(findings);
@@ -349,25 +349,23 @@ impl Report {
 ///
 /// Problems listed in `allow_unsafe` are tolerated. Every problem is logged as a warning.
 pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    must_be_safe_to_serve(config, &ExtraConfig::default()).await
+    must_be_safe_to_serve(&ProxyConfig::with_defaults(config.clone())).await
 }
 
-/// Runs the checks of [`must_be_safe`], with the additional settings in `extra`.
+/// Runs the checks of [`must_be_safe`], with the values of the typed settings.
 pub(super) async fn must_be_safe_to_serve(
-    config: &Config,
-    extra: &ExtraConfig,
+    config: &ProxyConfig,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, has_spare_servers, .. } = Report::with_extra(config, extra).await?;
+    let Report { findings, has_spare_servers, .. } = Report::inspect(config).await?;
     Ok(refuse_unsafe(config, &findings, has_spare_servers)?)
 }
 
 /// Runs the checks of [`must_be_safe`] before bootstrapping a cluster, and also requires every
 /// configured server to be reachable. Returns informational notes to print.
 pub(super) async fn must_be_safe_to_bootstrap(
-    config: &Config,
-    extra: &ExtraConfig,
+    config: &ProxyConfig,
 ) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, stored, .. } = Report::with_extra(config, extra).await?;
+    let Report { findings, stored, .. } = Report::inspect(config).await?;
     refuse_unsafe(config, &findings, false)?;
     Ok(stored.into_iter().filter(|line| line.starts_with(SINGLE_NODE)).collect())
 }

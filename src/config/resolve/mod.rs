@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use redlock_types::text;
 use redlockd_engine::lease::{Ttl, TtlBounds};
-use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
-use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
 use redlockd_engine::preflight::UNSAFE_FINDINGS;
 use redlockd_engine::validity::ceil_millis;
 
@@ -17,8 +15,8 @@ use super::layers::{ConfigError, Layers, Origin, RawConfigValue};
 use super::log_filter;
 use super::trace_export::{ENDPOINT, RATIO, check_endpoint, ratio};
 use super::{
-    AccessRules, AuditRules, Config, ExtraConfig, FrontEndConfig, GroupRecovery, Limits, Log,
-    LogFormat, ServerTlsFiles, Tracing, WaitQueueLimits,
+    AccessRules, AuditRules, Config, FrontEndConfig, Limits, Log, LogFormat, ServerTlsFiles,
+    Tracing, WaitQueueLimits,
 };
 
 mod servers;
@@ -30,17 +28,6 @@ impl Layers {
             return Err(self.errors.clone());
         }
         config(self, self.errors.clone())
-    }
-
-    /// Returns the settings that belong to [`ExtraConfig`] rather than `Config`.
-    ///
-    /// If a value is invalid, this returns the defaults. [`Self::resolve`] reports the error.
-    pub(crate) fn extra(&self) -> ExtraConfig {
-        ConfigValidator { layers: self, errors: Vec::new() }.extra().unwrap_or_default()
-    }
-
-    fn recovery(&self) -> Option<GroupRecovery> {
-        ConfigValidator { layers: self, errors: Vec::new() }.recovery()
     }
 
     /// Returns a warning if `limits.max_hold` uses the unit `M`, which means months, not minutes.
@@ -92,13 +79,11 @@ impl ConfigValidator<'_> {
         let allow_unsafe = self.allow_unsafe();
         let nodes = self.nodes();
         let fencing = self.fencing();
+        self.check_settings();
         let limits = self.limits();
         let tracing = self.tracing();
         let log = self.log();
         let groups = self.groups(nodes.as_ref());
-        self.check_sentinel_margin(
-            nodes.iter().chain(groups.iter().flatten().map(|group| &group.nodes)),
-        );
         Some(Config {
             group: Arc::default(),
             groups: groups?,
@@ -221,52 +206,16 @@ impl ConfigValidator<'_> {
         }
     }
 
-    fn duration_up_to(
-        &mut self,
-        path: &str,
-        longest: Duration,
-        expected: &str,
-    ) -> Option<Duration> {
-        let duration = humantime::parse_duration(&self.text(path))
-            .ok()
-            .filter(|duration| *duration <= longest);
-        duration.or_else(|| {
-            self.invalid(path, &format!("the value must be a duration such as {expected}"))
-        })
-    }
-
-    pub(super) fn recovery(&mut self) -> Option<GroupRecovery> {
-        let margin = self.duration_up_to(
-            "nodes.failover_margin",
-            Duration::from_secs(3_600),
-            "30s, from 0s to 1h",
-        );
-        let policy = DataLossPolicy::parse(self.text("nodes.on_data_loss").trim())
-            .or_else(|| self.invalid("nodes.on_data_loss", "the value must be `wait` or `resume`"));
-        let cluster_id = match self.text("nodes.cluster_id").trim() {
-            "" => None,
-            text => Some(ClusterId::parse(text).or_else(|| {
-                self.invalid(
-                    "nodes.cluster_id",
-                    "the value must be the 16 hex digits that `redlockd nodes` shows",
-                )
-            })?),
-        };
-        Some(GroupRecovery { cluster_id, on_data_loss: policy?, failover_margin: margin? })
-    }
-
-    fn extra(&mut self) -> Option<ExtraConfig> {
-        let max_hold =
-            self.duration_up_to("limits.max_hold", MAX_HOLD_LIMIT, "25h or 35d, from 0s to 400d");
-        let default_group = ("".into(), self.recovery()?);
-        let groups = self.layers.groups.iter().filter_map(|(name, group)| {
-            Some((name.clone(), self.layers.for_group(group).recovery()?))
-        });
-        Some(ExtraConfig { max_hold: max_hold?, groups: groups.chain([default_group]).collect() })
+    /// Records an error for each typed setting that has an invalid value.
+    pub(super) fn check_settings(&mut self) {
+        for key in KEYS {
+            if let Some(check) = key.check.filter(|it| !(it.is_valid)(self.text(key.path).trim())) {
+                self.invalid::<()>(key.path, &format!("the value must be {}", check.expected));
+            }
+        }
     }
 
     fn limits(&mut self) -> Option<Limits> {
-        self.extra();
         let max_ttl = self.ttl("limits.max_ttl", Ttl::LONGEST);
         // If `default_ttl` is unset, cap it at `max_ttl` instead of reporting an error.
         let default_ttl = match self.raw_value("limits.default_ttl").1 {

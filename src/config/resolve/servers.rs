@@ -2,6 +2,7 @@
 
 use super::ConfigValidator;
 use crate::config::layers::{ConfigError, Origin};
+use crate::config::settings::FAILOVER_MARGIN;
 use crate::config::{Fencing, Nodes, TlsFiles};
 use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
 use redlockd_cluster::node::address::{Password, RedisAddress};
@@ -15,6 +16,7 @@ use std::time::Duration;
 impl ConfigValidator<'_> {
     pub(in crate::config) fn nodes(&mut self) -> Option<Nodes> {
         let addresses = self.addresses();
+        self.check_sentinel_margin(addresses.as_deref().unwrap_or_default());
         let timeout = self.timeout("nodes.timeout");
         let key_prefix = self.key_prefix();
         let drift = self.drift();
@@ -109,12 +111,11 @@ impl ConfigValidator<'_> {
     ///
     /// With Sentinel, the old primary stays writable for a while after a failover. The margin must
     /// therefore be at least `MIN_SENTINEL_MARGIN`.
-    pub(super) fn check_sentinel_margin<'a>(&mut self, groups: impl Iterator<Item = &'a Nodes>) {
-        let mut topologies =
-            groups.flat_map(|nodes| &nodes.addresses).filter_map(RedisAddress::topology);
+    fn check_sentinel_margin(&mut self, addresses: &[RedisAddress]) {
+        let mut topologies = addresses.iter().filter_map(RedisAddress::topology);
         let has_sentinel = topologies.any(|topology| matches!(topology, Topology::Sentinel { .. }));
         if has_sentinel
-            && self.layers.recovery().is_some_and(|it| it.failover_margin < MIN_SENTINEL_MARGIN)
+            && FAILOVER_MARGIN.read(self.layers).is_some_and(|it| it < MIN_SENTINEL_MARGIN)
         {
             self.invalid::<()>(
                 "nodes.failover_margin",

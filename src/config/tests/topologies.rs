@@ -77,3 +77,20 @@ fn two_groups_cannot_share_a_cluster() {
     }
     assert_eq!(resolve("redis+cluster://b?slots=1"), []);
 }
+
+#[test]
+fn a_sentinel_group_needs_its_own_margin_to_be_long_enough() {
+    let resolve = |default: &str, own: &str| {
+        ProxyConfig::resolve(&from_file(&format!(
+            "nodes = {{ urls = 'redis://a', failover_margin = '{default}' }}\n\
+             groups.eu.nodes = {{ urls = '{SENTINEL}', failover_margin = '{own}' }}"
+        )))
+    };
+    for (own, cause) in [("9s", "at least 10s"), ("soon", "must be a duration")] {
+        let errors = resolve("30s", own).err().unwrap();
+        assert!(errors[0].0.starts_with("groups.eu") && errors[0].0.contains(cause), "{errors:?}");
+    }
+    let groups = resolve("0s", "10s").unwrap().each_group();
+    let margins = groups.iter().map(|group| group.get(settings::FAILOVER_MARGIN).as_secs());
+    assert_eq!(Vec::from_iter(margins), [0, 10]);
+}

@@ -1,0 +1,56 @@
+//! The configuration that the proxy and its commands run with.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use super::settings::Setting;
+use super::{Config, ConfigError, Layers};
+
+/// A validated [`Config`], with the value of every [`Setting`].
+#[derive(Clone)]
+pub(crate) struct ProxyConfig {
+    config: Config,
+    layers: Arc<Layers>,
+}
+
+impl ProxyConfig {
+    /// Validates `layers`. Returns all errors at once.
+    pub(crate) fn resolve(layers: &Layers) -> Result<Self, Vec<ConfigError>> {
+        Ok(Self { config: layers.resolve()?, layers: Arc::new(layers.clone()) })
+    }
+
+    /// Gives every [`Setting`] its default. The public functions that take a `Config` use this.
+    pub(crate) fn with_defaults(config: Config) -> Self {
+        Self { config, layers: Arc::default() }
+    }
+
+    /// Returns the same settings with another `config`.
+    pub(crate) fn with(&self, config: Config) -> Self {
+        Self { config, layers: self.layers.clone() }
+    }
+
+    /// Returns one configuration per node group. The default group comes first.
+    pub(crate) fn each_group(&self) -> Vec<Self> {
+        self.config.each_group().into_iter().map(|group| self.with(group)).collect()
+    }
+
+    /// Returns the value of `setting` for this node group. It is parsed on each call.
+    pub(crate) fn get<T>(&self, setting: Setting<T>) -> T {
+        let own = self.layers.groups.get(&self.group).map(|group| self.layers.for_group(group));
+        setting.read(own.as_ref().unwrap_or(&self.layers)).expect("`resolve` checks every setting")
+    }
+}
+
+impl Deref for ProxyConfig {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
+impl DerefMut for ProxyConfig {
+    fn deref_mut(&mut self) -> &mut Config {
+        &mut self.config
+    }
+}
