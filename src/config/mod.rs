@@ -26,11 +26,11 @@ mod opentelemetry;
 mod proxy_config;
 mod reload;
 mod resolve;
-pub(crate) mod settings;
 pub(crate) mod stored_settings;
 mod trace_export;
 
 pub use groups::Group;
+pub(crate) use keys::settings;
 pub use keys::{KEYS, Key};
 pub use layers::{ConfigError, Layers, Origin};
 pub(crate) use opentelemetry::OtelSampler;

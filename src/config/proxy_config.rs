@@ -41,6 +41,13 @@ impl ProxyConfig {
     }
 }
 
+impl<T> Setting<T> {
+    /// Returns the value in `layers`, or `None` if it is invalid.
+    pub(super) fn read(&self, layers: &Layers) -> Option<T> {
+        (self.parse)(layers.raw_value(&self.key).0.text().trim())
+    }
+}
+
 impl Deref for ProxyConfig {
     type Target = Config;
 

@@ -1,26 +1,18 @@
 //! Typed settings. Each declaration has the key, its default, its help and its parser.
 //!
-//! List a new setting in [`super::KEYS`], and read it with [`super::ProxyConfig::get`].
+//! List a new setting in [`super::KEYS`], and read it with `ProxyConfig::get`.
 
 use std::time::Duration;
 
 use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
 use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
 
-use super::Layers;
-use super::keys::{Key, ValueCheck};
+use super::{Key, ValueCheck};
 
 /// A configuration key whose value has the type `T`.
 pub(crate) struct Setting<T> {
-    pub(super) key: Key,
-    parse: fn(&str) -> Option<T>,
-}
-
-impl<T> Setting<T> {
-    /// Returns the value in `layers`, or `None` if it is invalid.
-    pub(super) fn read(&self, layers: &Layers) -> Option<T> {
-        (self.parse)(layers.raw_value(&self.key).0.text().trim())
-    }
+    pub key: Key,
+    pub parse: fn(&str) -> Option<T>,
 }
 
 macro_rules! setting {

@@ -5,7 +5,7 @@
 
 use redlock_types::text;
 
-use super::settings;
+pub(crate) mod settings;
 
 /// Definition of one configuration key.
 #[derive(Clone, Copy, Debug)]
