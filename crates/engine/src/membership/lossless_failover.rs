@@ -95,6 +95,7 @@ impl MembershipView {
             self.clock(node).clone().add_sample(report.clock) == ClockCheckResult::Runs
         };
         let is_precise = new.clock.received.saturating_sub(new.clock.sent) <= MAX_ROUND_TRIP;
+        #[allow(clippy::nonminimal_bool, reason = "each mutant removes one condition")]
         let is_proven = (follows || mutant!("proof-ignores-the-old-role"))
             && (old.previous == new.previous || mutant!("proof-ignores-the-history"))
             && (old.backlog_start < new.previous.1 || mutant!("proof-ignores-the-backlog"))
