@@ -73,6 +73,13 @@ impl MembershipView {
         if self.routes.moving().is_some() {
             return Err(ListChangeBlocker::Migration);
         }
+        // A proxy that uses the node would choose another step, and the two could split the nodes.
+        let is_running = |name: &str| self.is_reachable(name) || self.is_in_use(name);
+        if let Some(removed) = stored.iter().find(|name| !next.contains(name))
+            && reconfiguration::next_list(stored, target, is_running).as_ref() != Some(&next)
+        {
+            return Err(ListChangeBlocker::Node(removed.clone()));
+        }
         let (mut voters, mut remaining_voters, mut left_ms) = (0, 0, 0);
         for (name, node) in stored
             .iter()

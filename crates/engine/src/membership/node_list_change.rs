@@ -76,8 +76,13 @@ impl MembershipView {
         }
         let candidates = matching(NodeListMatch::Follows)
             .filter(|other| self.nodes[*other].reachable && is_due(*other));
+        // Every step towards the pinned list keeps that list's nodes, so all start at the same one.
+        let order = |other: &NodeIndex| {
+            let name = &self.cluster.nodes[*other];
+            (self.pins.nodes.as_ref().is_some_and(|pin| !pin.value.contains(name)), name)
+        };
         quorum.reached(matching(NodeListMatch::Follows).count())
-            && candidates.min_by_key(|other| &self.cluster.nodes[*other]) == Some(node)
+            && candidates.min_by_key(order) == Some(node)
     }
 
     /// Checks whether a change of the node list is waiting for the fencing counters to be copied to

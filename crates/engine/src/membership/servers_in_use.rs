@@ -46,6 +46,11 @@ impl MembershipView {
         entry.filter(|(_, expiry)| known.reachable || *expiry > self.last_reply())
     }
 
+    /// Returns whether any node has an entry for `name`.
+    pub(super) fn is_in_use(&self, name: &str) -> bool {
+        (0..self.nodes.len()).any(|node| self.in_use_on(node, name).is_some())
+    }
+
     /// Returns the in-use entries that this proxy refreshes. A proxy without a quorum has none, so
     /// that it cannot block a recovery.
     #[doc(hidden)]

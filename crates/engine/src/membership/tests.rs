@@ -5,6 +5,7 @@ use super::*;
 use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 
 mod key_prefixes;
+mod next_node_list;
 mod replaced_server;
 
 const RUN: &str = "run-1";
