@@ -129,7 +129,10 @@ impl MembershipView {
         let entries = others.filter_map(|other| self.in_use_on(other, name));
         let newest = entries.max_by_key(|(entry, expiry)| (entry.incarnation(), *expiry))?;
         let id = newest.0.incarnation();
-        let is_obsolete = known.server.accepted.as_ref() == Some(&newest.0.endpoint)
+        // The proxy that wrote the entry may reach the same server at another address.
+        let is_same_address = known.server.accepted.as_ref() == Some(&newest.0.endpoint)
+            || known.server.last_voter == Some(id);
+        let is_obsolete = is_same_address
             && !matches!(known.record_state, MembershipRecordState::Unread)
             && !self.has_incarnation(node, id);
         (id >= least && !is_obsolete && !mutant!("server-in-use-is-displaced")).then_some(newest)

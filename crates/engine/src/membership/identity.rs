@@ -31,6 +31,8 @@ pub(super) struct ServerIdentity {
     was_tried: bool,
     /// The endpoint of the last server that passed the checks.
     pub accepted: Option<Arc<str>>,
+    /// The incarnation ID that last voted at that endpoint.
+    pub last_voter: Option<IncarnationId>,
     /// The endpoint of the last refused server, and the time at which it lost its identity.
     refused: Option<(Arc<str>, Option<Duration>)>,
 }
@@ -151,6 +153,9 @@ impl MembershipView {
         {
             return Err(IdentityError::Vacated);
         }
+        let has_moved = server.accepted.as_ref() != Some(&reading.endpoint);
+        let earlier = server.last_voter.filter(|_| !has_moved);
+        server.last_voter = voting_record(reading).map(|record| record.id).or(earlier);
         (server.accepted, server.refused) = (Some(reading.endpoint.clone()), None);
         self.nodes[node].in_use.on_read(&reading.in_use, sent);
         self.learn_policy(reading.identity.policy);

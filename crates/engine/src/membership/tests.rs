@@ -4,6 +4,7 @@ use recovery::RESYNC_DELAY;
 use super::*;
 use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 
+mod displacement;
 mod key_prefixes;
 mod next_node_list;
 mod replaced_server;

@@ -15,7 +15,9 @@ use crate::support::fault_gate::{self, FaultGate, GateFaults};
 use crate::support::{DURABLE, Proxy, Redis, until};
 
 /// The proxy flags. Timeouts are short, so that a proxy detects a fault while it lasts.
-const FLAGS: [&str; 8] = [
+const FLAGS: [&str; 10] = [
+    "--nodes-failover-margin",
+    "1s",
     "--nodes-timeout",
     "150ms",
     "--fencing-timeout",
