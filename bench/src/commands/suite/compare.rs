@@ -25,7 +25,9 @@ pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Res
     for clients in suite.args.clients.clone() {
         let clients = usize::from(clients);
         let mut runs = Vec::new();
-        for target in TARGETS {
+        // The `bare` target needs a counter server.
+        let has_counter = !suite.args.servers.quorum_counter;
+        for target in TARGETS.into_iter().filter(|it| has_counter || *it != BenchTarget::Bare) {
             runs.push(suite.bench.prepare_target(target, servers, clients).await?);
         }
         let runs = suite.bench.run_interleaved(runs, clients).await?;
