@@ -170,7 +170,7 @@ test-rust: test-programs test-build
 	$(CARGO_TEST) --doc
 
 test-sim:
-	SIM_PERCENT=100 $(SIM_TEST) -- $(ARGS)
+	SIM_PERCENT=$(or $(SIM_PERCENT),100) $(SIM_TEST) -- $(ARGS)
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
 NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
