@@ -35,7 +35,7 @@ define HELP
   proto            Regenerate crates/proto after a change in proto/
   install          Build with optimization, and install redlockd and redlockd-bench
   deb              Build target/deb/redlockd_VERSION_ARCHITECTURE.deb
-  bench            Run the benchmark suite (10 minutes); report in target/bench
+  bench            Run the benchmark suite (over 10 minutes); report in target/bench
   clean            Remove the build output
   help-all         Also list the long checks, the benchmarks and the packaging targets
 endef
@@ -94,7 +94,7 @@ Long checks
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
 
 Measure
-  bench-clients    Compare each client library with its language's Redlock library (7 minutes)
+  bench-clients    Compare each client library with its language's Redlock library
   bench-chart      Redraw docs/performance.svg from the results of bench and bench-clients
   bench-long       Run the large-scale benchmarks (20 minutes)
   compare          Compare throughput with rslock (ARGS='--clients 1,64')

@@ -13,26 +13,8 @@ from typing import Any, NamedTuple
 WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 44, 26
 #: The ratios on the logarithmic axis.
 TICKS = (0.25, 0.5, 1, 2, 4, 8, 16)
-#: The comparisons that are performance goals, each as a label and the goal's description.
-GOAL_ROWS = (
-    ("Session vs. etcd, 64 clients", "throughput ratio, stream vs. etcd, 64 clients"),
-    ("Unary calls vs. etcd, 64 clients", "throughput ratio, unary vs. etcd, 64 clients"),
-    (
-        "Session vs. rslock, 64 clients, quorum counter",
-        "throughput ratio, stream vs. rslock, 64 clients, quorum counter",
-    ),
-    (
-        "Unary calls vs. rslock, 1 client, quorum counter",
-        "throughput ratio, unary vs. rslock, 1 client, quorum counter",
-    ),
-)
-#: The comparisons with rslock, each as a label, a target and the number of clients.
-RSLOCK_ROWS = (
-    ("Session vs. rslock, 64 clients", "stream", 64),
-    ("Unary calls vs. rslock, 64 clients", "unary", 64),
-    ("Unary calls vs. rslock, 256 clients", "unary", 256),
-    ("Unary calls vs. rslock, 1 client", "unary", 1),
-)
+#: The label of each target that is compared with rslock.
+TARGETS = {"stream": "Session", "tonic": "Unary calls from tonic"}
 #: The name of the one throughput row that compares a client with itself.
 SELF_COMPARISON = "go-wait"
 
@@ -45,12 +27,14 @@ class Bar(NamedTuple):
 
 
 def suite_bars(results: dict[str, Any]) -> list[Bar]:
-    """Returns the comparisons with etcd and rslock."""
-    goals = {goal["what"]: goal["measured"] for goal in results["aims"] if goal["measured"]}
-    compared = (row for row in results["rows"] if row["ratio_to_rslock"])
-    ratios = {(row["target"], row["clients"]): row["ratio_to_rslock"] for row in compared}
-    bars = [Bar(label, goals[goal]) for label, goal in GOAL_ROWS]
-    return bars + [Bar(label, ratios[target, clients]) for label, target, clients in RSLOCK_ROWS]
+    """Returns the comparisons with rslock."""
+    bars = []
+    for target, label in TARGETS.items():
+        for row in results["rows"]:
+            if row["target"] == target and row["ratio_to_rslock"]:
+                callers = "1 caller" if row["clients"] == 1 else f"{row['clients']} callers"
+                bars.append(Bar(f"{label} vs. rslock, {callers}", row["ratio_to_rslock"]))
+    return bars
 
 
 def client_bars(rows: list[dict[str, Any]]) -> list[Bar]:
