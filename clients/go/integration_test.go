@@ -225,7 +225,7 @@ func TestLeadElectsOneLeaderAtATime(t *testing.T) {
 }
 
 func TestMalformedResponsesAreDescribed(t *testing.T) {
-	t.Parallel()
+	// Not parallel: the large response keeps the race detector busy.
 	proxy := newMock(t)
 	client := connect(t, proxy.URL)
 	page := func(w http.ResponseWriter, _ *http.Request) {
