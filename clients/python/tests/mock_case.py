@@ -1,10 +1,15 @@
 """A base class and common responses for tests against mock proxies."""
 
 import unittest
+from unittest.mock import patch
 
 from mock_proxy import Mock, lock_service
 
 import redlockd
+from redlockd import acquisition, manager, proxy
+
+#: A call timeout in seconds that outlasts a stall of the host. A timeout would add requests.
+LONG_CALL_TIMEOUT = 30
 
 UNAVAILABLE = 503, {"code": "unavailable", "message": "no quorum"}
 BUSY = 429, {"code": "resource_exhausted", "message": "too many"}
@@ -26,6 +31,13 @@ def override(**overrides):
 
 
 class MockTestCase(unittest.TestCase):
+    def setUp(self):
+        self.set_call_timeout(LONG_CALL_TIMEOUT)
+
+    def set_call_timeout(self, seconds):
+        for module in (acquisition, manager, proxy):
+            self.enter(patch.object(module, "CALL_TIMEOUT", seconds))
+
     def start(self, handler=lock_service):
         return self.enter(Mock(handler))
 

@@ -6,6 +6,10 @@ import socket
 import threading
 import time
 
+#: Seconds for which a lease is valid at least, so that it outlasts a stall of the host. A short TTL
+#: still makes renewals frequent.
+MIN_VALIDITY = 60.0
+
 
 class Mock:
     """A local server. `handler(call, message)` returns (status, body), or `None` to hang."""
@@ -38,6 +42,9 @@ class Mock:
         return len([connection for connection in self._open if connection.fileno() >= 0])
 
     def __exit__(self, *error):
+        # Closing does not end a blocked `accept`, which could restart on a later mock's descriptor.
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         for connection in self._open:
             connection.close()
@@ -83,7 +90,7 @@ class Mock:
         )
 
 
-def granted(validity=10.0, **more):
+def granted(validity=MIN_VALIDITY, **more):
     """Returns a response that grants a lease."""
     lease = {"lockId": "rl1_secret", "fencingToken": "7", "validity": f"{validity}s", "servedFor": "0.001s", **more}
     return 200, {"granted": lease}
@@ -92,9 +99,10 @@ def granted(validity=10.0, **more):
 def lock_service(call, message):
     """Grants, renews and releases every request."""
     if call == "Acquire":
-        return granted(float(message["ttl"][:-1]) * 0.99)
+        return granted(max(float(message["ttl"][:-1]) * 0.99, MIN_VALIDITY))
     if call == "Renew":
-        return 200, {"renewed": {"validity": message["ttl"], "servedFor": "0.001s"}}
+        validity = max(float(message["ttl"][:-1]), MIN_VALIDITY)
+        return 200, {"renewed": {"validity": f"{validity}s", "servedFor": "0.001s"}}
     if call == "RenewBatch":
         return 200, {"results": [lock_service("Renew", each)[1] for each in message["renewals"]]}
     return 200, {"outcome": "RELEASE_OUTCOME_RELEASED"} if call == "Release" else {"status": "SERVING"}

@@ -7,13 +7,14 @@ import unittest
 from pathlib import Path
 from unittest.mock import patch
 
+from mock_case import LONG_CALL_TIMEOUT, MockTestCase
 from mock_proxy import Mock, granted, lock_service
 
 import redlockd
 from redlockd import config, manager
 
 
-class ErrorTestCase(unittest.TestCase):
+class ErrorTestCase(MockTestCase):
     def error(self, server, kind=redlockd.Unavailable, **options):
         """Returns the message of the error that an acquire raises."""
         with patch.object(manager, "RETRY_TIMEOUT", 0), redlockd.Client(server, **options) as client:
@@ -73,7 +74,9 @@ class UnexpectedResponses(ErrorTestCase):
     def test_timeout_and_connection_errors_are_described(self):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             url = f"127.0.0.1:{listener.getsockname()[1]}"
+            self.set_call_timeout(0.2)
             self.assertIn("timed out", self.error(url))
+        self.set_call_timeout(LONG_CALL_TIMEOUT)
         self.assertIn("Connect call failed", self.error(url))
         self.assertIn("No such file", self.error("unix:/nowhere/redlockd.sock"))
 

@@ -262,7 +262,7 @@ class OnTheFakeService(Features, unittest.TestCase):
     def test_renews_several_leases(self):
         client = self.service.client(on_renewal_error=lambda name, error: errors.append(error))
         self.addCleanup(client.close)
-        errors, states = [], [client.try_lock(name, ttl=3)._state for name in "abc"]
+        errors, states = [], [client.try_lock(name, ttl=6)._state for name in "abc"]
         until("renewals", lambda: all(state.renewed > state.min_hold_until for state in states))
         self.assertEqual(errors, [])
 
@@ -295,8 +295,9 @@ class RenewalHook(MockTestCase):
         self.addCleanup(unblock.set)
         echo = 503, {"code": "unavailable", "message": "rl1_secret failed"}
         server = self.start(override(renew=[echo, UNAVAILABLE, None]))
-        with self.assertLogs("redlockd", "ERROR"), self.client(server, on_renewal_error=hook).lock("a", ttl=6):
+        with self.assertLogs("redlockd", "ERROR"), self.client(server, on_renewal_error=hook).lock("a", ttl=1):
             until("renewals after the failures", lambda: len(server.messages("Renew")) >= 4)
+            until("both reports", lambda: len(reports) >= 2)
         self.assertEqual(reports, [("a", "*** failed"), ("a", "no quorum")])
 
 

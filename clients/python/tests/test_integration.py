@@ -1,6 +1,7 @@
 """Integration tests against real proxies and nodes."""
 
 import asyncio
+import contextlib
 import json
 import os
 import subprocess
@@ -26,6 +27,9 @@ from redlockd.acquisition import Acquisition
 from redlockd.connection import Connection
 from redlockd.proxy import Proxy
 
+#: The TTL in seconds of a lease whose renewal a test waits for. It leaves over 3 s for the renewal.
+SHORT_TTL = 6
+
 
 class ClusterTestCase(unittest.TestCase):
     @classmethod
@@ -38,12 +42,12 @@ class ClusterTestCase(unittest.TestCase):
 
 class Locking(ClusterTestCase):
     def test_lock_is_exclusive_renewed_and_released(self):
-        with self.client.lock("a", ttl=1, owner="first") as lease:
-            until("a renewal", lambda: lease.valid_for > 0.5 and lease._state.renewed > lease._state.min_hold_until)
+        with self.client.lock("a", ttl=SHORT_TTL, owner="first") as lease:
+            end = lease._state.end
+            until("a renewal", lambda: lease._state.end > end)
             with self.assertRaises(redlockd.Contended) as taken:
                 self.client.lock("a").acquire()
             self.assertEqual((taken.exception.owner, self.client.leader("a")), ("first", "first"))
-            time.sleep(1)
             self.assertTrue(lease.is_valid)
         self.assertFalse(lease.is_valid)
         self.assertIsNone(self.client.leader("a"))
@@ -160,7 +164,7 @@ class Batches(ClusterTestCase):
 
         batched = []
         with patch.object(Proxy, "call", call), redlockd.Client(self.cluster.url) as client:
-            ended, *leases = (client.lock(f"batch/{number}", ttl=6).acquire() for number in range(300))
+            ended, *leases = (client.lock(f"batch/{number}", ttl=SHORT_TTL).acquire() for number in range(300))
             engine, started = ended._engine, clock.now()
             engine.run(engine.manager.release(ended._state.lock_id, engine.manager.proxies[0], started + 30, 0.0))
             until("a renewal of every lease", lambda: all(lease._state.renewed > started for lease in leases))
@@ -173,16 +177,17 @@ class Batches(ClusterTestCase):
 class Failover(ClusterTestCase):
     def test_leases_survive_a_hung_or_killed_proxy(self):
         with self.cluster.proxy() as first, redlockd.Client([first.url, self.cluster.url]) as client:
-            leases = [client.lock(f"a/{number}", ttl=5).acquire() for number in range(200)]
+            leases = [client.lock(f"a/{number}", ttl=9).acquire() for number in range(200)]
             first.signal(SIGSTOP)
             until("renewals at the second proxy", lambda: all(lease._state.proxy == 1 for lease in leases))
             self.assertTrue(all(lease.is_valid for lease in leases))
             first.signal(SIGCONT)
             for lease in leases:
                 lease.release()
-            with client.lock("b", ttl=3) as lease:
+            with client.lock("b", ttl=SHORT_TTL) as lease:
                 first.signal(SIGKILL)
-                time.sleep(3.5)
+                killed = clock.now()
+                until("a renewal", lambda: lease._state.renewed > killed)
                 self.assertTrue(lease.is_valid)
 
     def test_waiter_moves_to_another_proxy(self):
@@ -296,15 +301,19 @@ class Transports(unittest.TestCase):
         tls, ca = f"https://{cluster.address}", {"ca_file": self.file("ca.pem")}
         certificate = {"cert_file": self.file("worker.pem"), "key_file": self.file("worker.key")}
         token = {"token_file": self.file("token")}
-        for server, options in (
+        transports = (
             (tls, {**ca, **certificate}),
             (tls, {**ca, **token}),
             (cluster.url, token),
             (f"unix:{self.files}/socket", {}),
-        ):
-            with self.subTest(server=server, options=options), redlockd.Client(server, **options) as client:
-                with client.lock("a", ttl=1) as lease:
-                    until("a renewal", lambda lease=lease: lease._state.renewed > lease._state.min_hold_until)
+        )
+        with contextlib.ExitStack() as stack:
+            states = []
+            for number, (server, options) in enumerate(transports):
+                client = stack.enter_context(redlockd.Client(server, **options))
+                states.append(stack.enter_context(client.lock(f"a{number}", ttl=SHORT_TTL))._state)
+            for transport, state in zip(transports, states):
+                until(f"a renewal with {transport}", lambda state=state: state.renewed > state.min_hold_until)
         with redlockd.Client(tls, **ca) as client, self.assertRaises(redlockd.NotAllowed):
             client.lock("a").acquire()
         with redlockd.Client(tls, **ca, **token) as client, self.assertRaises(redlockd.NotAllowed):

@@ -52,6 +52,7 @@ class Ledger:
 
 class InjectionTestCase(MockTestCase):
     def setUp(self):
+        super().setUp()
         # An interrupt can drop a coroutine or a socket between its creation and its first use.
         self.enter(warnings.catch_warnings())
         warnings.simplefilter("ignore", ResourceWarning)

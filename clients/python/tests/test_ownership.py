@@ -20,6 +20,7 @@ from redlockd.testing import FakeService
 
 class FakeServiceTestCase(MockTestCase):
     def setUp(self):
+        super().setUp()
         self.service = FakeService()
         self.locks = self.enter(self.service.client())
 
@@ -33,7 +34,7 @@ class GarbageCollection(MockTestCase):
     def test_unreferenced_lease_is_still_renewed(self):
         server = self.start()
         client = redlockd.Client(server.url)
-        engine = client.lock("a", ttl=3).acquire()._engine
+        engine = client.lock("a", ttl=0.6).acquire()._engine
         self.addCleanup(lambda: engine.close().future.result())
         del client
         gc.collect()

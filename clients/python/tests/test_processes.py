@@ -10,8 +10,18 @@ import textwrap
 import time
 import unittest
 
-from mock_case import CONTENDED, override
+from mock_case import CONTENDED, LONG_CALL_TIMEOUT, override
 from mock_proxy import Mock, granted, lock_service, until
+
+#: A program that holds the GIL from its first line of output until its standard input closes.
+HOLD_GIL = """
+    import ctypes
+    client = redlockd.Client.from_environment("process")
+    lease = client.lock("a", ttl=0.6).acquire()
+    # A call through PyDLL does not release the GIL.
+    ctypes.PyDLL(None).system(b"echo blocked; read unused")
+    print(lease.is_valid, lease.valid_for > 300)
+"""
 
 
 class ProcessTest(unittest.TestCase):
@@ -22,6 +32,8 @@ class ProcessTest(unittest.TestCase):
     def start(self, program, prelude=""):
         """Starts a Python program with a `client` for the mock proxy."""
         head = f"{prelude}\nimport os, signal, time, redlockd, redlockd.aio\n"
+        for module in ("acquisition", "manager", "proxy"):
+            head += f"redlockd.{module}.CALL_TIMEOUT = {LONG_CALL_TIMEOUT}\n"
         head += f"client = redlockd.Client({self.server.url!r})\n"
         # A shell's background jobs, and their children, ignore SIGINT by default.
         head += "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
@@ -41,6 +53,14 @@ class ProcessTest(unittest.TestCase):
         self.assertEqual((process.returncode, errors), (0, ""), errors)
         return output.split()
 
+    def assert_renews_without_the_gil(self, prelude=""):
+        program = self.start(HOLD_GIL, prelude)
+        program.stdout.readline()
+        self.server.handler = override(renew=(200, {"renewed": {"validity": "600s"}}))
+        before = len(self.server.messages("Renew"))
+        until("renewals", lambda: len(self.server.messages("Renew")) >= before + 3)
+        self.assertEqual((*program.communicate(timeout=60), program.returncode), ("True True\n", "", 0))
+
 
 class Fork(ProcessTest):
     def test_child_does_not_inherit_leases(self):
@@ -55,10 +75,13 @@ class Fork(ProcessTest):
                     print("lost", flush=True)
                 # The child starts its own thread and connections.
                 with client.lock("b") as other:
-                    time.sleep(1.5)
+                    time.sleep(0.5)  # The parent's renewal becomes due.
                     print(other.is_valid, flush=True)
                 raise SystemExit
             assert os.waitpid(child, 0)[1] == 0
+            end = lease._state.end
+            while lease._state.end == end:
+                time.sleep(0.05)
             print(lease.is_valid)
             lease.release()
         """)
@@ -201,27 +224,17 @@ class Gevent(ProcessTest):
         self.assertEqual(self.run_to_end(program, self.PATCH), ["False", "True"])
 
     def test_renewal_process_renews_while_a_greenlet_does_not_yield(self):
-        program = RenewalProcess.HOLD_GIL + "    print(lease.is_valid)\n"
-        self.assertEqual(self.run_to_end(program, self.PATCH), ["True"])
+        self.assert_renews_without_the_gil(self.PATCH)
 
 
 class RenewalProcess(ProcessTest):
-    HOLD_GIL = """
-        import ctypes
-        client = redlockd.Client(client._settings()[0][0].url, renew_in="process")
-        lease = client.lock("a", ttl=1.5).acquire()
-        time.sleep(1)
-        # A call through PyDLL does not release the GIL.
-        ctypes.PyDLL(None).usleep(3_000_000)
-    """
-
     def test_renews_while_the_program_holds_the_gil(self):
-        self.assertEqual(self.run_to_end(self.HOLD_GIL + "    print(lease.is_valid)\n"), ["True"])
+        self.assert_renews_without_the_gil()
 
     def test_loss_in_a_batch_reaches_the_program(self):
         def handler(call, message):
-            if call == "Acquire":  # The short validity makes the first renewal due after 4 s.
-                return granted(6.5, lockId=message["name"])
+            if call == "Acquire":  # The short validity makes the first renewal due after 7 s.
+                return granted(11, lockId=message["name"])
             if call == "RenewBatch":
                 lost, renewed = {"lost": {"revoked": True}}, {"renewed": {"validity": "600s"}}
                 return 200, {"results": [lost if each["lockId"] == "a" else renewed for each in message["renewals"]]}
@@ -258,13 +271,14 @@ class RenewalProcess(ProcessTest):
         self.assertEqual(self.server.calls, [])
 
     def test_stops_renewing_when_the_program_is_killed(self):
-        program = self.start(self.HOLD_GIL)
+        program = self.start(HOLD_GIL)
+        program.stdout.readline()
         until("renewals", lambda: len(self.server.messages("Renew")) >= 3)
         program.kill()
         program.wait()
-        time.sleep(0.5)
+        until("the renewal process to disconnect", lambda: not self.server.open_connections())
         renewals = len(self.server.messages("Renew"))
-        time.sleep(1.5)
+        time.sleep(0.6)
         self.assertEqual(len(self.server.messages("Renew")), renewals)
 
 
@@ -295,7 +309,7 @@ class ConformanceDriver(ProcessTest):
     def test_executes_each_command(self):
         program, send = self.program, self.send
         self.assertEqual(send(do="lock", id=1, name="a", ttl=900), {"id": 1, "is": "held", "token": 7, "slot": 0})
-        self.assertEqual(send(do="block", id=2, **{"for": 1_500}), {"id": 2, "is": "done"})
+        self.assertEqual(send(do="block", id=2, **{"for": 100}), {"id": 2, "is": "done"})
         self.assertGreater(send(do="valid", id=1)["valid_for"], 0)
         self.assertEqual(send(do="release", id=1, failed=True), {"id": 1, "is": "released"})
         self.assertEqual(send(do="release", id=1)["is"], "not_held")

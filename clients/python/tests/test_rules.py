@@ -13,10 +13,11 @@ from unittest.mock import patch
 
 from mock_case import BUSY, CONTENDED, UNAVAILABLE, MockTestCase, override
 from mock_proxy import granted, until
+from test_timing import NO_QUORUM, TimingTestCase
 
 import redlockd
 import redlockd.aio
-from redlockd import clock, manager, proxy
+from redlockd import clock, engine, manager, proxy
 
 LOCK_TYPE_FIELDS = {"mode", "moreNames", "subtree", "reason"}
 
@@ -28,11 +29,11 @@ class LeaseExpiry(MockTestCase):
         def acquire(message):
             arrivals.append(clock.now())
             time.sleep(0.2)
-            return granted(5.0, servedFor="1s")
+            return granted(50.0, servedFor="1s")
 
         def renew(message):
             self.assertTrue(is_seen.wait(20))
-            return 200, {"renewed": {"validity": "60s"}}
+            return 200, {"renewed": {"validity": "600s"}}
 
         is_seen = threading.Event()
         renewals = [UNAVAILABLE, (200, {"renewed": {"validity": "1s"}}), renew]
@@ -40,35 +41,18 @@ class LeaseExpiry(MockTestCase):
         before = clock.now()
         with self.client(server).lock("a", ttl=1.5) as lease:
             end = lease._state.end
-            self.assertTrue(before <= end - 6 <= arrivals[0], (before, end, arrivals))
+            self.assertTrue(before <= end - 51 <= arrivals[0], (before, end, arrivals))
             until("a failed and a short renewal", lambda: len(server.messages("Renew")) == 3)
             self.assertEqual(lease._state.end, end)
             is_seen.set()
             until("the long renewal", lambda: lease._state.end != end)
-            self.assertGreater(lease.valid_for, 30)
+            self.assertGreater(lease.valid_for, 300)
 
 
 class LossSignal(MockTestCase):
-    def test_fires_before_expiry_and_is_final(self):
-        renewals, losses = [UNAVAILABLE], []
-        server = self.start(override(renew=renewals))
-        with self.assertRaises(redlockd.Lost) as raised:
-            with self.client(server).lock("a", ttl=4, notice=2, on_lost=losses.append) as lease:
-                self.assertTrue(lease.is_valid)
-                self.assertTrue(lease.lost.wait(20))
-                self.assertLessEqual(lease.valid_for, 2)
-                self.assertFalse(lease.is_valid)
-                renewals[0] = 200, {"renewed": {"validity": "60s"}}
-                # A renewal that was in flight must not revive the lease.
-                lease._state.extend(0, clock.now(), clock.now() + 60)
-                self.assertFalse(lease.is_valid)
-        self.assertIn("no quorum", str(raised.exception))
-        until("the callback", lambda: losses)
-        self.assertIs(losses[0], raised.exception)
-
     def test_fires_when_a_proxy_reports_the_loss(self):
         server, losses = self.start(override(renew=(200, {"lost": {"revoked": True}}))), []
-        lock = self.client(server).lock("a", ttl=6, on_lost=losses.append)
+        lock = self.client(server).lock("a", ttl=1, on_lost=losses.append)
         with self.assertRaisesRegex(redlockd.Lost, "operator"), lock as lease:
             self.assertTrue(lease.lost.wait(20))
             self.assertEqual(lease.valid_for, 0)
@@ -143,6 +127,7 @@ class AcquireRequests(MockTestCase):
 
 class HungProxy(MockTestCase):
     def test_acquire_fails_over(self):
+        self.set_call_timeout(0.5)
         silent, other = self.start(lambda call, message: None), self.start()
         with self.client(silent, other).lock("a") as lease:
             self.assertTrue(lease.is_valid)
@@ -151,25 +136,12 @@ class HungProxy(MockTestCase):
 class Release(MockTestCase):
     def test_starts_at_the_last_renewing_proxy_and_fails_over(self):
         first, second = self.start(override(renew=UNAVAILABLE)), self.start(override(release=UNAVAILABLE))
-        with self.client(first, second).lock("a", ttl=3):
-            until("a renewal", lambda: second.messages("Renew"))
-            time.sleep(0.1)
+        with self.client(first, second).lock("a", ttl=1) as lease:
+            until("a renewal", lambda: lease._state.proxy == 1)
         until("a release", lambda: first.messages("Release"))
         self.assertEqual(len(second.messages("Release")), 1)
         at = {call: at for call, _, at in first.calls + second.calls if call == "Release"}
         self.assertTrue(at)
-
-    def test_failure_does_not_mask_the_error_of_the_block(self):
-        server = self.start(override(release=UNAVAILABLE))
-        client = self.client(server)
-        with self.assertLogs("redlockd", "WARNING") as logs, self.assertRaises(ZeroDivisionError):
-            with client.lock("a", ttl=0.5):
-                1 / 0  # noqa: B018
-        self.assertIn("no quorum", logs.output[0])
-        with self.assertLogs("redlockd", "WARNING"), client.lock("a", ttl=0.5):
-            pass
-        with self.assertRaises(redlockd.Unavailable):
-            client.lock("a", ttl=0.5).acquire().release()
 
     def test_not_held_raises_lost_unless_it_follows_a_retry(self):
         gone = 200, {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
@@ -232,11 +204,12 @@ class Cancellation(MockTestCase):
         is_cancelled = threading.Event()
 
         def acquire(message):
+            if "abandon" in message:
+                is_cancelled.set()
             self.assertTrue(is_cancelled.wait(20))
             return granted()
 
         server = self.start(override(acquire=acquire))
-        threading.Timer(0.5, is_cancelled.set).start()
         self.cancel(server)
         until("a release", lambda: server.messages("Release"))
 
@@ -247,34 +220,87 @@ class BlockedEventLoop(MockTestCase):
 
         async def main():
             async with redlockd.aio.Client(server.url) as client, client.lock("a", ttl=1.5) as lease:
-                time.sleep(2.5)  # noqa: ASYNC251
+                end = lease._state.end
+                # This wait blocks the event loop.
+                until("renewals", lambda: len(server.messages("Renew")) >= 2 and lease._state.end > end)
                 self.assertTrue(lease.is_valid)
 
         asyncio.run(main())
-        self.assertGreaterEqual(len(server.messages("Renew")), 2)
 
 
-class Secrets(MockTestCase):
+class VirtualClientTestCase(TimingTestCase):
+    """A synchronous client on the virtual clock, for tests in which a lease expires."""
+
+    def setUp(self):
+        super().setUp()
+        self.locks = redlockd.Client("first,second")
+        self.locks._ensure_engine = lambda: self.engine
+        for module in (engine, redlockd.client):
+            patch.object(module, "run_blocking", self.run_blocking).start()
+
+    def run_blocking(self, work, *unused):
+        return self.scheduler.finish(self.scheduler.spawn(work))
+
+
+class Outage(VirtualClientTestCase):
+    def test_loss_signal_fires_before_expiry_and_is_final(self):
+        self.first["Renew"] = self.second["Renew"] = NO_QUORUM
+        losses = []
+        with self.assertRaisesRegex(redlockd.Lost, "no quorum") as raised:
+            with self.locks.lock("a", ttl=3, notice=1, on_lost=losses.append) as lease:
+                self.assertTrue(lease.is_valid)
+                self.advance(2.5)
+                self.assertEqual((lease.lost.is_set(), lease.is_valid, lease.valid_for), (True, False, 0.5))
+                # A renewal that was in flight must not revive the lease.
+                lease._state.extend(0, clock.now(), clock.now() + 60)
+                self.assertFalse(lease.is_valid)
+        until("the callback", lambda: losses)
+        self.assertIs(losses[0], raised.exception)
+
+    def test_leader_is_signalled_while_its_lease_still_excludes_a_successor(self):
+        def work(lease):
+            while not lease.lost.is_set():
+                self.advance(0.1)
+            raise SystemExit(lease.valid_for)
+
+        self.first["Renew"] = self.second["Renew"] = NO_QUORUM
+        with self.assertRaises(SystemExit) as raised:
+            self.locks.lead("a", work, ttl=3, notice=1)
+        self.assertGreater(raised.exception.code, 0.8)
+
+    def test_failed_release_does_not_mask_the_error_of_the_block(self):
+        self.first["Release"] = self.second["Release"] = NO_QUORUM
+        with self.assertLogs("redlockd", "WARNING") as logs, self.assertRaises(ZeroDivisionError):
+            with self.locks.lock("a"):
+                1 / 0  # noqa: B018
+        self.assertIn("no quorum", logs.output[0])
+        with self.assertLogs("redlockd", "WARNING"), self.locks.lock("a"):
+            pass
+        with self.assertRaises(redlockd.Unavailable):
+            self.locks.lock("a").acquire().release()
+
+
+class Secrets(VirtualClientTestCase):
     def test_never_appear_in_errors_or_logs(self):
-        def echo(message):
+        def echo(host, method, message, record=self.respond):
+            record(host, method, message)
             secrets = f"{message.get('lockId')} {message.get('requestId')} are wrong\x1b[2J\nno"
-            return 503, {"code": "unavailable", "message": secrets}
+            return 0, {"code": "unavailable", "message": secrets}
 
         log = io.StringIO()
         handler = logging.StreamHandler(log)
         logging.getLogger().addHandler(handler)
         self.addCleanup(logging.getLogger().removeHandler, handler)
-        server = self.start(override(renew=echo, release=echo))
-        with self.assertRaises(redlockd.Lost) as lost, self.client(server).lock("a", ttl=1) as lease:
-            lease.lost.wait(20)
+        with self.assertRaisesRegex(redlockd.Lost, "are wrong") as lost, self.locks.lock("a", ttl=3) as lease:
+            self.respond = echo
+            self.advance(2.9)
         texts = [repr(lease), str(vars(lease)), *traceback.format_exception(None, lost.exception, None), log.getvalue()]
-        echoing = self.start(override(acquire=echo))
-        with patch.object(manager, "RETRY_TIMEOUT", 0), self.assertRaises(redlockd.Unavailable) as unavailable:
-            self.client(echoing).lock("a").acquire()
+        with self.assertRaises(redlockd.Unavailable) as unavailable:
+            self.locks.lock("a").acquire()
         texts += [repr(unavailable.exception), str(unavailable.exception)]
         for text in texts:
             self.assertNotIn("rl1_secret", text)
-            self.assertNotIn(echoing.messages("Acquire")[0]["requestId"], text)
+            self.assertNotIn(self.messages("Acquire")[-1]["requestId"], text)
             self.assertNotIn("\x1b", text)
         self.assertIn("*** are wrong\\x1b[2J; no", str(unavailable.exception))
 

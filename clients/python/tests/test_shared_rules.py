@@ -8,7 +8,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
-from mock_case import UNAVAILABLE, MockTestCase, override
+from mock_case import MockTestCase, override
 from mock_proxy import lock_service, until
 
 import redlockd
@@ -20,6 +20,7 @@ NOT_HELD = 200, {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
 
 class ServiceTestCase(MockTestCase):
     def setUp(self):
+        super().setUp()
         self.service = FakeService()
         self.locks, self.rival = self.enter(self.service.client()), self.enter(self.service.client())
 
@@ -141,16 +142,6 @@ class Lead(ServiceTestCase):
 
         self.assertRaises(KeyError, asyncio.run, main())
 
-    def test_leader_is_signalled_while_its_lease_still_excludes_a_successor(self):
-        def work(lease):
-            self.assertTrue(lease.lost.wait(20))
-            raise SystemExit(lease.valid_for)
-
-        locks = self.client(self.start(override(renew=UNAVAILABLE)))
-        with self.assertRaises(SystemExit) as raised:
-            locks.lead("a", work, ttl=8, notice=4)
-        self.assertGreater(raised.exception.code, 0)
-
 
 class Backlog(MockTestCase):
     """The proxy responds to no other call until it has received a renewal of the lease."""
@@ -167,8 +158,7 @@ class Backlog(MockTestCase):
             return lock_service(call, message)
 
         self.is_blocking, self.renewed = False, threading.Event()
-        for module in (proxy, redlockd.manager, redlockd.acquisition):
-            self.enter(patch.object(module, "CALL_TIMEOUT", 120))
+        self.set_call_timeout(120)
         self.enter(patch.object(proxy, "_call_limit", lambda: 32))
         self.server = self.start(handler)
         self.locks = self.client(self.server)
