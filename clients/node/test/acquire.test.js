@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, test } from "node:test";
 
-import { HANG, granted, invalidField, refused } from "./mock.js";
-import { Simulation } from "./simulation.js";
+import { HANG, invalidField, refused } from "./mock.js";
+import { Simulation, granted } from "./simulation.js";
 
 const DAY = 86_400_000;
 

@@ -13,7 +13,7 @@ test("`await using` releases the lock at the end of its block", async (t) => {
     await using lock = await client([proxy]).lock("orders/42", { ttl: 10_000, wait: 5_000 });
     assert(lock.isValid && proxy.callsTo("Release").length === 0);
   }
-  assert.equal(proxy.callsTo("Release").length, 1);
+  assert.equal(proxy.countDistinct("Release", "lockId"), 1);
 });
 
 test("neither a failed release nor a lost lease masks the block's error", async (t) => {

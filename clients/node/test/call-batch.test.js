@@ -4,8 +4,8 @@ import assert from "node:assert/strict";
 import { afterEach, beforeEach, test } from "node:test";
 
 import { withFailureDetails } from "../lib/response.js";
-import { HANG, granted, invalidField, refused, runCallBatch } from "./mock.js";
-import { Simulation } from "./simulation.js";
+import { HANG, invalidField, refused, runCallBatch } from "./mock.js";
+import { Simulation, granted } from "./simulation.js";
 
 const TTL = 120_000;
 const NOT_HELD = { outcome: "RELEASE_OUTCOME_NOT_HELD" };

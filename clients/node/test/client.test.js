@@ -7,6 +7,7 @@ import { inspect } from "node:util";
 import { Client, Invalid, NotAllowed, Unavailable } from "../index.js";
 import { clientSettings } from "../lib/settings.js";
 import { granted, refused } from "./mock.js";
+import { simulated } from "./simulation.js";
 import { client, mock, until } from "./support.js";
 
 test("malformed client options throw instead of selecting the default address", () => {
@@ -38,20 +39,20 @@ test("malformed arguments are rejected by name before any request", async (t) =>
   assert.equal(proxy.calls.length, 0);
 });
 
-test("`tryLock` resolves to null only for a held lock", async (t) => {
+test("`tryLock` resolves to null only for a held lock", simulated(async (sim) => {
   const responses = [granted(), { contended: {} }, refused(403, "permission_denied")];
-  const one = client([await mock(t, { Acquire: () => responses.shift() })]);
+  const one = await sim.start({ Acquire: () => responses.shift() });
   assert.equal((await one.tryLock("a")).token, 7);
   assert.equal(await one.tryLock("a"), null);
   await assert.rejects(one.tryLock("a"), NotAllowed);
-});
+}));
 
-test("`wrap` derives the lock name from the arguments and keeps `this`", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
-  const shop = { fee: 5, bill: client([proxy]).wrap((id) => `orders/${id}`, {}, function (lock, id, sum) { return [lock.name, id, sum + this.fee]; }) };
+test("`wrap` derives the lock name from the arguments and keeps `this`", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }) });
+  const shop = { fee: 5, bill: one.wrap((id) => `orders/${id}`, {}, function (lock, id, sum) { return [lock.name, id, sum + this.fee]; }) };
   assert.deepEqual(await shop.bill(42, 10), ["orders/42", 42, 15]);
-  assert.equal(proxy.callsTo("Release").length, 1);
-});
+  assert.equal(sim.calls("Release").length, 1);
+}));
 
 test("`onRenewalError` receives failures without secrets, and may throw", async (t) => {
   const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: ({ lockId }) => refused(503, "unavailable", lockId) });

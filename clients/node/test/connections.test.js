@@ -131,7 +131,7 @@ for (const [how, ending] of [["runs out of work", "cancel.abort()"], ["calls `pr
     await until("the request", () => proxy.calls.length > 0);
     program.child.stdin.end();
     assert.equal(await program.ended, 0);
-    await until("the release", () => proxy.callsTo("Release").length === 1);
+    await until("the release", () => proxy.callsTo("Release").length > 0);
   });
 }
 

@@ -7,44 +7,38 @@ import { inspect } from "node:util";
 
 import { Contended, Invalid, Lost, NotAllowed, RedlockdError, Unavailable } from "../index.js";
 import { granted, refused } from "./mock.js";
+import { simulated } from "./simulation.js";
 import { client, failure, folder, mock } from "./support.js";
 
-test("final error codes map to their error classes without a retry", async (t) => {
-  const proxy = await mock(t);
-  const one = client([proxy]);
+test("final error codes map to their error classes without a retry", simulated(async (sim) => {
+  const one = await sim.start({});
   const refusals = [[400, "invalid_argument", Invalid], [401, "unauthenticated", NotAllowed], [403, "permission_denied", NotAllowed]];
   for (const [status, code, kind] of refusals) {
-    proxy.handlers.Acquire = () => refused(status, code, "this is why");
+    sim.handlers[0].Acquire = () => refused(status, code, "this is why");
     const error = await failure(one.lock("a"));
     assert(error instanceof kind && error.message === "this is why" && error.name === kind.name, `${error}`);
     assert(error.stack.includes("errors.test.js"), "the stack trace shows the caller");
   }
-  assert.equal(proxy.calls.length, 3);
-});
+  assert.equal(sim.calls("Acquire").length, 3);
+}));
 
-test("malformed and non-redlockd responses are described in the error", async (t) => {
-  const responses = {
-    "HTTP 502, text/html": { http: 502, text: "<html>Bad Gateway</html>", type: "text/html" },
-    "HTTP 200, text/html": { text: "<html>Welcome</html>", type: "text/html" },
-    "HTTP 404": { http: 404, json: { error: "no such page" } },
-    "HTTP 200": { json: [] },
-    "neither a valid grant": {},
-    "valid grant nor a holder": granted({ fencingToken: undefined }),
-    "invalid duration": granted({ validity: 10 }),
-  };
-  const check = async (expected, promise) => {
-    const error = await failure(promise);
-    assert(error instanceof Unavailable && error.message.includes(expected), `${expected}: ${error}`);
+for (const [expected, handlers] of Object.entries({
+  "HTTP 502, text/html": { Acquire: () => ({ http: 502, text: "<html>Bad Gateway</html>", type: "text/html" }) },
+  "HTTP 200, text/html": { Acquire: () => ({ text: "<html>Welcome</html>", type: "text/html" }) },
+  "HTTP 404": { Acquire: () => ({ http: 404, json: { error: "no such page" } }) },
+  "HTTP 200": { Acquire: () => ({ json: [] }) },
+  "neither a valid grant": { Acquire: () => ({}) },
+  "valid grant nor a holder": { Acquire: () => granted({ fencingToken: undefined }) },
+  "invalid duration": { Acquire: () => granted({ validity: 10 }) },
+  "no outcome": { Release: () => ({}) },
+})) {
+  test(`a malformed or non-redlockd response is described as "${expected}"`, simulated(async (sim) => {
+    const one = await sim.start(handlers);
+    const error = await failure(one.lock("a").then((lock) => lock.release()));
+    assert(error instanceof Unavailable && error.message.includes(expected), `${error}`);
     assert(!error.message.includes("<html>"));
-  };
-  const locks = Object.entries(responses).map(async ([expected, response]) => {
-    const proxy = await mock(t, { Acquire: () => response });
-    await check(expected, client([proxy]).lock("a"));
-  });
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "1s" }), Release: () => ({}) });
-  const release = (await client([proxy]).lock("a")).release();
-  await Promise.all([...locks, check("no outcome", release)]);
-});
+  }));
+}
 
 test("control characters are escaped and multi-line messages are joined", async (t) => {
   const proxy = await mock(t, { Acquire: () => refused(400, "invalid_argument", "no \u001b[31mquorum\nnode 1: \u202egone") });

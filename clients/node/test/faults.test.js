@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, test } from "node:test";
 
-import { DEFAULT_HANDLERS, HANG, granted, refused } from "./mock.js";
-import { Simulation } from "./simulation.js";
+import { HANG, refused } from "./mock.js";
+import { DEFAULT_HANDLERS, Simulation, granted } from "./simulation.js";
 
 const DAILY = { atMostEvery: 86_400_000 };
 const NO_QUORUM = refused(503, "unavailable");

@@ -8,11 +8,14 @@ import { Contended, Invalid, Lost } from "../index.js";
 import { Conformance, Program, client, failure, mock, until } from "./support.js";
 import { cluster } from "./cluster.js";
 
+/** The TTL of a lease that a test outlasts. It leaves over 3 s for each renewal. */
+const SHORT_TTL = 6_000;
+
 test("with three nodes and two proxies", async (t) => {
   const proxies = await cluster(t, 2);
   const program = () => new Conformance(t, proxies);
   const [one, other] = [program(), program()];
-  const lock = (id, name, more) => ({ do: "lock", id, name, ttl: 2_000, ...more });
+  const lock = (id, name, more) => ({ do: "lock", id, name, ttl: 60_000, ...more });
   /** Sends a request to the first proxy, and returns its response in the form of a mock handler. */
   const post = async (path, message) => {
     const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(message) };
@@ -25,35 +28,62 @@ test("with three nodes and two proxies", async (t) => {
     assert.equal(await new Program(t, process.execPath, [file], { REDLOCKD_SERVER: proxies[0].url }).ended, 0);
   });
 
-  await t.test("a lock stays exclusive while its holder is blocked, and is handed to the waiter", async () => {
-    const held = await one.ask(lock(1, "a", { owner: "the first" }), "held");
-    assert.equal((await other.ask(lock(1, "a"), "contended")).owner, "the first");
-    one.do({ do: "block", id: 2, for: 5_000 });
-    other.do(lock(2, "a", { wait: 60_000 }));
-    await one.waitForEvent(2, "done");
-    assert((await one.ask({ do: "valid", id: 1 }, "valid")).valid_for > 0);
-    assert(!other.lines.some((line) => line.includes('"is":"held"')));
-    await one.ask({ do: "release", id: 1 }, "released");
-    const next = await other.waitForEvent(2, "held");
-    assert(next.token > held.token);
-    await other.ask({ do: "release", id: 2 }, "released");
-  });
+  // These tests mostly wait, so they run together.
+  await t.test("past the first TTL", { concurrency: true }, (t) => Promise.all([
+    t.test("a lock stays exclusive while its holder is blocked, and is handed to the waiter", async () => {
+      const [one, other] = [program(), program()];
+      const held = await one.ask(lock(1, "a", { ttl: SHORT_TTL, owner: "the first" }), "held");
+      assert.equal((await other.ask(lock(1, "a"), "contended")).owner, "the first");
+      one.do({ do: "block", id: 2, for: SHORT_TTL + 500 });
+      other.do(lock(2, "a", { wait: 60_000 }));
+      await one.waitForEvent(2, "done");
+      assert((await one.ask({ do: "valid", id: 1 }, "valid")).valid_for > 0);
+      assert(!other.lines.some((line) => line.includes('"is":"held"')));
+      await one.ask({ do: "release", id: 1 }, "released");
+      const next = await other.waitForEvent(2, "held");
+      assert(next.token > held.token);
+      await other.ask({ do: "release", id: 2 }, "released");
+    }),
 
-  await t.test("many leases are renewed in batches", async (t) => {
-    const renewed = new Set();
-    const forward = async (message, { path }) => {
-      const response = await post(path, message);
-      response.json.results?.forEach((result, index) => result.renewed && renewed.add(message.renewals[index].lockId));
-      return response;
-    };
-    const holder = client([await mock(t, { Acquire: forward, Renew: forward, RenewBatch: forward, Release: forward })]);
-    const leases = [];
-    // Acquire one at a time, because a burst through this forwarder can time out on a busy host.
-    for (let number = 0; number < 40; number++) leases.push(await holder.lock(`many/${number}`, { ttl: 9_000 }));
-    const firstExpiry = performance.now() + 9_000;
-    await until("batch renewals past the first expiry", () => renewed.size >= 30 && performance.now() > firstExpiry);
-    for (const lease of leases) assert(lease.isValid && await lease.release());
-  });
+    t.test("many leases are renewed in batches", async (t) => {
+      const renewed = new Set();
+      const forward = async (message, { path }) => {
+        const response = await post(path, message);
+        response.json.results?.forEach((result, index) => result.renewed && renewed.add(message.renewals[index].lockId));
+        return response;
+      };
+      const holder = client([await mock(t, { Acquire: forward, Renew: forward, RenewBatch: forward, Release: forward })]);
+      const leases = [];
+      // Acquire one at a time, because a burst through this forwarder can time out on a busy host.
+      for (let number = 0; number < 40; number++) leases.push(await holder.lock(`many/${number}`, { ttl: 9_000 }));
+      const firstExpiry = performance.now() + 9_000;
+      await until("batch renewals past the first expiry", () => renewed.size >= 30 && performance.now() > firstExpiry);
+      for (const lease of leases) assert(lease.isValid && await lease.release());
+    }),
+
+    t.test("a downgraded lease admits readers, and is still renewed and released", async () => {
+      await one.ask(lock(36, "d", { ttl: SHORT_TTL }), "held");
+      await other.ask(lock(36, "d", { shared: true, try: true }), "busy");
+      await one.ask({ do: "downgrade", id: 36 }, "downgraded");
+      await other.ask(lock(37, "d", { shared: true }), "held");
+      await other.ask({ do: "release", id: 37 }, "released");
+      await other.ask(lock(38, "d", { wait: SHORT_TTL + 500 }), "contended");
+      await one.ask({ do: "release", id: 36 }, "released");
+      await other.ask(lock(39, "d"), "held");
+    }),
+
+    t.test("another process becomes the leader when the leader is killed", async () => {
+      const lead = { do: "lead", id: 50, name: "l", ttl: SHORT_TTL };
+      const leader = program();
+      await leader.ask(lead, "leads");
+      other.do(lead);
+      assert.match((await one.ask({ do: "leader", id: 50, name: "l" }, "leader")).owner, new RegExp(`:${leader.child.pid}$`));
+      leader.child.kill("SIGKILL");
+      await other.waitForEvent(50, "leads");
+      await other.ask({ do: "cancel", id: 50 }, "follows");
+      await until("no leader", async () => await client(proxies).leader("l") === null);
+    }),
+  ]));
 
   await t.test("many concurrent callers on few names never overlap", async () => {
     const clients = [client(proxies), client(proxies.toReversed())];
@@ -144,17 +174,6 @@ test("with three nodes and two proxies", async (t) => {
     assert.match(detail, /max_hold/);
   });
 
-  await t.test("a downgraded lease admits readers, and is still renewed and released", async () => {
-    await one.ask(lock(36, "d"), "held");
-    await other.ask(lock(36, "d", { shared: true, try: true }), "busy");
-    await one.ask({ do: "downgrade", id: 36 }, "downgraded");
-    await other.ask(lock(37, "d", { shared: true }), "held");
-    await other.ask({ do: "release", id: 37 }, "released");
-    await other.ask(lock(38, "d", { wait: 3_000 }), "contended");
-    await one.ask({ do: "release", id: 36 }, "released");
-    await other.ask(lock(39, "d"), "held");
-  });
-
   await t.test("a detached lease continues in another process", async () => {
     const { token } = await one.ask(lock(42, "t", { ttl: 30_000 }), "held");
     const { lock_id: lockId } = await one.ask({ do: "detach", id: 42 }, "detached");
@@ -179,24 +198,12 @@ test("with three nodes and two proxies", async (t) => {
     assert.match((await one.ask(lock(41, "i", { ttl: 3_600_000 }), "invalid")).detail, /\bttl\b/);
   });
 
-  await t.test("another process becomes the leader when the leader is killed", async () => {
-    const lead = { do: "lead", id: 50, name: "l", ttl: 1_000 };
-    const leader = program();
-    await leader.ask(lead, "leads");
-    other.do(lead);
-    assert.match((await one.ask({ do: "leader", id: 50, name: "l" }, "leader")).owner, new RegExp(`:${leader.child.pid}$`));
-    leader.child.kill("SIGKILL");
-    await other.waitForEvent(50, "leads");
-    await other.ask({ do: "cancel", id: 50 }, "follows");
-    await until("no leader", async () => await client(proxies).leader("l") === null);
-  });
-
   await t.test("a holder and a waiter both fail over from a hung proxy", async () => {
-    await one.ask(lock(60, "p", { ttl: 6_000 }), "held");
-    other.do(lock(60, "p", { ttl: 6_000, wait: 60_000 }));
+    await one.ask(lock(60, "p", { ttl: 9_000 }), "held");
+    other.do(lock(60, "p", { wait: 60_000 }));
     await sleep(300);
     proxies[0].program.child.kill("SIGSTOP");
-    await sleep(7_000);
+    await sleep(9_500);
     assert((await one.ask({ do: "valid", id: 60 }, "valid")).valid_for > 0);
     await one.ask({ do: "release", id: 60 }, "released");
     await other.waitForEvent(60, "held");

@@ -7,53 +7,55 @@ import { test } from "node:test";
 import { Lost, Unavailable } from "../index.js";
 import { FakeService } from "../testing.js";
 import { HANG, granted, refused } from "./mock.js";
+import { simulated } from "./simulation.js";
 import { client, failure, mock, script, until } from "./support.js";
 
-test("a leader stops when its lease is lost and then waits for the lock again", async (t) => {
+test("a leader stops when its lease is lost and then waits for the lock again", simulated(async (sim) => {
   const responses = [refused(429, "resource_exhausted"), granted({ fencingToken: "8" }), granted({ fencingToken: "9" })];
-  const proxy = await mock(t, { Acquire: () => responses.shift() ?? HANG, Renew: () => ({ lost: {} }) });
+  const one = await sim.start({ Acquire: () => responses.shift() ?? HANG, Renew: () => ({ lost: {} }) });
   const end = new AbortController();
   const tokens = [];
-  const leading = client([proxy]).lead("a", { ttl: 600, signal: end.signal }, async (lock) => {
+  const leading = one.lead("a", { ttl: 600, signal: end.signal }, async (lock) => {
     tokens.push(lock.token);
     await once(lock.signal, "abort");
     // Throw like any API that accepts a signal.
     lock.signal.throwIfAborted();
   });
-  await until("the request for a third term", () => proxy.callsTo("Acquire").length === 4);
+  await sim.sleep(5_000);
+  assert.equal(sim.calls("Acquire").length, 4, "the request for a third term");
   end.abort();
   await leading;
   assert.deepEqual(tokens, [8, 9]);
-  assert.equal(proxy.callsTo("Release").length, 2);
-});
+  assert.equal(sim.calls("Release").length, 2);
+}));
 
-test("cancelling `lead` aborts the lease's signal and releases after the work stops", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
+test("cancelling `lead` aborts the lease's signal and releases after the work stops", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }) });
   const end = new AbortController();
-  await client([proxy]).lead("a", { signal: end.signal }, async (lock) => {
+  await one.lead("a", { signal: end.signal }, async (lock) => {
     setTimeout(() => end.abort(), 50);
     await once(lock.signal, "abort");
-    assert(lock.isValid && proxy.callsTo("Release").length === 0);
+    assert(lock.isValid && sim.calls("Release").length === 0);
   });
-  assert.equal(proxy.callsTo("Release").length, 1);
-});
+  assert.equal(sim.calls("Release").length, 1);
+}));
 
-test("an error from the work ends `lead`", async (t) => {
-  const proxy = await mock(t);
+test("an error from the work ends `lead`", simulated(async (sim) => {
+  const one = await sim.start({});
   const mine = new Unavailable("thrown by the work");
-  assert.equal(await failure(client([proxy]).lead("a", {}, () => { throw mine; })), mine);
-  assert.equal(proxy.callsTo("Release").length, 1);
-});
+  assert.equal(await failure(one.lead("a", {}, () => { throw mine; })), mine);
+  assert.equal(sim.calls("Release").length, 1);
+}));
 
-test("`repeat: false` competes again after a loss, but not after the work has returned", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: () => ({ lost: {} }) });
+test("`repeat: false` competes again after a loss, but not after the work has returned", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }), Renew: () => ({ lost: {} }) });
   let terms = 0;
-  await client([proxy]).lead("a", { ttl: 600, repeat: false }, async (lock) => {
+  await one.lead("a", { ttl: 600, repeat: false }, async (lock) => {
     if (++terms === 1) await once(lock.signal, "abort");
-    proxy.handlers.Renew = () => ({ renewed: { validity: "60s" } });
+    sim.handlers[0].Renew = () => ({ renewed: { validity: "60s" } });
   });
-  assert.deepEqual([terms, proxy.callsTo("Release").length], [2, 2]);
-});
+  assert.deepEqual([terms, sim.calls("Release").length], [2, 2]);
+}));
 
 test("closing a client ends `lead` for leaders and followers", async (t) => {
   const proxy = await mock(t, { Acquire: ({ name, abandon }) => (name === "a" || abandon ? granted({ validity: "60s" }) : HANG) });
@@ -84,13 +86,14 @@ test("the loss of another lock ends `lead`", async () => {
   assert.equal(service.isHeld("a"), false);
 });
 
-test("`repeat: false` competes again if the release finds the lock gone", async (t) => {
+test("`repeat: false` competes again if the release finds the lock gone", simulated(async (sim) => {
   const responses = [{ outcome: "RELEASE_OUTCOME_NOT_HELD" }];
   const Release = () => responses.shift() ?? { outcome: "RELEASE_OUTCOME_RELEASED" };
   let terms = 0;
-  await client([await mock(t, { Acquire: () => granted({ validity: "60s" }), Release })]).lead("a", { repeat: false }, () => terms++);
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }), Release });
+  await one.lead("a", { repeat: false }, () => terms++);
   assert.equal(terms, 2);
-});
+}));
 
 test("`lead` keeps the process alive while its work awaits the signal, and no longer", async (t) => {
   const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: () => ({ renewed: { validity: "60s" } }) });

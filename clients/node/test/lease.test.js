@@ -3,11 +3,11 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 
 import { Lost } from "../index.js";
 import { granted, refused } from "./mock.js";
-import { Conformance, client, mock, until } from "./support.js";
+import { simulated } from "./simulation.js";
+import { client, mock, script, until } from "./support.js";
 
 const LONG = 60_000;
 
@@ -43,33 +43,40 @@ test("a failed renewal keeps the lease and is retried at every proxy", async (t)
   assert(lock.isValid && !lock.signal.aborted);
 });
 
-test("a `lost` response is signalled immediately and is final", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: () => ({ lost: { revoked: true, validity: "3s" } }) });
-  const lock = await client([proxy]).lock("a", { ttl: 600 });
+test("a `lost` response is signalled immediately and is final", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }), Renew: () => ({ lost: { revoked: true, validity: "3s" } }) });
+  const lock = await one.lock("a", { ttl: 600 });
   await once(lock.signal, "abort");
   assert.match(lock.signal.reason.message, /an operator revoked it/);
   assert(lock.signal.reason.validFor <= 3_000);
   assert.equal(lock.isValid, false);
-  await sleep(400);
-  assert.equal(proxy.callsTo("Renew").length, 1);
-});
+  await sim.sleep(400);
+  assert.equal(sim.calls("Renew").length, 1);
+}));
 
 test("renewals continue while the event loop is blocked, and are visible right after", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "2s" }) });
-  const program = new Conformance(t, [proxy]);
-  await program.ask({ do: "lock", id: 1, name: "a", ttl: 2_000 }, "held");
-  program.do({ do: "block", id: 2, for: 4_000 });
-  const valid = await program.ask({ do: "valid", id: 1 }, "valid");
-  await program.waitForEvent(2, "done");
-  assert(valid.valid_for > 0);
+  const proxy = await mock(t);
+  const program = script(t, proxy, `
+    import fs from "node:fs";
+    const lock = await redlockd.lock("a", { ttl: 600 });
+    fs.writeSync(1, "blocked\\n");
+    fs.readFileSync(0);
+    console.log(lock.validFor);
+  `);
+  await program.line("the block", (line) => line === "blocked");
+  let renewals = 0;
+  proxy.handlers.Renew = () => { renewals++; return { renewed: { validity: "600s" } }; };
+  await until("renewals", () => renewals >= 3);
+  program.child.stdin.end();
+  assert(Number(await until("the validity", () => program.lines[1])) > LONG);
 });
 
-test("`isValid` is false right after the event loop was blocked past the expiry", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "1s" }), Renew: () => refused(503, "unavailable") });
-  const lock = await client([proxy]).lock("a", { ttl: 1_000 });
-  for (const end = performance.now() + 1_100; performance.now() < end;);
+test("`isValid` is false right after the event loop was blocked past the expiry", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "1s" }), Renew: () => refused(503, "unavailable") });
+  const lock = await one.lock("a", { ttl: 1_000 });
+  sim.now += 1_100;
   // The event loop has not yet delivered the worker's loss message.
   assert.equal(lock.signal.aborted, false);
   assert.equal(lock.isValid, false);
   assert(lock.signal.reason instanceof Lost);
-});
+}));

@@ -3,13 +3,14 @@
 import { once } from "node:events";
 import http from "node:http";
 
-const LEASE = { lockId: "rl1_secret", fencingToken: "7", validity: "2s", servedFor: "0s" };
+// The validity outlasts a stall of the host. A short TTL still makes renewals frequent.
+const LEASE = { lockId: "rl1_secret", fencingToken: "7", validity: "60s", servedFor: "0s" };
 
 /** The responses of a healthy proxy. */
 export const DEFAULT_HANDLERS = {
   Acquire: () => ({ granted: LEASE }),
-  Renew: () => ({ renewed: { validity: "2s" } }),
-  RenewBatch: ({ renewals }) => ({ results: renewals.map(({ ttl }) => ({ renewed: { validity: ttl } })) }),
+  Renew: () => ({ renewed: { validity: "60s" } }),
+  RenewBatch: ({ renewals }) => ({ results: renewals.map(() => DEFAULT_HANDLERS.Renew()) }),
   Release: () => ({ outcome: "RELEASE_OUTCOME_RELEASED" }),
   Get: () => ({ free: {} }),
   Check: () => ({ status: "SERVING" }),

@@ -9,6 +9,7 @@ import { Invalid, Lost, Unavailable } from "../index.js";
 import { RedlockdCoordinator } from "../node-cron.js";
 import { FakeService } from "../testing.js";
 import { granted, refused } from "./mock.js";
+import { simulated } from "./simulation.js";
 import { client, folder, mock, until } from "./support.js";
 
 const cron = createRequire(import.meta.url)("node-cron");
@@ -49,6 +50,8 @@ test("a background task's error is printed, although node-cron does not log it",
   fs.writeFileSync(file, "exports.task = () => {};");
   const skips = schedule(t, new RedlockdCoordinator(client([proxy])), file);
   await until("a skipped run", () => skips.length > 0);
+  // node-cron also skips a run if the coordinator has not responded within 5 s.
+  await until("the error", () => printed.callCount() > 0);
   assert.equal(skips[0], "coordinator-error");
   assert.match(printed.calls[0].arguments[0], /report:.*no permission/);
 });
@@ -85,13 +88,13 @@ test("a lease that is lost during a run is reported", async (t) => {
   assert(await until("the report", () => errors[0]) instanceof Lost);
 });
 
-test("a run whose release finds the lock gone is reported as lost", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Release: () => ({ outcome: "RELEASE_OUTCOME_NOT_HELD" }) });
-  const { host, errors } = coordinator(client([proxy]));
+test("a run whose release finds the lock gone is reported as lost", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }), Release: () => ({ outcome: "RELEASE_OUTCOME_NOT_HELD" }) });
+  const { host, errors } = coordinator(one);
   assert.equal(await host.shouldRun("report", 1_000), true);
   await assert.rejects(host.onComplete("report"), Lost);
   assert.equal(errors.length, 1);
-});
+}));
 
 test("a hold on the task's name skips its firings, but a lease on that name does not", async () => {
   const service = new FakeService();

@@ -41,7 +41,7 @@ test("the installed package", async (t) => {
     assert.deepEqual(program.lines, []);
     program.child.stdin.end();
     await program.line("the result", (line) => line === "done");
-    assert.deepEqual([await program.ended, proxy.callsTo("Release").length], [0, 1]);
+    assert.deepEqual([await program.ended, proxy.countDistinct("Release", "lockId")], [0, 1]);
   }
 
   await t.test("exports the same names and error classes to `import` and `require`", async (t) => {

@@ -6,64 +6,61 @@ import { test } from "node:test";
 
 import { Invalid, Lost, Unavailable } from "../index.js";
 import { HANG, granted, refused } from "./mock.js";
-import { client, failure, mock, until } from "./support.js";
+import { simulated } from "./simulation.js";
+import { client, failure, mock } from "./support.js";
 
 const NOT_HELD = { outcome: "RELEASE_OUTCOME_NOT_HELD" };
 const long = () => granted({ validity: "60s" });
 
-test("a release goes to the proxy that renewed last, and then to others", async (t) => {
-  const first = await mock(t, { Acquire: long, Renew: () => refused(503, "unavailable") });
-  const second = await mock(t, { Renew: () => ({ renewed: { validity: "70s" } }), Release: () => refused(503, "unavailable") });
-  const lock = await client([first, second]).lock("a", { ttl: 1_500 });
-  await until("a renewal", () => lock.validFor > 60_000);
+test("a release goes to the proxy that renewed last, and then to others", simulated(async (sim) => {
+  const first = { Acquire: long, Renew: () => refused(503, "unavailable") };
+  const second = { Renew: () => ({ renewed: { validity: "70s" } }), Release: () => refused(503, "unavailable") };
+  const lock = await (await sim.start(first, second)).lock("a", { ttl: 1_500 });
+  await sim.sleep(1_000);
   assert.equal(await lock.release(), true);
   assert.equal(lock.isValid, false);
   assert.equal(lock.signal.aborted, false, "a release does not abort the signal");
-  const [one, other] = [first, second].map((proxy) => proxy.callsTo("Release").map((call) => call.at));
-  assert(other[0] < one[0], "the renewing proxy is tried first");
   assert.equal(await lock.release(), true, "a second release returns the first result");
-  assert.equal(first.callsTo("Release").length, 1);
-});
+  assert.deepEqual(sim.calls("Release").map(({ proxy }) => proxy), [1, 0]);
+}));
 
-test("a release goes to the granting proxy even after the client has failed over", async (t) => {
-  const first = await mock(t, { Acquire: ({ name }) => (name === "a" ? long() : refused(503, "unavailable")) });
-  const second = await mock(t, { Acquire: long });
-  const one = client([first, second]);
+test("a release goes to the granting proxy even after the client has failed over", simulated(async (sim) => {
+  const first = { Acquire: ({ name }) => (name === "a" ? long() : refused(503, "unavailable")) };
+  const second = { Acquire: long };
+  const one = await sim.start(first, second);
   const [a, b] = [await one.lock("a"), await one.lock("b")];
   await Promise.all([a.release(), b.release()]);
-  assert.deepEqual([first, second].map((proxy) => proxy.callsTo("Release").length), [1, 1]);
-});
+  assert.deepEqual(sim.calls("Release").map(({ proxy }) => proxy), [0, 1]);
+}));
 
-test("NOT_HELD resolves to false, unless an earlier attempt may have released the lock", async (t) => {
-  const proxy = await mock(t, { Acquire: long, Release: () => NOT_HELD });
-  const one = client([proxy]);
+test("NOT_HELD resolves to false, unless an earlier attempt may have released the lock", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: long, Release: () => NOT_HELD });
   assert.equal(await (await one.lock("a")).release(), false);
   const responses = [refused(503, "unavailable"), NOT_HELD];
-  proxy.handlers.Release = () => responses.shift();
+  sim.handlers[0].Release = () => responses.shift();
   assert.equal(await (await one.lock("a")).release(), true);
-});
+}));
 
-test("an unanswered release times out and does not mask the work's outcome", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "1s" }), Release: () => HANG });
-  const one = client([proxy]);
+test("an unanswered release times out and does not mask the work's outcome", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "1s" }), Release: () => HANG });
   assert((await failure((await one.lock("a")).release())) instanceof Unavailable);
   const mine = new Error("mine");
   assert.equal(await failure(one.using("b", {}, () => { throw mine; })), mine);
   assert.equal(await one.using("c", {}, () => 42), 42);
   const lock = await one.lock("d");
   await lock[Symbol.asyncDispose]();
-});
+}));
 
-test("`using` passes the lease to the work and releases it afterwards", async (t) => {
-  const proxy = await mock(t);
-  const token = await client([proxy]).using("a", {}, async (lock) => {
-    assert(lock.isValid && proxy.callsTo("Release").length === 0);
+test("`using` passes the lease to the work and releases it afterwards", simulated(async (sim) => {
+  const one = await sim.start({});
+  const token = await one.using("a", {}, async (lock) => {
+    assert(lock.isValid && sim.calls("Release").length === 0);
     return lock.token;
   });
   assert.equal(token, 7);
-  assert.equal(proxy.callsTo("Release").length, 1);
-  assert.equal(await client([proxy]).using("b", {}, (lock) => lock.release()), true, "the work may release the lease");
-});
+  assert.equal(sim.calls("Release").length, 1);
+  assert.equal(await one.using("b", {}, (lock) => lock.release()), true, "the work may release the lease");
+}));
 
 test("`using` rejects with `Lost` after a lost lease, unless the work throws its own error", async (t) => {
   const proxy = await mock(t, { Renew: () => ({ lost: {} }) });
@@ -76,19 +73,18 @@ test("`using` rejects with `Lost` after a lost lease, unless the work throws its
   assert.equal(await failure(one.using("a", { ttl: 300 }, whenLost((_, reject) => reject(mine)))), mine);
 });
 
-test("`atMostEvery` sends `keepFor` with the release, unless the work failed", async (t) => {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
-  const one = client([proxy]);
+test("`atMostEvery` sends `keepFor` with the release, unless the work failed", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => granted({ validity: "60s" }) });
   const options = { atMostEvery: 50_000, ttl: 3_000 };
   await one.using("a", options, () => {});
   await failure(one.using("a", options, () => { throw new Error("mine"); }));
-  const [request] = proxy.callsTo("Acquire");
+  const [request] = sim.calls("Acquire");
   assert.equal(request.message.ttl, "50.520s");
   assert.equal(request.message.mode, "LOCK_MODE_ALL");
-  const [done, failed] = proxy.callsTo("Release");
+  const [done, failed] = sim.calls("Release");
   assert(done.message.keepFor);
   assert.equal(failed.message.keepFor, undefined);
-});
+}));
 
 test("invalid arguments are rejected before any request is sent", async (t) => {
   const proxy = await mock(t);
@@ -101,13 +97,13 @@ test("invalid arguments are rejected before any request is sent", async (t) => {
   assert.equal(proxy.calls.length, 0);
 });
 
-test("`using` rejects with `Lost` if the release finds the lock gone, unless the work failed", async (t) => {
-  const one = client([await mock(t, { Acquire: long, Release: () => NOT_HELD })]);
+test("`using` rejects with `Lost` if the release finds the lock gone, unless the work failed", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: long, Release: () => NOT_HELD });
   for (const options of [{}, { reentrant: true }]) await assert.rejects(one.using("a", options, () => 42), Lost);
   await assert.rejects(one.wrap("a", () => 42)(), Lost);
   const mine = new Error("mine");
   assert.equal(await failure(one.using("a", () => { throw mine; })), mine);
-});
+}));
 
 test("`using` resolves if only a repeated release finds the lock gone", async (t) => {
   const responses = [refused(503, "unavailable")];

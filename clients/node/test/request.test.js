@@ -6,33 +6,34 @@ import { test } from "node:test";
 
 import { Contended, Unavailable } from "../index.js";
 import { HANG, granted, refused } from "./mock.js";
+import { simulated } from "./simulation.js";
 import { client, failure, mock, until } from "./support.js";
 
 const contended = (retryAfter = "0.020s") => ({ contended: { owner: "somebody", retryAfter } });
 
-test("retries at any proxy keep the request ID and increment the attempt", async (t) => {
-  const broken = await mock(t, { Acquire: (_, call) => { call.socket.destroy(); return HANG; } });
-  const down = await mock(t, { Acquire: () => refused(503, "unavailable") });
-  const busy = await mock(t, { Acquire: ({ attempt }) => (attempt < 9 ? refused(429, "resource_exhausted") : granted()) });
-  const lock = await client([broken, down, busy]).lock("a");
+test("retries at any proxy keep the request ID and increment the attempt", simulated(async (sim) => {
+  const broken = { Acquire: () => new Error("the connection was reset") };
+  const down = { Acquire: () => refused(503, "unavailable") };
+  const busy = { Acquire: ({ attempt }) => (attempt < 9 ? refused(429, "resource_exhausted") : granted()) };
+  const lock = await (await sim.start(broken, down, busy)).lock("a");
   assert.equal(lock.token, 7);
-  const calls = [broken, down, busy].flatMap((proxy) => proxy.callsTo("Acquire")).map((call) => call.message);
+  const calls = sim.calls("Acquire").map((call) => call.message);
   assert.equal(new Set(calls.map((call) => call.requestId)).size, 1);
   assert.equal(Buffer.from(calls[0].requestId, "base64").length, 16);
-  assert.deepEqual(calls.map((call) => call.attempt).sort(), [1, 2, 3, 4, 5, 6, 7, 8, 9]);
-});
+  assert.deepEqual(calls.map((call) => call.attempt), [1, 2, 3, 4, 5, 6, 7, 8, 9]);
+}));
 
-test("contention fails immediately without a wait, and is retried during a wait", async (t) => {
-  const proxy = await mock(t, { Acquire: () => contended("5s") });
-  const error = await failure(client([proxy]).lock("a"));
+test("contention fails immediately without a wait, and is retried during a wait", simulated(async (sim) => {
+  const one = await sim.start({ Acquire: () => contended("5s") });
+  const error = await failure(one.lock("a"));
   assert(error instanceof Contended && error.owner === "somebody" && error.retryAfter === 5_000, `${error}`);
-  assert.equal(proxy.calls.length, 1);
+  assert.equal(sim.calls("Acquire").length, 1);
 
-  proxy.handlers.Acquire = ({ attempt }) => (attempt < 3 ? contended() : granted());
-  await client([proxy]).lock("a", { wait: 15_000 });
-  const waits = proxy.callsTo("Acquire").slice(1).map((call) => parseFloat(call.message.wait));
+  sim.handlers[0].Acquire = ({ attempt }) => (attempt < 3 ? contended() : granted());
+  await one.lock("a", { wait: 15_000 });
+  const waits = sim.calls("Acquire").slice(1).map((call) => parseFloat(call.message.wait));
   assert(waits.length === 3 && waits[0] <= 15 && waits[1] < waits[0] && waits[2] < waits[1], `${waits}`);
-});
+}));
 
 test("lock options map to request fields", async (t) => {
   const proxy = await mock(t);

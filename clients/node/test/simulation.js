@@ -9,7 +9,7 @@ import threads from "node:worker_threads";
 import { Client } from "../lib/client.js";
 import { Clock } from "../lib/clock.js";
 import { HttpPool } from "../lib/http-pool.js";
-import { DEFAULT_HANDLERS, runCallBatch } from "./mock.js";
+import * as mock from "./mock.js";
 
 /** @typedef {Record<string, (message: any) => any>} Handlers Responses as in mock.js, or connection errors. */
 /** @typedef {{ proxy: number, path: string, at: number, message: any }} Call */
@@ -19,6 +19,27 @@ import { DEFAULT_HANDLERS, runCallBatch } from "./mock.js";
 const RUN_TIMEOUT = 120_000;
 let workerCount = 0;
 
+/** Returns a grant that expires after 2 s, so that a missed renewal loses the lease. */
+export const granted = (more) => mock.granted({ validity: "2s", ...more });
+
+/** The responses of a healthy proxy, with short validities. */
+export const DEFAULT_HANDLERS = {
+  ...mock.DEFAULT_HANDLERS,
+  Acquire: () => granted(),
+  Renew: () => ({ renewed: { validity: "2s" } }),
+  RenewBatch: ({ renewals }) => ({ results: renewals.map(({ ttl }) => ({ renewed: { validity: ttl } })) }),
+};
+
+/**
+ * Returns a test function in which virtual time advances whenever `body` waits. The body must call
+ * `start` before it first waits, and must not call `run` or `advance`.
+ * @type {(body: (sim: Simulation) => Promise<void>) => () => Promise<void>}
+ */
+export const simulated = (body) => () => {
+  const sim = new Simulation();
+  return sim.run(body(sim)).finally(() => sim.stop());
+};
+
 export class Simulation {
   /** Virtual milliseconds since the start of the test. */
   now = 0;
@@ -26,6 +47,10 @@ export class Simulation {
   messageDelay = 0;
   /** @type {{ name: string, error: Error }[]} */
   renewalErrors = [];
+  /** @type {Handlers[]} The responses of each proxy, which a test may change. */
+  handlers = [];
+  /** @type {Promise<unknown> | undefined} */
+  #workerImport;
   /** @type {Call[]} */
   #calls = [];
   /** @type {Set<Timer>} */
@@ -39,11 +64,12 @@ export class Simulation {
    * @returns {Promise<Client>}
    */
   async start(...handlers) {
-    const proxies = handlers.map((overrides) => {
-      const all = { ...DEFAULT_HANDLERS, ...overrides };
-      return { CallBatch: (batch) => runCallBatch(batch, (method, message) => all[method](message)), ...all };
+    this.handlers = handlers.map((overrides) => {
+      const CallBatch = (batch) => mock.runCallBatch(batch, (method, message) => all[method](message));
+      const all = { CallBatch, ...DEFAULT_HANDLERS, ...overrides };
+      return all;
     });
-    const servers = proxies.map((_, index) => `http://127.0.0.1:${index + 1}`);
+    const servers = handlers.map((_, index) => `http://127.0.0.1:${index + 1}`);
     const [worker, parentPort] = [new EventEmitter(), new EventEmitter()];
     for (const [from, to] of [[worker, parentPort], [parentPort, worker]]) {
       from.postMessage = (message) => {
@@ -61,7 +87,7 @@ export class Simulation {
       Worker: function () { return Object.assign(worker, { ref() {}, unref() {}, terminate }); },
     });
     this.#replace(Clock.prototype, { now: () => this.now });
-    const request = this.#request.bind(this, proxies);
+    const request = this.#request.bind(this, this.handlers);
     this.#replace(HttpPool.prototype, {
       post(path, _token, body, onOutcome) {
         return request(servers.indexOf(this.address), path, typeof body === "string" ? body : body(), onOutcome);
@@ -76,7 +102,8 @@ export class Simulation {
     });
     syncBuiltinESMExports();
     // A new query string makes Node evaluate the module again.
-    await import(`../lib/worker.js?${++workerCount}`);
+    this.#workerImport = import(`../lib/worker.js?${++workerCount}`);
+    await this.#workerImport;
     return new Client(/** @type {any} */ ({ servers, onRenewalError: (error, { name }) => this.renewalErrors.push({ name, error }) }));
   }
 
@@ -113,6 +140,7 @@ export class Simulation {
   async run(promise) {
     let isSettled = false;
     Promise.allSettled([promise]).then(() => { isSettled = true; });
+    await this.#workerImport;
     for (;;) {
       await timers.setImmediate();
       if (isSettled) return promise;
@@ -156,8 +184,8 @@ export class Simulation {
     this.#calls.push({ proxy, path, at: this.now, message });
     Promise.resolve(message).then(proxies[proxy][path.split("/").at(-1)]).then((result) => {
       if (result instanceof Error) return settle(result);
-      const { http: status = 200, json = result, text = JSON.stringify(json) } = result;
-      settle({ status, text });
+      const { http: status = 200, json = result, text = JSON.stringify(json), type } = result;
+      settle({ status, text, contentType: type });
     });
     return { isSent: true, close: (readFor) => this.#schedule(() => settle(new Error("the connection was closed")), readFor) };
   }

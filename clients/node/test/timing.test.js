@@ -5,8 +5,8 @@ import { once } from "node:events";
 import { afterEach, beforeEach, test } from "node:test";
 
 import { Contended, Lost, Unavailable } from "../lib/errors.js";
-import { HANG, DEFAULT_HANDLERS, granted, refused } from "./mock.js";
-import { Simulation } from "./simulation.js";
+import { HANG, refused } from "./mock.js";
+import { DEFAULT_HANDLERS, Simulation, granted } from "./simulation.js";
 
 /** @type {Simulation} */
 let sim;
