@@ -67,8 +67,6 @@ final class TestCluster {
     address();
     List<String> arguments = new ArrayList<>(List.of("serve", "--log-level", "error"));
     arguments.addAll(List.of("--nodes-urls", String.join(",", NODES), "--fencing-url", counter));
-    // An unoptimized proxy on a busy machine can miss the default timeouts by itself.
-    arguments.addAll(List.of("--nodes-timeout", "500ms", "--fencing-timeout", "500ms"));
     arguments.addAll(List.of(flags));
     return start(arguments);
   }
@@ -88,6 +86,8 @@ final class TestCluster {
     ProcessBuilder builder = new ProcessBuilder(PROGRAM).redirectErrorStream(true);
     builder.command().addAll(arguments);
     builder.command().addAll(List.of("--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"));
+    // A proxy on a busy machine can miss the default timeouts by itself.
+    builder.command().addAll(List.of("--nodes-timeout", "500ms", "--fencing-timeout", "500ms"));
     builder.environment().keySet().removeIf(name -> name.startsWith("REDLOCK"));
     try {
       Process process = builder.start();
