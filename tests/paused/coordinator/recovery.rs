@@ -126,6 +126,23 @@ fn a_recovery_is_stamped_every_second_and_taken_over_after_two_to_five() {
 }
 
 #[test]
+fn a_proxy_that_cannot_resync_leaves_the_recovery_to_the_slowest_one_that_can() {
+    let mut cluster = Cluster::new(config(), ["", HEALTHY, "unreadable"]);
+    let mut other = connect(config(), 2_999);
+    let mut action = None;
+    for _ in 0..20 {
+        // The first proxy cannot use node 2, and has the shortest takeover delay.
+        assert_eq!(cluster.advance(500), None);
+        std::mem::swap(&mut cluster.members, &mut other);
+        cluster.records[2] = cluster.records[1].clone();
+        action = cluster.advance(0);
+        std::mem::swap(&mut cluster.members, &mut other);
+        cluster.records[2] = "unreadable".to_owned();
+    }
+    assert!(matches!(action, Some(RecoveryAction::Teach(_))), "{action:?}");
+}
+
+#[test]
 fn the_rejoin_delay_of_a_superseded_server_doubles_up_to_five_minutes() {
     let mut cluster = Cluster::new(config(), [HEALTHY; 3]);
     for delay_s in [5, 10, 20, 40, 80, 160, 300, 300] {

@@ -1,6 +1,7 @@
 //! Derives a node's vote status from its membership record, and computes the updates that the
 //! record needs.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,14 @@ use crate::reconfiguration::{self, NodeListMatch};
 ///
 /// The proxy writes them to the node's membership record.
 const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
+
+/// The heartbeat age at which a proxy takes over a recovery that it can advance, in milliseconds.
+/// Each proxy picks a value from this range.
+const TAKEOVER_DELAY_MS: Range<u64> = 2_000..5_000;
+
+/// The heartbeat age at which a proxy takes over a recovery that it cannot advance yet, in
+/// milliseconds. It is longer, so that a proxy with access to the source nodes is first.
+const STALLED_TAKEOVER_DELAY_MS: u64 = 6_000;
 
 /// The minimum time between two recoveries of a node that keeps evicting keys, in milliseconds.
 const EVICTION_RETRY_INTERVAL_MS: u64 = 1_000;
@@ -276,7 +285,8 @@ impl MembershipView {
         if let Some(joining) = &mut new.joining {
             let unseen_ms = known.node_ms.saturating_sub(joining.seen_ms);
             let is_ours = known.owned_recovery.as_ref() == Some(&joining.mark);
-            let is_abandoned = unseen_ms >= 2_000 + self.jitter_of(node) % 3_000;
+            let can_progress = joining.ahead_ms.is_some() || self.has_other_voters(node);
+            let is_abandoned = unseen_ms >= self.takeover_delay_ms(node, can_progress);
             // A proxy of format 1 starts a recovery without an incarnation ID, so start it again.
             if is_abandoned
                 && joining.because != RecoveryReason::Clock
@@ -287,7 +297,6 @@ impl MembershipView {
             joining.since_ms = self.due_quarantine_start_ms(node, record.id, joining);
             // A proxy that cannot make progress stops its heartbeat, so that another one takes
             // over.
-            let can_progress = joining.ahead_ms.is_some() || self.has_other_voters(node);
             if is_abandoned || (is_ours && can_progress && unseen_ms >= HEARTBEAT_INTERVAL_MS) {
                 joining.seen_ms = known.node_ms;
             }
@@ -303,6 +312,14 @@ impl MembershipView {
 
     fn jitter_of(&self, node: NodeIndex) -> u64 {
         self.jitter_seed.rotate_left(7 * node as u32)
+    }
+
+    fn takeover_delay_ms(&self, node: NodeIndex, can_progress: bool) -> u64 {
+        let Range { start, end } = TAKEOVER_DELAY_MS;
+        match can_progress {
+            true => start + self.jitter_of(node) % (end - start),
+            false => STALLED_TAKEOVER_DELAY_MS,
+        }
     }
 
     fn rejoin_delay(&self, node: NodeIndex) -> Duration {
