@@ -108,6 +108,8 @@ pub struct Coordinator {
     metrics: Arc<Metrics>,
     attempts: acquire::attempt_limiter::AttemptLimiter,
     renewals: lease::InFlightRenewals,
+    /// Limits the time that releases wait for slow nodes.
+    release_timer: lease::SharedTimer,
     tasks: TaskTracker,
     shutdown_announced: AtomicBool,
     draining: CancellationToken,
@@ -221,6 +223,7 @@ impl Coordinator {
             metrics,
             attempts: acquire::attempt_limiter::AttemptLimiter::default(),
             renewals: lease::InFlightRenewals::default(),
+            release_timer: lease::SharedTimer::default(),
             tasks,
             shutdown_announced: AtomicBool::new(false),
             replacement: Replacement::new(&draining),

@@ -25,10 +25,12 @@ use crate::node::{Key, Op};
 mod in_flight_renewals;
 mod key_operation_driver;
 mod request_execution;
+mod shared_timer;
 
 pub(super) use in_flight_renewals::InFlightRenewals;
 pub(crate) use key_operation_driver::KeyNodeGroups;
 pub(crate) use request_execution::{LeaseRequest, RunningLeaseRequest};
+pub(super) use shared_timer::SharedTimer;
 
 /// The exclusive upper bound of the random number in an adopted lease's lock value.
 ///

@@ -121,8 +121,8 @@ impl RunningLeaseRequest {
 
     /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum.
     async fn skip_slow_nodes(&self) -> Infallible {
-        let env = &self.first.serving.env;
-        env.sleep_until(self.started + MIN_QUORUM_TIME).await;
+        let Coordinator { env, release_timer, .. } = &*self.first.serving;
+        release_timer.sleep_until(&**env, self.started + MIN_QUORUM_TIME).await;
         for key in self.keys() {
             key.applied().await;
         }
