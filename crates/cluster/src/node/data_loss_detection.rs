@@ -143,7 +143,11 @@ impl DataLossDetector {
     /// The section is one of [`sections`](Self::sections).
     pub(super) fn on_section(&self, answer: RespReply) -> Result<(), ConnectionError> {
         match answer {
-            Ok(RespValue::Bytes(info)) => self.on_info(&String::from_utf8_lossy(&info)),
+            Ok(RespValue::Bytes(info)) => match str::from_utf8(&info) {
+                // The strict conversion is much faster.
+                Ok(info) => self.on_info(info),
+                Err(_) => self.on_info(&String::from_utf8_lossy(&info)),
+            },
             Ok(_) => Err(ConnectionError::Server(
                 "the Redis server's reply to INFO is not a string".into(),
             )),

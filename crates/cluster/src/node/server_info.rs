@@ -20,7 +20,10 @@ pub(super) const SETTINGS: [&str; 5] = [
 
 /// Returns the value of a field in a reply to `INFO`.
 pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    // A busy connection searches for several absent fields every 20 ms, so do not split all lines.
+    info.match_indices(name)
+        .filter(|(at, _)| *at == 0 || info.as_bytes()[at - 1] == b'\n')
+        .find_map(|(at, _)| info[at + name.len()..].lines().next()?.strip_prefix(':'))
 }
 
 /// Parses an `INFO` reply into the server's identity, role and settings. Fails if a required field
@@ -103,5 +106,18 @@ pub(super) fn config_value(reply: RespReply) -> Option<Arc<str>> {
             _ => None,
         },
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::field;
+
+    #[test]
+    fn a_field_matches_only_a_whole_name_at_the_start_of_a_line() {
+        let info =
+            "role:master\r\nold_max:1\r\nmax_policy:max:2\r\nmax\r\nmax:3\r\nempty:\r\nlast:4";
+        let found = ["role", "max", "empty", "last", "policy"].map(|name| field(info, name));
+        assert_eq!(found, [Some("master"), Some("3"), Some(""), Some("4"), None]);
     }
 }

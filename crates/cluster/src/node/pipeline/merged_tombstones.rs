@@ -23,7 +23,7 @@ impl<'a> MergedTombstones<'a> {
     /// Merges the tombstones of `batch`. Returns `None` if there is nothing to merge.
     pub(super) fn of(batch: &'a [&'a Op]) -> Option<Self> {
         let is_run = |one: &&Op, next: &&Op| {
-            tombstone(one).zip(tombstone(next)).is_some_and(|(one, next)| one.ms == next.ms)
+            tombstone(one).is_some_and(|one| tombstone(next).is_some_and(|next| one.ms == next.ms))
         };
         batch
             .windows(2)

@@ -260,14 +260,16 @@ impl PipelinePlanner {
         };
         let sets = releases..releases + sets;
         // The release script expects the releases without a wake-up first.
-        let (silent, told) =
-            (0..releases).partition::<Vec<_>, _>(|at| lua_scripts::sender(batch[*at]).is_none());
+        let mut indexes: Vec<usize> = (0..releases).collect();
+        if batch[..releases].iter().any(|op| lua_scripts::sender(op).is_none()) {
+            indexes.sort_by_key(|at| lua_scripts::sender(batch[*at]).is_some());
+        }
         let by = if self.release_script_cached.load(Ordering::Relaxed) {
             ScriptEvalMode::Hash
         } else {
             ScriptEvalMode::Text
         };
-        let free = if releases > 0 { vec![([silent, told].concat(), by)] } else { Vec::new() };
+        let free = if releases > 0 { vec![(indexes, by)] } else { Vec::new() };
         let (told, rest): (Vec<usize>, Vec<usize>) = (sets.end..batch.len())
             .partition(|index| matches!(batch[*index], Op::Replication { .. }));
         let rest: Vec<LuaOperationIndex> = rest.into_iter().map(LuaOperationIndex::Run).collect();
