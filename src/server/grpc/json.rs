@@ -8,6 +8,7 @@ use serde_json::{Deserializer, Map, Value};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use super::json_duplicates;
 use crate::api::field_error::abbreviate;
 use crate::server::proto_descriptors::DESCRIPTOR_POOL;
 
@@ -22,7 +23,11 @@ pub fn parse(descriptor: MessageDescriptor, text: &[u8]) -> Result<DynamicMessag
     let mut json = Deserializer::from_slice(text);
     let parsed = DynamicMessage::deserialize(descriptor.clone(), &mut json)
         .and_then(|message| json.end().map(|()| message));
-    parsed.map_err(|_| parse_error(&descriptor, text))
+    let message = parsed.map_err(|_| parse_error(&descriptor, text))?;
+    json_duplicates::check(text).map_err(|error| {
+        Status::invalid_argument(format!("the request {error}; set each field once"))
+    })?;
+    Ok(message)
 }
 
 /// Converts an encoded protobuf message of the given type to JSON.
@@ -162,6 +167,7 @@ fn expected(field: &FieldDescriptor) -> String {
                 fields.collect::<Vec<_>>().join(", ")
             );
         }
+        Kind::String if field.is_list() => "a list of strings",
         _ if field.is_list() => "a list",
         Kind::Enum(values) => {
             let field_names: Vec<String> =
@@ -294,6 +300,27 @@ mod tests {
             assert!(!status.message().contains("secret"), "{status:?}");
             let violations = status.get_details_bad_request().unwrap().field_violations;
             assert_eq!(violations[0].field, "calls");
+        }
+    }
+
+    #[test]
+    fn a_repeated_field_is_rejected_only_if_a_value_would_be_lost() {
+        let descriptor = method("/redlock.v1.CallBatchService/CallBatch").unwrap().input();
+        for (fields, rejected) in [
+            (r#""moreNames":["secret"],"more_names":["y"]"#, Some("`more_names`")),
+            (r#""name":"secret","n\u0061me":"b""#, Some("`name`")),
+            (r#""subtree":true,"subtree":false"#, Some("`subtree`")),
+            (r#""name":"secret","name":null"#, Some("`name`")),
+            (r#""moreNames":["y"],"more_names":["\u0079"]"#, None),
+            (r#""name":null,"name":"a","moreNames":[],"moreNames":["b"]"#, None),
+        ] {
+            let body = format!(r#"{{"calls":[{{"acquire":{{{fields}}}}}]}}"#);
+            let status = parse(descriptor.clone(), body.as_bytes()).err();
+            assert_eq!(status.is_some(), rejected.is_some(), "{fields}: {status:?}");
+            if let Some((status, name)) = status.zip(rejected) {
+                assert!(status.message().contains(name), "{status:?}");
+                assert!(!status.message().contains("secret"), "{status:?}");
+            }
         }
     }
 

@@ -37,6 +37,7 @@ pub mod grant_delivery;
 pub mod half_close;
 mod http_version;
 pub mod json;
+mod json_duplicates;
 pub mod memory_budget;
 mod request_decoder;
 pub mod routes;
