@@ -52,10 +52,23 @@ async fn until_all_vote(config: &ProxyConfig, wait: Duration) -> Result<usize, p
         if groups.now() - began >= wait {
             let advice = "bootstrapping requires that every server responds and that none holds redlockd data; run `redlockd \
                  check` to inspect them";
-            return Err(format!("{}\n{advice}", problems.join("\n")).into());
+            let lines = [problems, group_results(&groups), vec![advice.to_owned()]];
+            return Err(lines.concat().join("\n").into());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Returns one line per node group, if there are several. A group is bootstrapped even if another
+/// one cannot be.
+fn group_results(groups: &NodeGroupRouter) -> Vec<String> {
+    let problems = groups.problems();
+    let lines = Vec::from_iter(groups.iter().map(|group| {
+        let is_ready = problems.iter().all(|(name, _)| **name != group.name);
+        let result = if is_ready { "grants locks" } else { "grants no locks" };
+        format!("group {} {result}", group.name)
+    }));
+    if lines.len() > 1 { lines } else { Vec::new() }
 }
 
 /// Returns the reasons why bootstrapping is not complete yet, or an empty list if it is.

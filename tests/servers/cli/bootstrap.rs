@@ -63,3 +63,24 @@ async fn bootstrap_enables_new_nodes_but_not_nodes_that_lost_data() {
     assert_eq!(ran.code, 69);
     assert_contains(&ran.stderr, &[&nodes[0].address(), "none holds redlockd data"]);
 }
+
+#[test]
+fn a_failed_bootstrap_reports_the_groups_that_it_has_enabled() {
+    let (home, eu) = (Redis::start(&[]), Redis::start(&[]));
+    eu.cli(&["SET", "redlockd:member", "unreadable"]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let (home, eu) = (home.url(), eu.url());
+    let config =
+        format!("nodes.urls = ['{home}']\n[groups.eu]\nprefixes = ['eu/']\nnodes.urls = ['{eu}']");
+    std::fs::write(&file, config).unwrap();
+    // A busy machine needs a longer wait for the first group.
+    let is_reported = ["2s", "30s"].into_iter().any(|wait| {
+        let output =
+            redlockd().args(["bootstrap", "--wait", wait, "--config"]).arg(file.path()).output();
+        let ran = CommandOutput::from(output.unwrap());
+        assert_eq!(ran.code, 69);
+        assert_contains(&ran.stderr, &["group eu grants no locks"]);
+        ran.stderr.contains("group default grants locks")
+    });
+    assert!(is_reported);
+}
