@@ -23,6 +23,8 @@ async fn a_batch_of_several_groups_is_rejected_only_on_request() {
         nodes: (0..3).map(|_| Redis::start(&[])).collect(),
         fence: Redis::start(&DURABLE),
     });
+    let access = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&access, "[anybody]\nlock = ['orders/*', 'eu/*', 'de/*']").unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     let config = format!(
         "[groups.eu]\nprefixes = ['eu/', 'de/', 'fr/']\nnodes.urls = {:?}\nfencing.url = {:?}",
@@ -54,4 +56,11 @@ async fn a_batch_of_several_groups_is_rejected_only_on_request() {
     let Outcome::Release(release) = &results[2] else { panic!("{results:?}") };
     assert_eq!(release.outcome(), ReleaseOutcome::Released);
     assert_eq!(proxy.metric_sum("redlock_batch_splits_total", "").await, 1.0);
+
+    // The error does not list a prefix that the caller may not see.
+    let [config, access] = [&file, &access].map(|file| file.path().to_str().unwrap());
+    let tenant = Proxy::start(&home, &["--config", config, "--access-file", access]).await;
+    let mixed = vec![acquire("orders/2"), acquire("de/3"), acquire("fr/1")];
+    let status = single_group_batch(&tenant, mixed).await.unwrap_err();
+    assert_eq!(status.get_details_error_info().unwrap().metadata["prefixes"], "de/");
 }
