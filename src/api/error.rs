@@ -263,7 +263,7 @@ impl From<NoQuorum> for ApiError {
                 "no node group can serve this request right now; retry later".to_owned()
             }
             _ => format!(
-                "no quorum: at least {needed} of {} nodes must respond; retry later",
+                "no quorum: at least {needed} of {} nodes must respond and vote; retry later",
                 nodes.len()
             ),
         };

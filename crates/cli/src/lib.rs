@@ -389,7 +389,8 @@ fn connect_error(error: ConnectError) -> CliError {
                     format!("{error}; {CLOSED_REMEDY}")
                 }
                 None => format!(
-                    "{error}. Start a proxy with `redlockd dev`, or pass its address with --server"
+                    "{error}. Check that a proxy runs there, or pass its address with --server. \
+                     For local testing, `redlockd dev` starts one"
                 ),
             };
             CliError { text, code: ExitCode::UNAVAILABLE }
