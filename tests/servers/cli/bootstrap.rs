@@ -66,8 +66,8 @@ async fn bootstrap_enables_new_nodes_but_not_nodes_that_lost_data() {
 
 #[test]
 fn a_failed_bootstrap_reports_the_groups_that_it_has_enabled() {
-    let (home, eu) = (Redis::start(&[]), Redis::start(&[]));
-    eu.cli(&["SET", "redlockd:member", "unreadable"]);
+    let (home, mut eu) = (Redis::start(&[]), Redis::start(&[]));
+    eu.kill();
     let file = tempfile::NamedTempFile::new().unwrap();
     let (home, eu) = (home.url(), eu.url());
     let config =
