@@ -32,15 +32,18 @@ def suite_bars(results: dict[str, Any]) -> list[Bar]:
     for target, label in TARGETS.items():
         for row in results["rows"]:
             if row["target"] == target and row["ratio_to_rslock"]:
-                callers = "1 caller" if row["clients"] == 1 else f"{row['clients']} callers"
-                bars.append(Bar(f"{label} vs. rslock, {callers}", row["ratio_to_rslock"]))
+                clients = "1 client" if row["clients"] == 1 else f"{row['clients']} clients"
+                bars.append(Bar(f"{label} vs. rslock, {clients}", row["ratio_to_rslock"]))
     return bars
 
 
 def client_bars(rows: list[dict[str, Any]]) -> list[Bar]:
-    """Returns the comparisons of the client libraries with their languages' Redlock libraries."""
+    """Returns the loopback comparisons of the client libraries with their languages' Redlock libraries."""
     compared = (row for row in rows if row["unit"] == "cycles/s" and row["name"] != SELF_COMPARISON)
-    return [Bar(row["title"].replace(" over ", " vs. "), row["ratio"]) for row in compared]
+    on_loopback = (row for row in compared if "distances" not in row["title"])
+    return [
+        Bar(row["title"].replace(" over ", " vs. ").replace("caller", "client"), row["ratio"]) for row in on_loopback
+    ]
 
 
 def x_position(ratio: float) -> float:
