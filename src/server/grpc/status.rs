@@ -27,7 +27,7 @@ pub fn too_long() -> ApiError {
 ///
 /// A status contains three copies of the errors and is sent as headers, which many clients limit to
 /// 8 KB.
-const MAX_DIAGNOSTIC_CHARS: usize = 1_800;
+const MAX_DIAGNOSTIC_CHARS: usize = 1_700;
 
 impl From<ApiError> for Status {
     fn from(mut failure: ApiError) -> Self {
