@@ -138,14 +138,14 @@ tests:
       - { eval_time: 21m, alertname: RedlockProxyRestarts, exp_alerts: [] }
       - { eval_time: 25m, alertname: RedlockProxyRestarts, exp_alerts: [] }
 
-  - name: "RedlockCertificateEnds: fires 13 days before expiry and resolves after a rotation"
-    interval: 1h
+  - name: "RedlockCertificateEnds: fires within 14 days of expiry and resolves after a rotation"
+    interval: 1m
     input_series:
       - series: 'redlock_tls_certificate_end_seconds{job="redlockd",instance="p1:9464"}'
-        values: '1296000x71 9000000x9'
+        values: '1209660x2 9000000'
     alert_rule_test:
-      - { eval_time: 24h, alertname: RedlockCertificateEnds, exp_alerts: [] }
-      - eval_time: 48h
+      - { eval_time: 1m, alertname: RedlockCertificateEnds, exp_alerts: [] }
+      - eval_time: 2m
         alertname: RedlockCertificateEnds
         exp_alerts:
           - exp_labels:
@@ -155,18 +155,18 @@ tests:
             exp_annotations:
               summary: The TLS certificate of proxy p1:9464 expires soon
               description: >-
-                A certificate in the chain of p1:9464 expires in 13d 0h 0m 0s. Clients will then
+                A certificate in the chain of p1:9464 expires in 13d 23h 59m 0s. Clients will then
                 reject it. First step: replace tls.cert_file and tls.key_file. The proxy reloads
                 them without a restart.
-      - { eval_time: 73h, alertname: RedlockCertificateEnds, exp_alerts: [] }
+      - { eval_time: 3m, alertname: RedlockCertificateEnds, exp_alerts: [] }
 
   - name: "RedlockCertificateEnds: ignores a proxy without TLS"
-    interval: 1h
+    interval: 1m
     input_series:
       - series: 'redlock_tls_certificate_end_seconds{job="redlockd",instance="p1:9464"}'
         values: '0x24'
     alert_rule_test:
-      - { eval_time: 20h, alertname: RedlockCertificateEnds, exp_alerts: [] }
+      - { eval_time: 2m, alertname: RedlockCertificateEnds, exp_alerts: [] }
 
   - name: "RedlockFileRejected: fires after 5 minutes and resolves when the file is fixed"
     interval: 1m

@@ -71,6 +71,8 @@ pub async fn python(driver: Driver) -> Option<Program> {
         };
         command.env("PYTHONPATH", root().join("clients/python"));
         command.env("PYTHONPYCACHEPREFIX", root().join("target/pycache"));
+        // The prefix hides the installed bytecode, so each process would compile all its imports.
+        command.env_remove("PYTHONDONTWRITEBYTECODE");
         Program::json(command)
     })
 }
