@@ -7,6 +7,7 @@
 --
 -- Renewals no longer find the lease. The lock becomes free when the lease expires or its holder
 -- releases it. Another version gets its own revoked form, so that its holder can release it.
+-- A minimum hold keeps its form, so that a repeated release cannot end it.
 --
 -- This is a script because another holder could take the key between a GET and a SET. Safe to
 -- repeat.
@@ -15,8 +16,8 @@ local function revoke(key, value, old)
   local stored = read(key)
   local copy, left = find_copy(key, stored, old)
   if not copy then return describe_copy(key, stored) end
-  if copy ~= old then value = is_active(copy) and revoked_form(copy) or copy end
-  if copy == value then return {left} end
+  if copy == value or not is_active(copy) then return {left} end
+  if copy ~= old then value = revoked_form(copy) end
   if stored then
     call('SET', key, value, 'KEEPTTL')
     publish_event('handed_over', key, value, left)

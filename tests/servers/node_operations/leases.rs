@@ -191,3 +191,20 @@ async fn only_the_long_hold_among_merged_tombstones_gets_one_in_the_hold_index()
     })
     .await;
 }
+
+/// The holder may release a revoked lease, so a repeated release would otherwise end the hold.
+#[tokio::test]
+async fn only_an_operator_can_delete_a_minimum_hold_after_a_revocation() {
+    on_every_node(async |node| {
+        let ours = value(1);
+        let hold = ours.in_form(LeaseForm::MinimumHold);
+        let revoked = hold.in_form(LeaseForm::Revoked);
+        node.control.put(KEY, hold.as_str().as_bytes(), Some(LONG_MS));
+        assert_held(&node.one(revoke(KEY, &hold, &revoked)).await, Some(LONG_MS));
+        let release = node.one(keep(KEY, &ours, &ours, 0)).await;
+        assert_other_value(&release, Some(hold.as_str().as_bytes()), Some(LONG_MS));
+        node.one(keep(KEY, &revoked, &hold, 0)).await;
+        assert_eq!(node.control.keys(), []);
+    })
+    .await;
+}
