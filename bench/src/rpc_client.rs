@@ -418,13 +418,19 @@ mod tests {
         );
         serving.abort();
         drop(serving.await);
-        let failure =
-            caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err();
-        assert_eq!(failure.code(), Code::Unavailable);
-        assert!(
-            failure.message().starts_with(&format!("{address}: cannot connect: ")),
-            "{failure}"
-        );
+        // The old connection, or a copy of the listener in a forked child, can close a little later.
+        let refusal = async {
+            loop {
+                let failure =
+                    caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err();
+                assert_eq!(failure.code(), Code::Unavailable);
+                let cause = failure.message().strip_prefix(&format!("{address}: "));
+                if cause.expect("the error names the server").starts_with("cannot connect: ") {
+                    break;
+                }
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(60), refusal).await.unwrap();
     }
 
     #[test]
