@@ -206,10 +206,9 @@ fn rows(node: &NodeStatus) -> String {
         TABLE.row(&[&node.node, state_name(node), &round_trip, &clock, &uptime, &node.version]);
     let restarted = if node.primary.is_empty() { "restarted" } else { "restarted or moved" };
     let seen = [(node.restarts, restarted, "time"), (node.votes_lost, "lost", "vote")];
-    let seen = seen
-        .into_iter()
-        .filter(|(count, ..)| *count > 0)
-        .map(|(count, did, what)| format!("{did} {count} {what}{}", if count == 1 { "" } else { "s" }));
+    let seen = seen.into_iter().filter(|(count, ..)| *count > 0).map(|(count, did, what)| {
+        format!("{did} {count} {what}{}", if count == 1 { "" } else { "s" })
+    });
     let primary = (!node.primary.is_empty()).then(|| format!("primary {}", node.primary));
     let detail = Some(detail(node)).filter(|detail| !detail.is_empty());
     let name = (!["", &node.node].contains(&&*node.name)).then(|| format!("name: {}", node.name));

@@ -59,7 +59,10 @@ impl Client {
                 response.into_inner().route.is_some_and(|route| route.moves_to == to)
             }
             Ok(Err(status)) if status.code() == Code::InvalidArgument => panic!("{status:?}"),
-            _ => false,
+            failure => {
+                self.record.note(format_args!("migration to {to} not started: {failure:?}"));
+                false
+            }
         }
     }
 
@@ -138,6 +141,10 @@ impl Client {
             self.move_prefix(0, to).await;
             sleep(POLL_INTERVAL).await;
             arrived = self.settled_group().await.is_some_and(|group| group == to);
+        }
+        if !arrived {
+            let mut operator = OperatorServiceClient::new(self.channel(0));
+            println!("{:?}", timeout(CALL_TIMEOUT, operator.list_nodes(ListNodesRequest {})).await);
         }
         self.record_wait(format!("a completed migration to {to}"), arrived, due);
     }
