@@ -418,7 +418,7 @@ mod tests {
         );
         serving.abort();
         drop(serving.await);
-        // The old connection, or a copy of the listener in a forked child, can close a little later.
+        // The old connection, or a copy of the listener in a forked child, can close later.
         let refusal = async {
             loop {
                 let failure =
