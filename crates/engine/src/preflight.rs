@@ -289,7 +289,7 @@ pub fn hidden_failover(
 }
 
 /// Reports a `repl-backlog-ttl` so short that Redis might erase the evidence of a failover before a
-/// proxy sees it.
+/// proxy sees it. Zero is accepted, because Redis then never frees the backlog.
 #[doc(hidden)]
 pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<PreflightFinding> {
     (!backlog_ttl.is_zero() && backlog_ttl < MIN_BACKLOG_TTL).then(|| PreflightFinding {

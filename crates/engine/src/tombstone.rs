@@ -38,6 +38,9 @@ pub enum TombstoneKind {
 
 impl TombstoneKind {
     /// Returns the sorted set member that records the end of `value` under the Redis key `key`.
+    ///
+    /// A member is a letter for the kind, 32 hex digits of the SHA-1 hash of the lease secret and
+    /// the key, and for a release the highest version that it covers.
     pub fn member(self, key: &str, value: &LockValue) -> String {
         let identity = value.identity();
         let hash = lease_hash(key, identity.key);
