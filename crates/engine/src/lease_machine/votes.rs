@@ -208,6 +208,8 @@ impl LeaseReplyTally {
     }
 
     /// Returns whether a quorum has reported that the key has no holder left.
+    ///
+    /// Waiters are woken only then, because a writer would fail while another reader remains.
     pub(super) fn is_freed(&self) -> bool {
         self.tally()
             .quorum()
