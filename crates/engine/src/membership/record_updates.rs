@@ -197,10 +197,13 @@ impl MembershipView {
         };
         // An update that only adds incarnation IDs does not make this proxy the owner of a
         // recovery.
+        let (old, new) = (joining(&change.expected), joining(&change.new));
         let known = &mut self.nodes[node];
-        if joining(&change.new) != joining(&change.expected) {
+        if new != old {
             known.last_written = Some(change.new.clone());
-            known.rejoin_count += u32::from(known.superseded_since.is_some());
+            // A heartbeat keeps the recovery ID, and is no rejoin.
+            let is_new_recovery = new.map(|(mark, _)| mark) != old.map(|(mark, _)| mark);
+            known.rejoin_count += u32::from(is_new_recovery && known.superseded_since.is_some());
         }
     }
 

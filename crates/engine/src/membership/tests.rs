@@ -351,6 +351,25 @@ fn a_superseded_server_loses_its_vote_and_is_resolved_again() {
     assert!(first.record(0).id > first.record(1).id);
 }
 
+#[test]
+fn heartbeats_do_not_delay_the_rejoin_of_a_server_that_is_superseded_during_its_recovery() {
+    let mut world = TestCluster::new(&format_1_record(RUN));
+    world.settle();
+    world.texts[0] = String::new();
+    world.settle();
+    let later = IncarnationId::after(world.record(0).id, world.clocks_us[0], 1);
+    let mut witness = world.record(1);
+    witness.seats[0] = later;
+    world.texts[1] = witness.to_string();
+    world.settle();
+    assert_eq!(world.members.vote_status(0, world.now), VoteStatus::OutNamed);
+    for _ in 0..SUPERSEDED_REJOIN_DELAY.0.as_secs() {
+        world.advance(Duration::from_secs(1));
+        world.settle();
+    }
+    assert!(world.record(0).id > later);
+}
+
 /// The node was briefly a replica of its own replica, so the same process has older data.
 #[test]
 fn a_node_that_was_a_replica_must_recover() {
