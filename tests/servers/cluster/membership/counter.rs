@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use rand::Rng;
 use redlockd::proto::lock_service_client::LockServiceClient;
+use redlockd_engine::fencing::BLOCK_SIZE;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -169,6 +170,28 @@ async fn a_node_that_missed_a_block_learns_the_next() {
     .await;
     assert!(next > end, "{next} after {end}");
     assert!(!cluster.nodes[2].cli(&["GET", "redlockd:fence:ceiling"]).contains("another"));
+}
+
+/// An aborted migration can leave such a block behind.
+#[tokio::test]
+async fn a_later_block_on_only_the_slowest_node_does_not_stop_the_tokens() {
+    let cluster = fresh_cluster(3);
+    let slow = fault_gate::FaultGate::in_front_of(cluster.nodes[2].port).await;
+    let urls = [&cluster.urls()[..2], &[slow.url()]].concat();
+    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    wait_for_voting(&proxy, 3).await;
+    proxy.ready().await;
+    let first = token(&granted(&mut proxy.client().await, request_for("a")).await);
+    slow.set(fault_gate::GateFaults { delay: Duration::from_millis(50), ..Default::default() });
+    let later = first.next_multiple_of(BLOCK_SIZE) + 1_000 * BLOCK_SIZE;
+    let block = format!("{later} {}", cluster.fence.info("run_id"));
+    assert_eq!(cluster.nodes[2].cli(&["SET", "redlockd:fence:ceiling", &block]), "OK");
+    until("a block above that of the slow node", || async {
+        let counter = cluster.fence.cli(&["GET", "redlockd:fence:counter"]);
+        counter.split(' ').nth(3)?.parse().ok().filter(|end: &u64| *end > later)
+    })
+    .await;
+    assert!(token(&granted(&mut proxy.client().await, request_for("b")).await) > later);
 }
 
 /// Two proxies use different counter servers, through misconfiguration or a DNS change. Tokens keep

@@ -330,7 +330,12 @@ impl CounterServerClient {
     /// Reserves a new token block and returns its upper bound, or `None` if another proxy reserved
     /// it first.
     async fn reserve_block(&self, run_id: &Arc<str>) -> Result<Option<u64>, NodeErrorKind> {
-        let end = self.blocks.next().await?;
+        // A node outside the fastest quorum can store a later block, which would outdate this one.
+        let known = self.min_block_end.load(Ordering::Relaxed);
+        let end = match self.blocks.next().await? {
+            end if end < known => fencing::next_block(known, 0),
+            end => end,
+        };
         if let Some(why) = self.conflict() {
             return Err(NodeErrorKind::ServerError(why.into()));
         }
