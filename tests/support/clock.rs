@@ -3,8 +3,9 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::LazyLock;
+
+static LIBRARY: LazyLock<String> = LazyLock::new(|| super::preload::compile("clock"));
 
 /// Handle to one server's wall clock. The library built from `clock.c` reads the clock offset from
 /// a memory-mapped file that this type writes.
@@ -30,33 +31,9 @@ impl FakeWallClock {
 
     /// Returns the environment variables that make a server use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
-        let value = |path: &PathBuf| path.to_str().unwrap().to_owned();
         vec![
-            ("LD_PRELOAD".to_owned(), value(clock_library())),
-            ("CLOCK_OFFSET_FILE".to_owned(), value(&self.path)),
+            ("LD_PRELOAD".to_owned(), LIBRARY.clone()),
+            ("CLOCK_OFFSET_FILE".to_owned(), self.path.to_str().unwrap().to_owned()),
         ]
     }
-}
-
-/// Compiles `clock.c` once per test run and returns the path of the library.
-fn clock_library() -> &'static PathBuf {
-    static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
-    LIBRARY.get_or_init(|| {
-        let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
-        // Servers of another test run may have the library mapped, so replace it by an atomic
-        // rename.
-        let (new, library) = (
-            directory.join(format!("clock-{}.so", std::process::id())),
-            directory.join("clock.so"),
-        );
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/clock.c");
-        let status = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O2", "-Wall", "-o"])
-            .arg(&new)
-            .arg(source)
-            .status();
-        assert!(status.expect("a C compiler").success(), "{source} does not compile");
-        std::fs::rename(new, &library).unwrap();
-        library
-    })
 }

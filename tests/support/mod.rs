@@ -13,11 +13,13 @@ mod commands;
 pub mod fault_gate;
 pub mod old_version;
 mod ports;
+mod preload;
 mod process;
 mod proxy;
 pub mod recorder;
 mod redis;
 mod redis_cli;
+pub mod resolver;
 mod wait;
 
 pub use calls::*;

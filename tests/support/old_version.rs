@@ -19,6 +19,11 @@ pub fn has_holds() -> bool {
     !is_first() && !std::env::var("OLD_COMMIT").unwrap().starts_with("04e3ea4")
 }
 
+/// Returns whether the old version accepts Redis Cluster URLs.
+pub fn has_cluster_urls() -> bool {
+    has_holds() && !std::env::var("OLD_COMMIT").unwrap().starts_with("ad4384d")
+}
+
 /// Returns the ACL rules of the user `proxy` that the old version documented: for a lock node, for
 /// the designated counter, and the additions for a lock node with the quorum counter.
 pub fn documented_acls() -> [String; 3] {

@@ -24,23 +24,24 @@ pub struct Proxy {
     pub http: SocketAddr,
     /// The binary that `restart` runs.
     pub program: PathBuf,
+    /// Additional environment variables for restarts.
+    pub environment: Vec<(String, String)>,
     /// Command-line arguments for restarts, excluding the default listen addresses.
     args: Vec<String>,
     log: PathBuf,
     _directory: tempfile::TempDir,
 }
 
-/// Starts `program serve` on the given addresses, unless `args` overrides them, and returns the
+/// Starts `command serve` on the given addresses, unless `args` overrides them, and returns the
 /// process and its bound addresses.
 ///
 /// Returns `None` if the process exits before listening. The reason is in `log`.
 async fn serve(
-    program: &Path,
+    mut command: std::process::Command,
     args: &[String],
     [grpc, http]: [SocketAddr; 2],
     log: &Path,
 ) -> Option<(Process, SocketAddr, SocketAddr)> {
-    let mut command = command(program);
     command.arg("serve");
     for (flag, address) in [("--listen", grpc), ("--metrics-listen", http)] {
         if !args.iter().any(|arg| arg == flag) {
@@ -151,13 +152,14 @@ impl Proxy {
         let (process, grpc, http) = loop {
             // With port 0, the OS could give the address of a stopped proxy to another server.
             let addresses = [(); 2].map(|()| SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())));
-            if let Some(serving) = serve(program, &args, addresses, &log).await {
+            if let Some(serving) = serve(command(program), &args, addresses, &log).await {
                 break serving;
             }
             let error = std::fs::read_to_string(&log).unwrap();
             assert!(error.contains("already in use") && attempts.next().is_some(), "{error}");
         };
-        Self { process, grpc, http, program: program.into(), args, log, _directory: directory }
+        let (program, environment) = (program.into(), Vec::new());
+        Self { process, grpc, http, program, environment, args, log, _directory: directory }
     }
 
     /// Restarts a proxy that has exited, on the same addresses. Its log is truncated.
@@ -165,8 +167,10 @@ impl Proxy {
         assert!(self.process.exit_status().is_some(), "the proxy at {} has not ended", self.grpc);
         let started = Instant::now();
         loop {
+            let mut command = command(&self.program);
+            command.envs(self.environment.clone());
             if let Some((process, _, _)) =
-                serve(&self.program, &self.args, [self.grpc, self.http], &self.log).await
+                serve(command, &self.args, [self.grpc, self.http], &self.log).await
             {
                 self.process = process;
                 return;

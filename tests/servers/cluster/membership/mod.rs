@@ -7,6 +7,7 @@ mod eviction;
 mod failover;
 mod identity;
 mod key_prefixes;
+mod moved_hostname;
 mod quarantine;
 mod quorum_counter;
 mod reconfiguration;

@@ -434,11 +434,10 @@ async fn an_uncontended_cycle_needs_no_more_commands_than_before() {
         let before = commands_per_cycle(&old_cluster.nodes[0], &old, &request).await;
         let now = commands_per_cycle(&new_cluster.nodes[0], &new, &request).await;
         println!("{}: commands per cycle: old {before:?}, new {now:?}", request.name);
-        // The check for data loss runs at most every 20 ms, so each of these slow cycles includes one.
-        let check = now.get("info").map_or(0, |count| *count.min(&2));
-        assert!(
-            now.values().sum::<u64>() - check <= before.values().sum(),
-            "old {before:?}, new {now:?}"
-        );
+        // The check for data loss runs at most every 20 ms, so a slow cycle can include one.
+        let total = |counts: &BTreeMap<String, u64>| {
+            counts.values().sum::<u64>() - counts.get("info").map_or(0, |count| *count.min(&2))
+        };
+        assert!(total(&now) <= total(&before), "old {before:?}, new {now:?}");
     }
 }

@@ -1,7 +1,12 @@
 //! Tests a rolling upgrade of the proxies from an earlier version to this one and back, under load.
 
+use redlockd::dev::redis_cluster::RedisCluster;
+use redlockd_cluster::node::address::topology::DEFAULT_SLOTS;
+
 use super::*;
-use crate::support::old_version;
+use crate::support::{
+    contended, granted, is_held, old_version, request_for, seconds, wait_for_voting,
+};
 
 const UNRESTRICTED: &str = "on >password ~* &* +@all";
 
@@ -113,7 +118,6 @@ async fn the_documented_acls_suffice_with_the_quorum_counter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
-    use crate::support::{contended, granted, is_held, request_for, seconds, wait_for_voting};
     let mut node = Redis::start(&ALWAYS_FSYNC);
     let new =
         Proxy::start_without_counter_server(&[node.url()], &["--nodes-on-data-loss", "resume"])
@@ -138,4 +142,40 @@ async fn an_old_proxy_respects_a_lease_that_survives_a_resumption() {
         contended(&mut proxy.client().await, request.clone()).await;
         assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "make prove-upgrade builds the earlier version"]
+async fn an_old_proxy_respects_a_lease_during_lossless_failovers() {
+    if !old_version::has_cluster_urls() {
+        return println!("skipped: the old version has no Redis Cluster URLs");
+    }
+    let cluster = RedisCluster::start(None, 3, 1, |_| Vec::new()).unwrap();
+    let (urls, flags) = ([cluster.url()], ["--nodes-names", ""]);
+    let new = Proxy::start_without_counter_server(&urls, &flags).await;
+    wait_for_voting(&new, 3).await;
+    let old = Proxy::start_version_with(&old_version::program(), &urls, &flags).await;
+    wait_for_voting(&old, 3).await;
+    let request = redlockd::proto::AcquireRequest { ttl: seconds(300), ..request_for("job") };
+    let lease = granted(&mut old.client().await, request.clone()).await;
+    // A paused old proxy lets the new one prove the failover. Otherwise the two race.
+    for is_paused in [true, false] {
+        for (node, slot) in DEFAULT_SLOTS.into_iter().enumerate() {
+            let demoted = new.node(node).await.run_id;
+            old.process.signal(if is_paused { Signal::SIGSTOP } else { Signal::SIGCONT });
+            cluster.fail_over(slot).unwrap();
+            cluster.wait_until_stable().unwrap();
+            for proxy in [&new, &old] {
+                until("the promoted server", || async {
+                    (proxy.node(node).await.run_id != demoted).then_some(())
+                })
+                .await;
+                wait_for_voting(proxy, 3).await;
+                contended(&mut proxy.client().await, request.clone()).await;
+                assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
+                old.process.signal(Signal::SIGCONT);
+            }
+        }
+    }
+    assert!(new.metric_sum("redlock_node_lossless_failovers_total", "").await >= 1.0);
 }

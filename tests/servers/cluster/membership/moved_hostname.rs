@@ -1,0 +1,42 @@
+//! Tests a node whose hostname is pointed at another address while its server keeps running.
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::*;
+use crate::support::resolver::FakeResolver;
+
+/// Makes `server` reachable at `port` of the loopback address `ip`.
+async fn forward(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
+    let (listener, target) = (TcpListener::bind((ip, port)).await.unwrap(), server.address());
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(&target).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut server).await },
+            );
+        }
+    }))
+}
+
+#[tokio::test]
+async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
+    let (cluster, new, resolver) = (Cluster::start(3), Redis::start(&[]), FakeResolver::new());
+    let (port, mut urls) = (cluster.nodes[0].port, cluster.urls());
+    let _relay = forward("127.0.0.2", port, &new).await;
+    urls[0] = format!("redis://localhost:{port}");
+    let mut proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    proxy.process.kill();
+    resolver.set_address("127.0.0.1");
+    proxy.environment = resolver.environment();
+    proxy.restart().await;
+    wait_for_voting(&proxy, 3).await;
+    let lease = hold_on_first(3, &cluster, &proxy, "job").await;
+
+    resolver.set_address("127.0.0.2");
+    wait_for_rejoin(&new).await;
+    wait_for_voting(&proxy, 3).await;
+    assert_eq!(proxy.node(0).await.run_id, new.info("run_id"));
+    assert!(new.pttl("job").is_some(), "the resync copies the lock");
+    assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
+}
