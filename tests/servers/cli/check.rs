@@ -204,6 +204,14 @@ async fn replicas_are_found() {
     drop(replica);
 }
 
+#[tokio::test]
+async fn the_empty_key_prefix_of_another_proxy_is_found() {
+    let cluster = healthy_cluster();
+    let _stray = Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", ""]).await;
+    let found = findings(&check(&cluster.urls(), &cluster.fence.url(), &[]));
+    assert!(found.iter().any(|(name, ..)| name == "empty-prefix"), "{found:?}");
+}
+
 #[test]
 fn an_even_number_of_nodes_is_found() {
     let cluster = Cluster::start(4);

@@ -147,6 +147,10 @@ async fn a_promoted_replica_without_the_other_nodes_waits_for_an_operator() {
     gate.redirect_to(replica.port);
     let names_command = || run(&proxy, &["nodes"]).stdout.contains("confirm-stopped");
     until("the status to name the command", || async { names_command().then_some(()) }).await;
+    until("the metric to show the wait", || async {
+        (proxy.metric_sum("redlock_node_awaiting_old_server", "").await == 1.0).then_some(())
+    })
+    .await;
 
     assert_contains(
         &run(&proxy, &["nodes", "confirm-stopped", "n3"]).stdout,
@@ -200,4 +204,25 @@ async fn a_failover_to_a_first_replica_is_detected_without_a_probe() {
     cluster.nodes[0].cli(&["SET", "lock:job", "a lock that the replica lacks", "EX", "300"]);
     fail_back(&proxy, &cluster.nodes[0], &replica).await;
     assert_not_granted(&proxy, "job").await;
+}
+
+#[tokio::test]
+async fn the_only_node_needs_min_replicas_and_its_cost_is_explained() {
+    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
+    let (node, proxy) = (&cluster.nodes[0], Proxy::start_all_voting(&cluster, &[]).await);
+    replicate(&replica, node).await;
+    let is_advised = || {
+        let output = redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
+        CommandOutput::from(output).stdout.contains("Set min-replicas-to-write 1")
+    };
+    assert!(is_advised());
+    node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    assert!(!is_advised());
+
+    drop(replica);
+    until("the readiness probe to name the cause", || async {
+        let (status, text) = proxy.http_get("/readyz").await;
+        (status == 503 && text.contains("start a replica")).then_some(())
+    })
+    .await;
 }
