@@ -43,12 +43,20 @@ pub(crate) async fn find_holder(
     servers: &ServerOptions,
     name: &str,
 ) -> Option<(Holder, Vec<NodeVote>)> {
+    let response = get_once(servers, name).await?.ok()?;
+    let Some(State::Held(holder)) = response.state else { return None };
+    Some((holder, response.votes))
+}
+
+/// Reads the state of the lock `name`, without retries. Returns `None` after `LOOKUP_TIMEOUT`.
+pub(crate) async fn get_once(
+    servers: &ServerOptions,
+    name: &str,
+) -> Option<Result<GetResponse, CliError>> {
     let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
     let request = GetRequest { name: name.to_owned(), ..Default::default() };
     let get = client.call(async |calls| LockServiceClient::new(calls).get(request.clone()).await);
-    let response = tokio::time::timeout(LOOKUP_TIMEOUT, get).await.ok()?.ok()?;
-    let Some(State::Held(holder)) = response.state else { return None };
-    Some((holder, response.votes))
+    tokio::time::timeout(LOOKUP_TIMEOUT, get).await.ok()
 }
 
 /// Reads the state of the lock `name`, with retries. Use it if a decision depends on the result.

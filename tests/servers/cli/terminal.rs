@@ -135,6 +135,21 @@ async fn a_long_wait_names_the_holder_on_a_terminal() {
         .code,
         DONE
     );
+    let line = wait_notice(&proxy).await;
+    assert_contains(&line, &["waiting for deploy, which is held by ann until 20", ": freeze"]);
+}
+
+#[tokio::test]
+async fn run_on_a_terminal_names_the_outage_that_it_waits_for() {
+    let mut cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    cluster.nodes[0].kill();
+    wait_for_voting(&proxy, 0).await;
+    assert_contains(&wait_notice(&proxy).await, &["waiting for deploy: ", "no quorum"]);
+}
+
+/// Returns the first line that `redlockd run deploy` prints on a terminal.
+async fn wait_notice(proxy: &Proxy) -> String {
     let terminal = openpty(None, None).unwrap();
     let _waiter = Process::spawn(
         redlockd()
@@ -143,9 +158,8 @@ async fn a_long_wait_names_the_holder_on_a_terminal() {
     );
     let read_line =
         move || BufReader::new(File::from(terminal.master)).lines().next().unwrap().unwrap();
-    let line = tokio::time::timeout(TEST_TIMEOUT, tokio::task::spawn_blocking(read_line))
+    tokio::time::timeout(TEST_TIMEOUT, tokio::task::spawn_blocking(read_line))
         .await
         .unwrap()
-        .unwrap();
-    assert_contains(&line, &["waiting for deploy, which is held by ann until 20", ": freeze"]);
+        .unwrap()
 }

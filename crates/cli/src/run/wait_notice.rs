@@ -13,8 +13,8 @@ use crate::{hold_lookup, output};
 /// How long `redlockd run` waits for a lock before it prints who holds it. Most waits are shorter.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// Prints the lock's holder after `NOTICE_DELAY`, if stderr is a terminal and `--quiet` is not set.
-/// Never returns.
+/// Prints the lock's holder or the proxy's outage after `NOTICE_DELAY`, if stderr is a terminal and
+/// `--quiet` is not set. Never returns.
 pub(super) async fn print_holder(args: &RunArgs) -> Infallible {
     if !args.quiet && !args.lock_wait().is_zero() && stderr().is_terminal() {
         tokio::time::sleep(NOTICE_DELAY).await;
@@ -24,6 +24,11 @@ pub(super) async fn print_holder(args: &RunArgs) -> Infallible {
 }
 
 async fn describe_wait(args: &RunArgs) -> String {
+    if let Some(Err(error)) = hold_lookup::get_once(&args.server, &args.name).await
+        && error.code == crate::ExitCode::UNAVAILABLE
+    {
+        return format!("waiting for {}: {error}", text::name(&args.name));
+    }
     if args.slots() > 1 {
         return format!(
             "waiting for one of the {} slots of {}",
