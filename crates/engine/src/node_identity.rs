@@ -238,9 +238,10 @@ impl fmt::Display for IdentityError {
             ),
             Self::OtherNode { node, stored } => write!(
                 f,
-                "the server is the node {}, but this proxy gives it another name, {node}; list \
-                 nodes.names in the order of nodes.urls. To reuse a server that was replaced, run \
-                 `redlockd reassign {node} --config FILE`",
+                "the server is the node {}, but this proxy gives it another name, {node}; correct \
+                 nodes.urls, or list nodes.names in its order. To reuse a server that was \
+                 replaced, run `redlockd reassign {node} --config FILE`. For a copy of a whole \
+                 cluster, run `redlockd reassign --new-cluster --config FILE`",
                 redlock_types::text::visible(stored)
             ),
             Self::Vacated => f.write_str(

@@ -207,9 +207,8 @@ impl Report {
         members: &MembershipView,
         findings: &mut Vec<PreflightFinding>,
     ) {
-        let is_foreign = findings.iter().any(|finding| {
-            finding.name == "foreign" && finding.severity == FindingSeverity::Unsafe
-        });
+        // Advice to adopt the file's settings would conflict with the advice to correct the file.
+        let is_foreign = findings.iter().any(|finding| finding.name == "foreign");
         let label =
             if config.group.is_empty() { String::new() } else { format!("group {}", config.group) };
         let mut add_line =
@@ -425,7 +424,7 @@ fn refuse_unsafe(
         )
     });
     Err(format!(
-        "{}\nrefusing to start because locks would not be safe; fix these findings{alternative}",
+        "{}\nrefusing this configuration because locks would not be safe; fix these findings{alternative}",
         refused.join("\n")
     ))
 }

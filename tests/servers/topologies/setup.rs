@@ -49,7 +49,10 @@ async fn one_url_is_the_whole_setup() {
 fn a_cluster_with_two_shards_needs_one_slot() {
     let cluster = start_cluster(2, 0);
     let refused = with_url("bootstrap", &cluster.url(), &[]);
-    assert_contains(&refused.stderr, &["unsafe same-shard", "?slots=16383", "refusing to start"]);
+    assert_contains(
+        &refused.stderr,
+        &["unsafe same-shard", "?slots=16383", "refusing this configuration"],
+    );
     let flags = ["--nodes-timeout", "1s", "--wait", "60s"];
     let single = with_url("bootstrap", &format!("{}?slots=16383", cluster.url()), &flags);
     assert_contains(&single.stdout, &["1 of 1 nodes can vote"]);
@@ -62,7 +65,7 @@ fn a_cluster_url_is_refused_for_a_plain_server() {
     let refused = with_url("bootstrap", &format!("redis+cluster://{}", server.address()), &[]);
     assert_contains(
         &refused.stderr,
-        &["does not run in cluster mode", &server.url(), "refusing to start"],
+        &["does not run in cluster mode", &server.url(), "refusing this configuration"],
     );
 }
 
