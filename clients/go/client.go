@@ -190,11 +190,16 @@ func (c *Client) Do(ctx context.Context, name string, options Options, work func
 	if err != nil {
 		return err
 	}
-	// Releases the lock if work fails or panics. Does nothing after the Release below.
-	defer lease.ReleaseAtOnce()
+	hasSucceeded := false
+	defer func() {
+		// The work may have panicked.
+		if !hasSucceeded {
+			_ = lease.ReleaseAtOnce()
+		}
+	}()
 	err = work(held, lease)
-	if err == nil {
-		// The work succeeded, so ignore a failed release. The lease then expires after its TTL.
+	if hasSucceeded = err == nil; hasSucceeded {
+		// Ignore a failed release, which continues in the background.
 		_ = lease.Release()
 		return lease.Err()
 	}

@@ -169,3 +169,20 @@ func TestRule6FailedReleaseDoesNotMaskTheWorkResult(t *testing.T) {
 		}
 	})
 }
+
+func TestRule6ABlockWaitsOnceForAnUnconfirmedRelease(t *testing.T) {
+	for _, result := range []error{nil, errors.New("the work failed")} {
+		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+			first.on("Acquire", grants("300s", "0s"))
+			for _, proxy := range []*mock{first, second} {
+				proxy.on("Release", respondWith(503, `{"code": "unavailable", "message": "no quorum"}`))
+			}
+			began := now()
+			err := client.Do(context.Background(), "job", Options{TTL: 300 * time.Second},
+				func(context.Context, *Lease) error { return result })
+			if waited := now() - began; err != result || waited != retryTimeout {
+				t.Errorf("Do returned %v after %v", err, waited)
+			}
+		})
+	}
+}
