@@ -66,7 +66,7 @@ func (l *Lease) ValidFor() time.Duration {
 //
 // It returns a *Lost if the lease had already ended, in which case another client may have held the
 // lock. It returns an *Unavailable if no proxy confirms the release within 10 s; the lock then
-// expires after its TTL. Later calls only wait for the result of the first.
+// expires after its TTL or hold. Later calls only wait for the result of the first.
 func (l *Lease) Release() error { return l.release(context.Background(), false) }
 
 // ReleaseContext is like [Lease.Release], but stops waiting when ctx is done. It then returns a
@@ -95,7 +95,7 @@ func (l *Lease) release(ctx context.Context, hasFailed bool) error {
 		}
 		return ctx.Err()
 	case <-timeout.C:
-		return &Unavailable{Detail: "no proxy has confirmed the release yet; the lock is freed when its TTL expires"}
+		return &Unavailable{Detail: "no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"}
 	}
 }
 

@@ -107,8 +107,8 @@ export interface Lease extends AsyncDisposable {
   readonly validFor: number;
   /**
    * Releases the lock and resolves to whether it was still held. Rejects with `Unavailable` if no
-   * proxy confirms the release; the lock then expires after its TTL. Pass `failed: true` to free
-   * the lock immediately despite `atMostEvery`.
+   * proxy confirms the release; the lock then expires after its TTL or hold. Pass `failed: true`
+   * to free the lock immediately despite `atMostEvery`.
    */
   release(how?: { failed?: boolean }): Promise<boolean>;
   /**

@@ -138,7 +138,7 @@ const tasks = {
     // The release is retried until the lease expires, but the caller gets an error sooner.
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
-        reject(new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires"));
+        reject(new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"));
       }, RETRY_TIMEOUT);
       // A lease that expired or reached its maximum hold after the work had finished was not lost.
       const settle = (/** @type {boolean} */ wasHeld) => resolve(wasHeld || (validUntil !== null && clock.now() >= validUntil));

@@ -161,7 +161,7 @@ class Engine:
                 self.release_in_background(state)
             else:
                 manager.releases.discard(state)
-            detail = f"no proxy has confirmed the release; the lock is freed when its TTL expires: {error}"
+            detail = f"no proxy has confirmed the release; the lock is freed when its TTL or hold expires: {error}"
             raise loss or Unavailable(detail, error.retry_after) from None
         except Error as error:
             manager.releases.discard(state)

@@ -96,7 +96,7 @@ pub struct AcquireOptions {
     pub waited: Duration,
     /// Whether the client is cancelling this request instead of retrying it.
     ///
-    /// Its earlier attempts stop waiting. The lock is granted only if one of them already holds it.
+    /// Its earlier attempts stop waiting. The lock is granted only if one of them might hold it.
     pub abandon: bool,
     /// The time for which the caller will keep waiting in later attempts of the request.
     pub further_wait: Duration,

@@ -140,7 +140,7 @@ public final class Lease implements AutoCloseable {
                     error instanceof TimeoutException
                         ? new UnavailableException(
                             "no proxy has confirmed the release yet; the lock is freed when its TTL"
-                                + " expires")
+                                + " or hold expires")
                         : error));
   }
 
