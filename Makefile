@@ -129,8 +129,10 @@ QUICK_BINARIES := --lib --test paused --test servers
 OTHER_BINARIES := --bins --test api --test clients --test load --test topologies
 # The tests that need etcd, PostgreSQL, Prometheus or packages from PyPI.
 NEED_MORE_PROGRAMS := examples::fencing:: monitoring::dashboard:: api::interop:: python_client_authenticates
+# Each of these tests runs several proxies under load, so fewer of them run at once.
+FAULT_RUNS := faults::
 # The tests that keep the processor busy: load, random faults and the example programs.
-SLOW := faults:: examples:: noisy_neighbour:: resource_limits:: mass_loss:: access::overhead:: status_page_load:: \
+SLOW := $(FAULT_RUNS) examples:: noisy_neighbour:: resource_limits:: mass_loss:: access::overhead:: status_page_load:: \
   node_failures::tokens:: node_operations::random:: cancelled_waiters_leak pipelined_requests_with_unread \
   no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait \
   a_scan_returns_all_stable_keys a_proxy_that_stops_terminates
@@ -165,7 +167,8 @@ test-build:
 
 test-rust: test-programs test-build
 	$(CARGO_TEST) $(QUICK_BINARIES) -- $(SKIP_SLOW)
-	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW)
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW) --skip $(FAULT_RUNS)
+	$(CARGO_TEST) --test servers -- $(FAULT_RUNS) --test-threads 3
 	$(CARGO_TEST) $(OTHER_BINARIES)
 	$(CARGO_TEST) --doc
 

@@ -34,6 +34,9 @@ const EXPIRY_WAIT: Duration =
 /// The extra time allowed for the final acquires. It is generous because speed is not tested.
 const SLACK: Duration = Duration::from_secs(30);
 
+/// The maximum number of runs, of which one must have enough activity.
+const MAX_RUNS: usize = 3;
+
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The minimum grant rate of a meaningful run. This and the following rates are a tenth of those on
@@ -98,7 +101,24 @@ pub struct FaultRun {
 
 impl FaultRun {
     /// Runs clients under faults for `length`. Panics if a guarantee is violated.
+    ///
+    /// A stalled machine can leave a run with too little activity. Another run then follows.
     pub async fn execute(name: &'static str, assumptions: Assumptions, length: Duration) {
+        for _ in 0..MAX_RUNS {
+            match Self::execute_once(name, assumptions, length).await {
+                Some(shortfall) => eprintln!("{name}: too little activity: {shortfall}"),
+                None => return,
+            }
+        }
+        panic!("none of {MAX_RUNS} runs had enough activity");
+    }
+
+    /// Executes one run, and returns the activity that it lacked, if any.
+    async fn execute_once(
+        name: &'static str,
+        assumptions: Assumptions,
+        length: Duration,
+    ) -> Option<String> {
         let seed = match std::env::var("FAULTS_SEED") {
             Ok(seed) => {
                 seed.parse().unwrap_or_else(|_| panic!("FAULTS_SEED={seed} is not a number"))
@@ -134,7 +154,7 @@ impl FaultRun {
         };
         tokio::join!(migrate, run.wait_for_expiry(&world));
         run.find_leftovers(&world);
-        run.conclude();
+        run.conclude()
     }
 
     /// Starts and ends each fault on schedule. After a violation, ends all active faults and stops.
@@ -262,7 +282,8 @@ impl FaultRun {
         }
     }
 
-    fn conclude(&self) {
+    /// Writes the report and checks the guarantees. Returns the activity that the run lacked.
+    fn conclude(&self) -> Option<String> {
         let inner = self.record.state();
         let (violations, coverage) =
             (self.violations(&inner), lease_checks::coverage(&inner.leases));
@@ -292,7 +313,11 @@ impl FaultRun {
             self.seed,
             violations.len()
         );
-        self.assert_enough_activity(&inner, &coverage);
+        let planned = self.faults.iter().map(|fault| fault.kind.label());
+        let missing: Vec<String> =
+            planned.filter(|kind| !inner.faults.contains_key(kind)).collect();
+        assert!(missing.is_empty(), "planned and not done: {missing:?}");
+        self.missing_activity(&inner, &coverage)
     }
 
     fn figures(
@@ -350,39 +375,39 @@ impl FaultRun {
         ]
     }
 
-    fn assert_enough_activity(&self, inner: &RecorderState, coverage: &BTreeMap<String, usize>) {
+    fn missing_activity(
+        &self,
+        inner: &RecorderState,
+        coverage: &BTreeMap<String, usize>,
+    ) -> Option<String> {
         let (tally, minutes) = (inner.history.tally(), self.length.as_secs_f64() / 60.0);
         // Expect less activity, because nothing is granted while a majority cannot vote.
         let share = if self.assumptions == Assumptions::Hold { 1.0 } else { 0.1 };
         let few = |count: usize, a_minute: f64| (count as f64) < a_minute * minutes * share;
-        assert!(!few(tally.grants, GRANTS_A_MINUTE), "{tally:?}");
-        assert!(!few(tally.losses, LOSSES_A_MINUTE), "{tally:?}");
-        assert!(!few(tally.refused_writes, REFUSED_WRITES_A_MINUTE), "{tally:?}");
-        assert!(!inner.history.stale_id_uses.is_empty(), "nobody used a dead lock id");
+        if few(tally.grants, GRANTS_A_MINUTE)
+            || few(tally.losses, LOSSES_A_MINUTE)
+            || few(tally.refused_writes, REFUSED_WRITES_A_MINUTE)
+        {
+            return Some(format!("{tally:?}"));
+        }
+        if inner.history.stale_id_uses.is_empty() {
+            return Some("no client used the lock ID of an ended lease".to_owned());
+        }
         for kind in &KINDS {
             let of_kind = inner.kinds.get(kind.name).copied().unwrap_or_default();
-            assert!(
-                !few(of_kind.grants, kind.grants) && !few(of_kind.refusals, kind.refusals),
-                "{}: {of_kind:?}",
-                kind.name
-            );
+            if few(of_kind.grants, kind.grants) || few(of_kind.refusals, kind.refusals) {
+                return Some(format!("{}: {of_kind:?}", kind.name));
+            }
         }
         let data_loss =
             (self.assumptions == Assumptions::Guarded).then_some(&DATA_LOSS_COVERAGE_A_MINUTE);
-        for (situation, a_minute) in COVERAGE_A_MINUTE.iter().chain(data_loss) {
-            let (count, minimum) = (
-                coverage.get(*situation).copied().unwrap_or_default(),
-                (a_minute * minutes * share) as usize,
-            );
-            assert!(
-                count >= minimum,
-                "{situation:?} occurred {count} times; a meaningful run needs {minimum}"
-            );
-        }
-        let planned = self.faults.iter().map(|fault| fault.kind.label());
-        let missing: Vec<String> =
-            planned.filter(|kind| !inner.faults.contains_key(kind)).collect();
-        assert!(missing.is_empty(), "planned and not done: {missing:?}");
+        COVERAGE_A_MINUTE.iter().chain(data_loss).find_map(|(situation, a_minute)| {
+            let count = coverage.get(*situation).copied().unwrap_or_default();
+            let minimum = (a_minute * minutes * share) as usize;
+            (count < minimum).then(|| {
+                format!("{situation:?} occurred {count} times; a meaningful run needs {minimum}")
+            })
+        })
     }
 }
 

@@ -12,8 +12,10 @@ use super::recorder::CycleRecorder;
 use crate::oracle::history::{self, Call, HeldInterval, LeaseDenial, LeaseId};
 use crate::support::{Proxy, TEST_TIMEOUT, until};
 
-/// Maximum number of concurrent cycles. A machine that cannot keep up skips cycles.
-const MAX_IN_FLIGHT: usize = 2_000;
+/// The most work that may be in flight, as a time at the load's pace.
+///
+/// A machine that cannot keep up skips cycles, because a longer backlog would make calls time out.
+const MAX_BACKLOG: Duration = Duration::from_millis(500);
 
 /// Number of clients: two per proxy, so that every proxy has sessions when it is restarted.
 const CLIENTS: usize = 6;
@@ -138,8 +140,7 @@ async fn keep_pace(
             ended.unwrap();
         }
         record.state().due += 1;
-        if pairs.len() >= MAX_IN_FLIGHT {
-            record.state().skipped += 1;
+        if ticks.period() * pairs.len() as u32 >= MAX_BACKLOG {
             continue;
         }
         let by = rand::random_range(0..clients.len());

@@ -16,8 +16,6 @@ pub struct RecordedRun {
     pub failures: Vec<String>,
     /// Number of acquire/release cycles scheduled so far.
     pub due: usize,
-    /// Number of scheduled cycles that were skipped because too many were in flight.
-    pub skipped: usize,
     /// Scheduled start time and end time of each completed cycle, ordered by end time.
     pub pairs: Vec<(RunTime, RunTime)>,
 }
