@@ -5,7 +5,7 @@
 -- Reply  {ms} with the previous TTL, if the key held the old value, the new value, or the value of
 --        an earlier attempt of this adoption
 --        {value, ms, 1} if the lease was downgraded, and has been adopted as shared
---        0 if the key is missing
+--        0 if the key is missing or the lease has ended
 --        {value, ms} if the key holds another value
 --
 -- A missing key stays missing and does not count for the adoption. The proxy repairs it once the
@@ -21,6 +21,8 @@ operations.D = function(key, value, ttl, old)
   if stored == nil then return 0 end
   if stored ~= old and stored ~= value and not (stored and supersedes(value, stored)) then return describe_key(key, stored) end
   local left = call('PTTL', key)
+  local ended = reply_if_ended(key, stored, left)
+  if ended then return ended end
   call('SET', key, value, 'PX', math.max(tonumber(ttl), left))
   if stored ~= value then publish_event('handed_over', key, value, ttl) end
   return {left}

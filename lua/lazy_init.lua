@@ -14,6 +14,7 @@ function lazy_init()
 if helpers then return helpers end
 local operations, arity = {}, {}
 local error_text, read, now_ms, last_holder, publish_event, publish_wake, init_rare_operations, run_operations
+local tombstone_key, has_tombstones, describe_ended = 'redlockd:ended', nil, nil
 
 -- Converts an error that pcall caught to a string.
 function error_text(error)

@@ -2,24 +2,21 @@
 --
 -- KEYS   the lock key
 -- ARGV   the lease value
--- Reply  {ms} with the remaining TTL if the key holds exactly this value
+-- Reply  {ms} with the remaining TTL if the key holds exactly this value, and it has not ended
 --        {value, ms, ..} for another version or form of the lease, a guard or another string
 --        0 otherwise
 --
--- All values of a lease share the lease key, the first 24 digits of the nonce. The last 8 digits
+-- All values of a lease share the lease secret, the first 24 digits of the nonce. The last 8 digits
 -- are the version. `lease_identity.rs` has the same rules.
 --
 -- This is a script so that the value and the TTL are from the same instant. Safe to repeat.
 
--- Returns the nonce of a value, or nil if redlockd did not write the value.
-local function nonce_of(value)
-  local nonce = string.match(value, '^%x+%.%d+%.%d+%.(%x+)') or string.match(value, '^%x+')
-  return nonce and #nonce == 32 and nonce or nil
+local function version_of(value)
+  return tonumber(string.sub(nonce_of(value), 25), 16)
 end
 
 local function is_same_lease(value, other)
-  local nonce = nonce_of(other)
-  return nonce and string.sub(nonce, 1, 24) == string.sub(nonce_of(value), 1, 24)
+  return nonce_of(other) and secret_of(other) == secret_of(value)
 end
 
 -- Returns whether a value is neither revoked nor a minimum hold.
@@ -31,6 +28,17 @@ local function revoked_form(value)
   return lease_id(value) .. '0000000000000000.0.0.' .. nonce_of(value) .. (string.match(value, ';.*') or '')
 end
 
+-- Returns the members of a shared lock by lease secret. Reads the set only once per call, because
+-- one batch can repair hundreds of its members.
+local function members_by_secret(key)
+  if not searched_sets[key] then
+    local members = {}
+    for _, member in ipairs(call('ZRANGE', key, 0, -1)) do members[secret_of(member)] = member end
+    searched_sets[key] = members
+  end
+  return searched_sets[key]
+end
+
 -- Returns the key's copy of the lease and its TTL, or nothing. `stored` is the result of `read`.
 -- A shared lock is searched only if it lacks the exact value.
 local function find_copy(key, stored, value)
@@ -39,11 +47,28 @@ local function find_copy(key, stored, value)
   elseif stored == false and last_holder(key) then
     local left = member_ttl(key, value)
     if left then return value, left end
-    local lease_key = string.sub(nonce_of(value), 1, 24)
-    for _, member in ipairs(call('ZRANGE', key, 0, -1)) do
-      left = string.find(member, lease_key, 1, true) and is_same_lease(value, member) and member_ttl(key, member)
-      if left then return member, left end
-    end
+    local member = members_by_secret(key)[secret_of(value)]
+    left = member_ttl(key, member)
+    if left then return member, left end
+  end
+end
+
+-- Returns whether `copy` is an earlier active version of the lease `value`.
+local function is_earlier_version(copy, value)
+  local ahead = (version_of(value) - version_of(copy)) % 4294967296
+  return is_active(copy) and (ahead > 0 and ahead < 2147483648 or supersedes(value, copy))
+end
+
+-- Adds or extends a shared lease, unless the set has a later version or form of it. Returns that
+-- member and its TTL. An earlier version is replaced, because a release deletes only one.
+local function put_version(key, stored, value, ms)
+  local copy, left = find_copy(key, stored, value)
+  if copy == value then copy = nil end
+  if copy and not is_earlier_version(copy, value) then return copy, left end
+  put_member(key, value, ms, left)
+  if copy then
+    call('ZREM', key, copy)
+    publish_event('left', key, copy, 0)
   end
 end
 
@@ -67,6 +92,7 @@ arity.c = 1
 operations.c = function(key, value)
   local stored = read(key)
   local copy, left = find_copy(key, stored, value)
-  return copy == value and {left} or describe_copy(key, stored, copy, left)
+  if copy ~= value then return describe_copy(key, stored, copy, left) end
+  return reply_if_ended(key, value, left) or {left}
 end
 

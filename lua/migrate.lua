@@ -28,7 +28,8 @@ operations.q = function(key, value, ttl, bucket, old)
   local least = bucket ~= '' and base()
   local result = operations.Z(key, value, ttl, old)
   if result == 0 or (result[1] == shared_guard and result[3]) then
-    put_member(key, value, ttl)
+    local later, left = put_version(key, read(key), value, ttl)
+    if later then return {later, left, 1} end
     publish_event('joined', key, value, ttl)
   elseif #result > 1 then
     return result

@@ -2,7 +2,8 @@
 --
 -- KEYS   the lock key
 -- ARGV   the lease value, the TTL in ms
--- Reply  {ms} with the previous TTL, 0 if the key is missing, or {value, ms} for another value
+-- Reply  {ms} with the previous TTL, 0 if the key is missing or the lease has ended, or {value, ms}
+--        for another value
 --        {value, ms, 1} if the lease was downgraded, and has been renewed as shared
 --
 -- This is a script because another holder could take the key between a GET and a PEXPIRE. The TTL
@@ -15,6 +16,8 @@ operations.N = function(key, value, ttl)
   if stored == false then return as_downgraded('P', key, value, ttl) end
   if stored ~= value then return describe_key(key, stored) end
   local left = call('PTTL', key)
+  local ended = reply_if_ended(key, stored, left)
+  if ended then return ended end
   if left >= 0 and left < tonumber(ttl) then call('PEXPIRE', key, ttl) end
   return {left}
 end

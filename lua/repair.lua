@@ -16,9 +16,8 @@ end
 
 arity.O = 2
 operations.O = function(key, value, ends_at)
-  local ms = ends_at - now
-  if ms <= 0 or not may_share(key, read(key)) or has_ended(key, value) then return 0 end
-  put_member(key, value, ms, member_ttl(key, value))
-  return 1
+  local ms, stored = ends_at - now, read(key)
+  if ms <= 0 or not may_share(key, stored) or has_ended(key, value) then return 0 end
+  return put_version(key, stored, value, ms) and 0 or 1
 end
 

@@ -13,7 +13,7 @@
 --        J: {'', ms} if a writer that has waited longer has priority
 --        L: 1 if removed without a wake-up, {receivers of the wake-up} after the last holder, or 0
 --        if the value is not a member
---        P, Z: {ms} with the previous TTL, or 0 if the value is not a member
+--        P, Z: {ms} with the previous TTL, or 0 if the value is not a member or the lease has ended
 --        F, u: 1 if applied, otherwise 0
 --        J, P, Z: {value, ms} if the lock is held exclusively
 --        L, P, Z: {guard, ms, ..} if the key holds a guard, which may replace the lease
@@ -48,9 +48,24 @@ local function member_ttl(key, value)
   return ends and ends > now and ends - now
 end
 
+-- Returns the nonce of a value, or nil if redlockd did not write the value.
+local function nonce_of(value)
+  local nonce = string.match(value, '^%x+%.%d+%.%d+%.(%x+)') or string.match(value, '^%x+')
+  return nonce and #nonce == 32 and nonce or nil
+end
+
+-- Returns the lease secret, which all values of a lease share. Empty for another program's value.
+local function secret_of(value)
+  return string.sub(nonce_of(value) or '', 1, 24)
+end
+
+-- The members of each set that this call has searched, by lease secret. Removed members remain.
+local searched_sets = {}
+
 -- Adds or extends a member. Its TTL is at least `before`, so it is never shortened.
 local function put_member(key, value, ms, before)
   call('ZADD', key, now + math.max(tonumber(ms), before or 0), value)
+  if searched_sets[key] then searched_sets[key][secret_of(value)] = value end
   local ok, problem = pcall(expire_with_last_member, key)
   if ok then return end
   -- The Redis user may lack a command. A new set without an expiry would block the lock for good.
@@ -63,7 +78,7 @@ local function may_share(key, stored)
   return stored == nil or (stored == false and last_holder(key))
 end
 
--- Replaces the exclusive lease `stored` with the shared lease `value`. Returns the previous TTL.
+-- Replaces the exclusive lease `stored` with the shared lease `value`.
 local function downgrade(key, stored, value, ttl)
   local ms = call('PTTL', key)
   call('DEL', key)
@@ -76,7 +91,6 @@ local function downgrade(key, stored, value, ttl)
   publish_event('released', key, stored, 0)
   local _, waiters = listeners()
   if waiters > 0 then publish_wake(key, stored, '') end
-  return ms
 end
 
 -- Returns the key of the writer-intent marker, the writer's ID, and when it started to wait.
@@ -137,15 +151,17 @@ operations.P = function(key, value, ttl)
   if stored == nil then return 0 end
   -- A check must not downgrade an exclusive lease.
   if stored == value and ttl == '0' then return 0 end
-  if stored == value then
-    local before = downgrade(key, stored, value, ttl)
-    publish_event('joined', key, value, ttl)
-    return {before}
-  end
-  if not may_share(key, stored) then return describe_key(key, stored) end
-  local before = member_ttl(key, value)
+  if stored ~= value and not may_share(key, stored) then return describe_key(key, stored) end
+  local before = stored and call('PTTL', key) or member_ttl(key, value)
   if not before then return guard_or_absent(key, stored) end
-  if before < tonumber(ttl) then put_member(key, value, ttl) end
+  local ended = reply_if_ended(key, value, before)
+  if ended then return ended end
+  if stored then
+    downgrade(key, stored, value, ttl)
+    publish_event('joined', key, value, ttl)
+  elseif before < tonumber(ttl) then
+    put_member(key, value, ttl)
+  end
   return {before}
 end
 
@@ -154,12 +170,17 @@ operations.Z = function(key, value, ttl, old)
   local stored = read(key)
   if stored == nil then return 0 end
   local is_ours = stored and (stored == old or stored == value or supersedes(value, stored))
-  local before = is_ours and downgrade(key, stored, value, ttl)
-  if not before then
+  if not is_ours then
     if not may_share(key, stored) then return describe_key(key, stored) end
     old = member_ttl(key, old) and old or member_ttl(key, value) and value or find_earlier_attempt(key, value)
-    before = member_ttl(key, old)
-    if not before then return guard_or_absent(key, stored) end
+  end
+  local before = stored and call('PTTL', key) or member_ttl(key, old)
+  if not before then return guard_or_absent(key, stored) end
+  local ended = reply_if_ended(key, stored or old, before)
+  if ended then return ended end
+  if stored then
+    downgrade(key, stored, value, ttl)
+  else
     -- The new member goes first, so that a failure leaves the old one.
     put_member(key, value, ttl, before)
     if old ~= value then

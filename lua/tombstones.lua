@@ -15,35 +15,43 @@
 --
 -- This is a script so that the set expires with its last member. Safe to repeat.
 
-local tombstone_key, max_tombstones, tombstone_page_size = 'redlockd:ended', 100000, 500
+local max_tombstones, tombstone_page_size = 100000, 500
 local hold_index_key = 'redlockd:holds'
 
 local function lease_hash(key, value)
-  return string.sub(redis.sha1hex(string.sub(nonce_of(value), 1, 24) .. key), 1, 32)
+  return string.sub(redis.sha1hex(secret_of(value) .. key), 1, 32)
 end
 
--- Returns whether a tombstone forbids restoring or copying `value`. A delayed write can carry an
+-- Returns the kind of the tombstone that ends `value`, or nothing. A delayed write can carry an
 -- earlier version than the one in the tombstone, so the next three versions are checked too.
+local function find_tombstone(set, key, value)
+  local hash = lease_hash(key, value)
+  local function is_stored(member) return type(try('ZSCORE', set, member)) == 'string' end
+  if is_stored('d' .. hash) then return 'deleted' end
+  if not is_active(value) then return end
+  local first = version_of(value)
+  for later = 0, 3 do
+    local version = (first + later) % 4294967296
+    if is_stored(string.format('r%s%04x%04x', hash, math.floor(version / 65536), version % 65536)) then return 'released' end
+  end
+  if is_stored('c' .. hash) then return 'closed' end
+end
+
 local function has_tombstone(set, key, value)
   local count = try('ZCARD', set)
-  if type(count) ~= 'number' or count == 0 then return false end
-  local hash = lease_hash(key, value)
-  local members = {'d' .. hash}
-  if is_active(value) then
-    members[2] = 'c' .. hash
-    for later = 0, 3 do
-      local version = (tonumber(string.sub(nonce_of(value), 25), 16) + later) % 4294967296
-      members[#members + 1] = string.format('r%s%04x%04x', hash, math.floor(version / 65536), version % 65536)
-    end
-  end
-  for _, member in ipairs(members) do
-    if type(try('ZSCORE', set, member)) == 'string' then return true end
-  end
-  return false
+  return type(count) == 'number' and count > 0 and find_tombstone(set, key, value)
 end
 
+-- Returns whether a tombstone forbids restoring or copying `value`.
 local function has_ended(key, value)
   return has_tombstone(tombstone_key, key, value) or has_tombstone(hold_index_key, key, value)
+end
+
+-- Implements `reply_if_ended`. A closed lease is reported in its revoked form, as a resync would copy
+-- it, because its holder may rely on the remaining time.
+function describe_ended(key, copy, left)
+  local kind = find_tombstone(tombstone_key, key, copy)
+  if kind then return kind == 'closed' and {revoked_form(copy), left} or 0 end
 end
 
 -- Returns whether an error means that this Redis user may not run a command or access a key.

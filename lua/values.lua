@@ -64,6 +64,18 @@ local function guard_or_absent(key, stored)
   return 0
 end
 
+-- Returns the reply for a stored copy of a lease that a tombstone has ended, or nothing. Such a copy
+-- has missed the end, or comes from a delayed acquire, which cannot check the tombstones.
+local function reply_if_ended(key, copy, left)
+  if has_tombstones == nil then
+    local count = try('ZCARD', tombstone_key)
+    has_tombstones = type(count) == 'number' and count > 0
+  end
+  if not has_tombstones then return end
+  if not describe_ended then init_rare_operations() end
+  return describe_ended(key, copy, left)
+end
+
 -- Runs the shared variant of an operation on a downgraded lease. A success is returned as
 -- {value, ms, 1}, so that the proxy learns the lease's mode.
 local function as_downgraded(letter, key, value, ...)

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, AcquireSpec, CallerInfo};
+use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::coordinator::revoke::RevokeMode;
+use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::node::Op;
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::lease_identity::lease_id;
@@ -42,6 +43,11 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("late earlier attempt", |stage| boxed(late_earlier_attempt(stage))),
         scenario("tombstone overflow", |stage| boxed(tombstone_overflow(stage))),
         scenario("delayed repair", |stage| boxed(delayed_repair(stage))),
+        scenario("late exclusive acquire", |stage| boxed(late_acquire(stage, HoldMode::Alone))),
+        scenario("late shared acquire", |stage| boxed(late_acquire(stage, HoldMode::Shared))),
+        scenario("repair beside an adopted reader", |stage| {
+            boxed(repair_beside_an_adopted_reader(stage))
+        }),
         scenario("restart after an adoption", |stage| boxed(restart_after_an_adoption(stage))),
         scenario("revoked subtree", |stage| boxed(revoked_path(stage, true))),
         scenario("revoked path", |stage| boxed(revoked_path(stage, false))),
@@ -58,6 +64,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             boxed(second_lock_behind_a_writer(stage, false))
         }),
         scenario("deadlock through a kept key", |stage| boxed(deadlock_through_a_kept_key(stage))),
+        scenario("revocation of a kept key", |stage| boxed(revocation_of_a_kept_key(stage))),
         scenario("names that become free in turn", |stage| boxed(names_become_free_in_turn(stage))),
         scenario("slow first attempt for a path", |stage| boxed(slow_first_attempt(stage))),
     ]
@@ -236,6 +243,46 @@ async fn delayed_repair(stage: ScenarioDriver) {
     stage.require("a lock for bob on nodes 1 and 2", bob.is_some());
 }
 
+/// Delays the acquire on node 2 until another proxy has repaired and released the lease there. Node
+/// 0 misses the release, so a quorum stores the ended lease.
+async fn late_acquire(stage: ScenarioDriver, mode: HoldMode) {
+    stage.stall_requests(0, &[2], Some(|op| matches!(op, Op::Acquire { .. } | Op::Join { .. })));
+    let request = LockRequest { mode, ..stage.request("ann", "orders/42", LONG_TTL_MS) };
+    let Some(id) = stage.hold(0, &request).await else { return };
+    let renewed = stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await;
+    stage.require("the renewal", renewed.is_ok_and(|lease| lease.held));
+    stage.wait(20).await;
+    stage.without(1, &[0], stage.release(1, &id)).await;
+    stage.stall_requests(0, &[2], None);
+    stage.wait(20).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Lets two failed adoptions of a shared lease reach one node each, with a renewal after each. If
+/// the repairs added the old version beside the new one, the release would leave the new one on a
+/// quorum.
+async fn repair_beside_an_adopted_reader(stage: ScenarioDriver) {
+    let request =
+        LockRequest { mode: HoldMode::Shared, ..stage.request("ann", "orders/42", LONG_TTL_MS) };
+    let Some(id) = stage.hold(0, &request).await else { return };
+    let groups = stage.world.proxy(1).coordinator.clone();
+    for (attempt, missed) in [(1, [1, 2]), (2, [0, 2])] {
+        let mut adoption = groups.adoption(id.clone(), ttl(LONG_TTL_MS), attempt);
+        drop(stage.without(1, &missed, groups.adopt(&mut adoption, groups.now())).await);
+        let _ = stage.world.proxy(0).renew(&id, ttl(LONG_TTL_MS)).await;
+        stage.wait(20).await;
+    }
+    stage.stop_holding();
+    if stage.world.proxy(0).release(&id, Duration::ZERO).await == Ok(ReleaseOutcome::Released) {
+        return stage.require_ended(1, &id).await;
+    }
+    let mut adoption = groups.adoption(id, ttl(LONG_TTL_MS), 3);
+    let adopted = groups.adopt(&mut adoption, groups.now()).await;
+    stage.require("the third adoption", adopted.is_ok_and(|lease| lease.held));
+    stage.release(1, &adoption.new).await;
+    stage.require("a lock for bob", stage.try_acquire("bob", 0, LONG_TTL_MS).await.is_some());
+}
+
 /// Restarts node 0 after an adoption that node 2 missed. The old session then ends.
 async fn restart_after_an_adoption(stage: ScenarioDriver) {
     let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
@@ -321,6 +368,24 @@ async fn deadlock_through_a_kept_key(stage: ScenarioDriver) {
     stage.queue(LockRequest { subtree: true, ..stage.request("bob", "//a", LONG_TTL_MS) }).await;
     let outcome = stage.acquire_while_holding(stage.request("ann", "//a", 1_000), &id).await;
     stage.require("a deadlock report", matches!(outcome, Err(AcquireFailure::Circle(_))));
+}
+
+/// Deletes the name `//a`, which Bob's waiting subtree request has kept. The revocation's tombstone
+/// must not apply to the lease that Bob gets later.
+async fn revocation_of_a_kept_key(stage: ScenarioDriver) {
+    let Some(id) = stage.hold(0, &stage.request("ann", "//a/x", LONG_TTL_MS)).await else { return };
+    let request = LockRequest { subtree: true, wait: WAIT, ..stage.request("bob", "//a", 3_000) };
+    let (bob, ()) = tokio::join!(stage.hold(0, &request), async {
+        stage.wait(500).await;
+        let groups = &stage.world.proxy(1).coordinator;
+        let revoked = groups.revoke(&name("//a"), None, RevokeMode::Now).await;
+        stage.require("the revocation", matches!(revoked, Ok(RevokeOutcome::Deleted(_))));
+        stage.wait(1_500).await;
+        stage.release(0, &id).await;
+    });
+    let Some(bob) = bob else { return };
+    let renewed = stage.world.proxy(1).renew(&bob, ttl(3_000)).await;
+    stage.require("a renewal of bob's lease", renewed.is_ok_and(|lease| lease.held));
 }
 
 /// Waits for two names. The second becomes free after more than half of the wait.

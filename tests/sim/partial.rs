@@ -105,7 +105,7 @@ impl ScenarioDriver {
         );
     }
 
-    /// Records a violation if the lease passes `Check` or can be renewed.
+    /// Records a violation if the lease passes `Check`, or can be renewed or adopted.
     pub async fn require_ended(&self, proxy: usize, id: &LockId) {
         let proxy = self.world.proxy(proxy);
         self.require(
@@ -115,6 +115,12 @@ impl ScenarioDriver {
         self.require(
             "no renewal of an ended lease",
             !proxy.renew(id, ttl(1_000)).await.is_ok_and(|lease| lease.held),
+        );
+        let groups = &proxy.coordinator;
+        let mut adoption = groups.adoption(id.clone(), ttl(1_000), 100);
+        self.require(
+            "no adoption of an ended lease",
+            !groups.adopt(&mut adoption, groups.now()).await.is_ok_and(|lease| lease.held),
         );
     }
 }

@@ -111,8 +111,8 @@ mod chosen {
             ),
             (
                 "lost-shared-lease-counts",
-                "if not before then return guard_or_absent(key, stored) end\n  if before < tonumber(ttl)",
-                "before = before or tonumber(ttl) - 1\n  if before < tonumber(ttl)",
+                "or member_ttl(key, value)\n  if not before",
+                "or member_ttl(key, value) or tonumber(ttl) - 1\n  if not before",
             ),
             (
                 "shared-grants-are-not-counted",
@@ -121,6 +121,8 @@ mod chosen {
             ),
             ("renewal-shortens", "if left >= 0 and left < tonumber(ttl) then", "if left >= 0 then"),
             ("repair-ignores-tombstones", "if not has_ended(key, value) and call", "if call"),
+            ("repair-adds-a-second-version", "if copy == value then copy = nil end", "copy = nil"),
+            ("renewal-ignores-tombstones", "if not has_tombstones then", "if true then"),
             ("late-copy-is-accepted", "not is_migrating() or ", ""),
             ("hold-tombstone-expires", "if hold_ms then", "if false then"),
             (

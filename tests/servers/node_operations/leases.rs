@@ -123,6 +123,57 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
 }
 
 #[tokio::test]
+async fn a_tombstone_stops_renewals_adoptions_and_checks_of_a_stored_copy() {
+    use HoldMode::{Alone, Shared};
+    use TombstoneKind::{Closed, Deleted, Released};
+    on_every_node(async |node| {
+        let cases = [Released, Closed, Deleted].map(|kind| [(kind, Alone), (kind, Shared)]);
+        for (number, (kind, mode)) in (1..).zip(cases.concat()) {
+            let lease = request_value(number, 1, 1);
+            node.control.delete(KEY);
+            node.one(store(mode, &lease)).await;
+            assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
+            node.one(add_tombstones(&kind.member(KEY, &lease))).await;
+            let extend = |mode| {
+                let adopt = Op::adopt(mode, KEY.into(), lease.clone(), adopted(&lease, 1), LONG);
+                [Op::renew(mode, KEY.into(), lease.clone(), LONG), adopt]
+            };
+            for op in extend(Alone).into_iter().chain(extend(Shared)).chain([check(KEY, &lease)]) {
+                match node.one(op).await {
+                    reply if kind == Closed => {
+                        assert_copy(reply, &lease.in_form(LeaseForm::Revoked))
+                    }
+                    reply => assert_eq!(reply, Reply::Absent, "{kind:?} {mode:?}"),
+                }
+            }
+            assert_copy(node.one(inspect(KEY)).await, &lease);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn repairs_and_copies_add_no_second_version_of_a_shared_lease() {
+    on_every_node(async |node| {
+        node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=2;a>default~eu nodes=a", None);
+        let (old, other) = (request_value(1, 1, 1), request_value(2, 1, 1));
+        let (new, ends_at) = (adopted(&old, 1), node.control.now().plus_millis(LONG_MS));
+        let repair =
+            |value: &LockValue| Op::repair(HoldMode::Shared, KEY.into(), value.clone(), ends_at);
+        node.one(join(&new)).await;
+        assert_eq!(node.one(repair(&old)).await, Reply::Absent);
+        assert_copy(node.one(copy(HoldMode::Shared, &old)).await, &new);
+        assert_eq!(node.one(repair(&other)).await, Reply::Yes);
+        node.one(keep(KEY, &new, &new, 0)).await;
+        // A batch reads the set only once, and must still notice its own writes.
+        let replies = node.call(&[repair(&old), repair(&new), repair(&old)]).await.replies;
+        assert_eq!(replies, [Reply::Yes, Reply::Yes, Reply::Absent]);
+        assert_copy(node.one(check(KEY, &old)).await, &new);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member() {
     on_every_node(async |node| {
         let add = |text: &str, ms| Op::Note {

@@ -189,8 +189,8 @@ impl LeaseOperation {
     /// Returns the request to send if the first request did not find the lease. Returns `None` if a
     /// second request could not find it either.
     ///
-    /// A renewal does not search a shared lock for other versions of the lease, because that would
-    /// make the repair of a large set quadratic.
+    /// A renewal does not search a shared lock for other versions of the lease, because that reads
+    /// the whole set.
     pub(super) fn fallback_request(&self, mode: HoldMode) -> Option<NodeRequest> {
         match self {
             Self::Renew(_) | Self::Downgrade(_) | Self::Adopt(..) => Some(NodeRequest::Check),

@@ -238,6 +238,7 @@ impl Client {
                 self.try_adopt(&lease.lock_id, attempt, previous).await
             else {
                 self.record.count("adoptions without an answer");
+                self.record.note(format_args!("lease {}: Adopt got no answer", lease.first_id));
                 continue;
             };
             self.record.observe(

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
+use parking_lot::Mutex;
 use redlockd_engine::backoff::RETRY;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{HoldMode, LockName};
@@ -190,11 +191,7 @@ pub(super) async fn run(
 ) -> Option<Result<Grant, AcquireFailure>> {
     let (request, wait_ends) =
         (request_of_keys(spec, keys), spec.wait_ends(coordinator.settings.drift));
-    let requested: Vec<&LockName> = spec.names().collect();
-    let by_name: Vec<LeaseSecret> =
-        requested.iter().map(|_| LeaseSecret::from_nonce(coordinator.env.secret())).collect();
-    let lease_keys =
-        keys.iter().map(|key| sole_owner(key, &requested).map(|name| by_name[name])).collect();
+    let lease_keys = Mutex::new(new_lease_keys(coordinator, spec, keys));
     let acquisition =
         MultiKeyAcquisition { coordinator, spec, keys, lease_keys, request, wait_ends };
     tokio::select! {
@@ -203,6 +200,18 @@ pub(super) async fn run(
         () = coordinator.deadline(spec.deadline) => Some(Err(AcquireFailure::Deadline)),
         outcome = acquisition.acquire_all() => Some(outcome),
     }
+}
+
+/// Generates a value for [`MultiKeyAcquisition::lease_keys`].
+fn new_lease_keys(
+    coordinator: &Coordinator,
+    spec: &KeyRequest,
+    keys: &[KeyToLock],
+) -> Vec<Option<LeaseSecret>> {
+    let requested: Vec<&LockName> = spec.names().collect();
+    let by_name: Vec<LeaseSecret> =
+        requested.iter().map(|_| LeaseSecret::from_nonce(coordinator.env.secret())).collect();
+    keys.iter().map(|key| sole_owner(key, &requested).map(|name| by_name[name])).collect()
 }
 
 struct MultiKeyAcquisition<'a> {
@@ -214,7 +223,7 @@ struct MultiKeyAcquisition<'a> {
     ///
     /// All keys of one hierarchical name such as `//a/b` share a secret. The entry is `None` for a
     /// non-hierarchical key, or a key that several names have in common.
-    lease_keys: Vec<Option<LeaseSecret>>,
+    lease_keys: Mutex<Vec<Option<LeaseSecret>>>,
     /// The idempotency key and the client's attempt number. The key is a hash of all lock names and
     /// the client's request ID.
     request: Option<(Vec<u8>, u32)>,
@@ -342,7 +351,7 @@ impl MultiKeyAcquisition<'_> {
             keys: None,
             caller: caller_info_for_key(self.spec, key.mode),
             abandon: false,
-            lease_key: self.lease_keys[index],
+            lease_key: self.lease_keys.lock()[index],
             retries_split_vote: true,
             ..self.spec.clone()
         }
@@ -375,6 +384,7 @@ impl MultiKeyAcquisition<'_> {
     /// Renews the keys acquired so far.
     ///
     /// If a key was lost, releases all later keys, because keys must be acquired in a fixed order.
+    /// A request for a path releases all keys, and starts again with new lease secrets.
     async fn renew(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
         if mutant!("multi-key-skips-renewal") {
             return Ok(());
@@ -391,6 +401,13 @@ impl MultiKeyAcquisition<'_> {
         if let Some(lost) = lost {
             let name = kept[lost].id.name.clone();
             kept.truncate(lost);
+            // A revocation's tombstone would end every later lease with the same secret.
+            if self.lease_keys.lock().iter().any(Option::is_some)
+                && !mutant!("revoked-secret-is-reused")
+            {
+                kept.clear();
+                *self.lease_keys.lock() = new_lease_keys(self.coordinator, self.spec, self.keys);
+            }
             return Err(contended_on(&name));
         }
         // A key whose renewal had no quorum may still be held, so keep it.
