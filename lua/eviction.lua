@@ -2,7 +2,7 @@
 -- treats the node as one that has lost data.
 --
 -- KEYS   the node's record, the baseline (`RUN_ID EVICTED_KEYS`), the statistics at the last check
---        (`RUN_ID COMMANDS RESETS`)
+--        (`RUN_ID COMMANDS RESETS`), the server's identity
 -- ARGV   the server's run_id, the count to assume if this process has no baseline
 -- Reply  {evicted_keys, 1 if this call invalidated the record, else 0}
 --
@@ -16,6 +16,8 @@ local stats = redis.call('INFO', 'stats')
 local evicted = string.match(stats, '\nevicted_keys:(%d+)')
 local owner, baseline = string.match(redis.call('GET', baseline_key) or '', '^(%S+) (%d+)$')
 if owner ~= run_id then baseline = ARGV[2] end
+-- The proxy that stored the identity would have stored a baseline for any count but zero.
+if not owner and redis.call('GET', KEYS[4]) then baseline = '0' end
 
 local commands = string.match(stats, '\ntotal_commands_processed:(%d+)') or '0'
 local per_command = redis.pcall('INFO', 'commandstats')

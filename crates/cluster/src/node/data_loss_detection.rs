@@ -15,6 +15,7 @@ use redlockd_engine::mutant;
 use tracing::warn;
 
 use super::lua_scripts::{RECORD_KEY, RespValue};
+use super::reserved_keys::IDENTITY_KEY;
 use super::resp::{self, RespReply};
 use super::server_info::{field, parse_replication};
 use super::{ConnectionError, ServerInfo};
@@ -241,10 +242,11 @@ impl DataLossDetector {
             &[
                 "EVAL",
                 EVICTION_SCRIPT,
-                "3",
+                "4",
                 RECORD_KEY,
                 BASELINE_KEY,
                 STATISTICS_KEY,
+                IDENTITY_KEY,
                 run_id,
                 &assumed,
             ],

@@ -57,6 +57,21 @@ async fn a_policy_that_changes_later_is_detected() {
 }
 
 #[tokio::test]
+async fn a_policy_change_with_an_eviction_is_detected_by_a_proxy_that_starts_later() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    hold_on_first(2, &cluster, &proxy, "job").await;
+    let is_identified = || !cluster.nodes[0].cli(&["GET", "redlockd:identity"]).is_empty();
+    until("the cluster ID", || async { is_identified().then_some(()) }).await;
+    drop(proxy);
+    for setting in EVICTING.chunks(2).rev() {
+        cluster.nodes[0].cli(&["CONFIG", "SET", &setting[0][2..], setting[1]]);
+    }
+    evict(&cluster.nodes[0]);
+    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+}
+
+#[tokio::test]
 async fn evictions_from_before_an_upgrade_cause_no_recovery() {
     let cluster = with_managed_node();
     cluster.nodes[0].cli(&["SET", "cached", "1", "EX", "300"]);
