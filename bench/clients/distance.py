@@ -26,9 +26,10 @@ LATENCY_PAIRS = 25
 # The calls of one moment. The Go client sends the first ones singly, so two would form no batch.
 LOCAL_BURST, MIXED_BURST = ["bench/"] * 8, ["bench/", "bench/", "global/", "bench/", "bench/"] * 2
 
-TITLES = {"go": "Go", "python": "Python asyncio", "node": "Node.js", "rust": "Rust", "java": "Java"}
+# The Java driver starts a thread per command, so a row would measure that instead of the client.
+TITLES = {"go": "Go", "python": "Python asyncio", "node": "Node.js", "rust": "Rust"}
 DEFAULT_DISTANCE_ROWS = ["distant-go", "distant-python", "groups-node", "groups-go"]
-DISTANCE_ROWS = [*DEFAULT_DISTANCE_ROWS, "distant-node", "distant-rust", "distant-java"]
+DISTANCE_ROWS = [*DEFAULT_DISTANCE_ROWS, "distant-node", "distant-rust"]
 
 
 class AsyncDriver:
