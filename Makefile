@@ -12,7 +12,7 @@ CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build --locked --benches $(addprefix --pack
 # The load tests and long checks need an optimized build. OPT_LEVEL=0 reuses the build of `make test`.
 OPT_LEVEL ?= 1
 LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
-# One build serves `test-sim`, `prove-sweep` and `mutants`. The simulation uses little of the large server crate.
+# One build serves `test-sim` and `mutants`. The simulation uses little of the large server crate.
 SIM_TEST = $(LONG_TEST) --features redlockd-sim/mutants --config profile.dev.package.redlockd.opt-level=0 --test sim
 PYTHON ?= python3
 VENV := target/venv
@@ -142,7 +142,7 @@ SKIP_SLOW := $(addprefix --skip ,$(NEED_MORE_PROGRAMS) $(SLOW))
 test test-rust: export RUST_TEST_THREADS = $(TEST_THREADS)
 
 # The targets that share the optimized build. `.ci/run` sets the same variables.
-OPTIMIZED := test-build test-rust test-generated test-clients test-sim prove-sweep mutants $(if $(filter dev,$(PROFILE)),micro micro-renew)
+OPTIMIZED := test-build test-rust test-generated test-clients test-sim mutants $(if $(filter dev,$(PROFILE)),micro micro-renew)
 $(OPTIMIZED): export CARGO_PROFILE_DEV_OPT_LEVEL = $(OPT_LEVEL)
 ifneq ($(OPT_LEVEL),0)
 $(OPTIMIZED): export RUSTC_WORKSPACE_WRAPPER = $(CURDIR)/tools/rustc-quick-tests
@@ -492,7 +492,7 @@ prove-sim:
 	SIM_PERCENT=100 SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(LONG_TEST) --test sim -- --nocapture
 
 prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(SIM_TEST) -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
+	SWEEP="$(or $(SWEEP),all)" $(LONG_TEST) --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
 
 # Prints only the results.
 mutants:
