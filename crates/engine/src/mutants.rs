@@ -3,12 +3,13 @@
 //!
 //! To add one, guard it with `mutant!` or add it to `in_lua`, and name it in `mutants/list.rs`.
 
-/// Evaluates to whether the deliberate bug with this name is enabled for mutation testing.
+/// Evaluates to whether the deliberate bug with this name is enabled for mutation testing. An
+/// unknown name fails to compile.
 #[cfg(feature = "mutants")]
 #[macro_export]
 macro_rules! mutant {
     ($name:literal) => {
-        $crate::mutants::is_chosen($name)
+        $crate::mutants::is_chosen_index(const { $crate::mutants::index_of($name) })
     };
 }
 
@@ -26,7 +27,7 @@ macro_rules! mutant {
 mod list;
 
 #[cfg(feature = "mutants")]
-pub use chosen::{choose, in_lua, is_chosen};
+pub use chosen::{choose, in_lua, index_of, is_chosen, is_chosen_index};
 #[cfg(feature = "mutants")]
 pub use list::{ALL, ON_REAL_SERVERS};
 
@@ -36,32 +37,51 @@ mod chosen {
 
     use super::list::{ALL, ON_REAL_SERVERS};
 
-    fn names() -> impl Iterator<Item = &'static str> {
-        ALL.iter().chain(ON_REAL_SERVERS).map(|(name, _)| *name)
-    }
-
     const NONE: usize = usize::MAX;
     const NOT_READ: usize = usize::MAX - 1;
     static CHOSEN: AtomicUsize = AtomicUsize::new(NOT_READ);
 
-    fn index(name: &str) -> usize {
-        names().position(|known| known == name).unwrap_or_else(|| panic!("unknown mutant: {name}"))
+    /// Returns the position of a deliberate bug in [`ALL`] followed by [`ON_REAL_SERVERS`]. Panics
+    /// if the name is unknown.
+    pub const fn index_of(name: &str) -> usize {
+        let mut index = 0;
+        while index < ALL.len() + ON_REAL_SERVERS.len() {
+            let (known, _) =
+                if index < ALL.len() { ALL[index] } else { ON_REAL_SERVERS[index - ALL.len()] };
+            if is_equal(known.as_bytes(), name.as_bytes()) {
+                return index;
+            }
+            index += 1;
+        }
+        panic!("unknown mutant; `mutants/list.rs` lists the names")
+    }
+
+    /// Compares two strings at compile time, where `==` is not available.
+    const fn is_equal(left: &[u8], right: &[u8]) -> bool {
+        match (left, right) {
+            ([a, left @ ..], [b, right @ ..]) => *a == *b && is_equal(left, right),
+            _ => left.is_empty() && right.is_empty(),
+        }
     }
 
     /// Enables the deliberate bug with this name for mutation testing, or disables all for `None`.
     /// Panics if the name is unknown.
     pub fn choose(name: Option<&str>) {
-        CHOSEN.store(name.map_or(NONE, index), Ordering::Relaxed);
+        CHOSEN.store(name.map_or(NONE, index_of), Ordering::Relaxed);
     }
 
     /// Returns whether the deliberate bug with this name is enabled. Until [`choose`] is called,
     /// the `MUTANT` environment variable selects the bug.
     pub fn is_chosen(name: &str) -> bool {
+        is_chosen_index(index_of(name))
+    }
+
+    /// Like [`is_chosen`], but takes the result of [`index_of`], which saves a search per call.
+    pub fn is_chosen_index(index: usize) -> bool {
         if CHOSEN.load(Ordering::Relaxed) == NOT_READ {
             choose(std::env::var("MUTANT").ok().as_deref());
         }
-        debug_assert!(names().any(|known| known == name), "mutant {name} is missing from ALL");
-        names().nth(CHOSEN.load(Ordering::Relaxed)) == Some(name)
+        CHOSEN.load(Ordering::Relaxed) == index
     }
 
     /// Injects the enabled deliberate bug into the Lua scripts by text replacement, for mutation
