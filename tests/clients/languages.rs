@@ -3,11 +3,12 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Once;
+use std::sync::OnceLock;
 
 use tokio::sync::OnceCell;
 
 use super::balancer::BalancerKind;
+use crate::support::{Cluster, Proxy};
 
 /// One of the two programs of a client that `README.md` describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,32 +39,31 @@ fn root() -> &'static Path {
 }
 
 /// Returns whether a probe command succeeds, which shows that the toolchain is installed and recent
-/// enough. Otherwise prints once that the client is skipped.
-fn is_toolchain_available(program: &str, args: &[&str], missing: &str, skip_notice: &Once) -> bool {
+/// enough. Otherwise prints that the client is skipped.
+fn is_toolchain_available(program: &str, args: &[&str], missing: &str) -> bool {
     let ran = Command::new(program).args(args).stdin(Stdio::null()).stdout(Stdio::null()).status();
     let found = ran.is_ok_and(|status| status.success());
     if !found {
         // Avoid `eprintln!`, whose output the test harness hides for passing tests.
-        skip_notice.call_once(|| {
-            drop(writeln!(
-                std::io::stderr(),
-                "left out: the client for {missing}, which is missing"
-            ))
-        });
+        drop(writeln!(std::io::stderr(), "left out: the client for {missing}, which is missing"));
     }
     found
 }
 
+/// Runs a client's `build-conformance` script, and returns the last line of its output.
+async fn build(client: &str) -> String {
+    let script = root().join("clients").join(client).join("build-conformance");
+    let built = tokio::process::Command::new(script).output().await.unwrap();
+    let errors = String::from_utf8_lossy(&built.stderr);
+    assert!(built.status.success(), "clients/{client} does not compile: {errors}");
+    String::from_utf8(built.stdout).unwrap().lines().last().unwrap().to_owned()
+}
+
 pub async fn python(driver: Driver) -> Option<Program> {
-    static SKIP_NOTICE: Once = Once::new();
+    static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    is_toolchain_available(
-        &python,
-        &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"],
-        "Python 3.9",
-        &SKIP_NOTICE,
-    )
-    .then(|| {
+    let probe = ["-c", "import sys; sys.exit(sys.version_info < (3, 9))"];
+    IS_AVAILABLE.get_or_init(|| is_toolchain_available(&python, &probe, "Python 3.9")).then(|| {
         let mut command = Command::new(python);
         match driver {
             Driver::Conformance => command.args(["-m", "redlockd.conformance"]),
@@ -78,87 +78,78 @@ pub async fn python(driver: Driver) -> Option<Program> {
 }
 
 pub async fn node(driver: Driver) -> Option<Program> {
-    static SKIP_NOTICE: Once = Once::new();
-    is_toolchain_available(
-        "node",
-        &["--eval", "process.exit(AbortSignal.any ? 0 : 1)"],
-        "Node 20.3",
-        &SKIP_NOTICE,
-    )
-    .then(|| {
+    static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
+    let probe = ["--eval", "process.exit(AbortSignal.any ? 0 : 1)"];
+    IS_AVAILABLE.get_or_init(|| is_toolchain_available("node", &probe, "Node 20.3")).then(|| {
         let mut command = Command::new("node");
         command.arg(root().join(match driver {
             Driver::Conformance => "clients/node/conformance.js",
             Driver::Jobs => "clients/node/test/job-driver.js",
         }));
+        // Parsing these certificates takes most of Node's startup time.
+        command.env_remove("NODE_EXTRA_CA_CERTS");
         Program::json(command)
     })
 }
 
 pub async fn go(driver: Driver) -> Option<Program> {
-    static SKIP_NOTICE: Once = Once::new();
-    static BUILT: OnceCell<PathBuf> = OnceCell::const_new();
-    if !is_toolchain_available("go", &["version"], "Go", &SKIP_NOTICE) {
+    static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
+    static BINARY: OnceCell<String> = OnceCell::const_new();
+    if !IS_AVAILABLE.get_or_init(|| is_toolchain_available("go", &["version"], "Go")) {
         return None;
     }
-    let built =
-        BUILT.get_or_init(|| async { tokio::task::spawn_blocking(build_go).await.unwrap() }).await;
-    let mut command = Command::new(built);
+    let mut command = Command::new(BINARY.get_or_init(|| build("go")).await);
     command.args((driver == Driver::Jobs).then_some("jobs"));
     Some(Program::json(command))
 }
 
-fn build_go() -> PathBuf {
-    let target = root().join("target/go");
-    let program = target.join("conformance");
-    let mut go = Command::new("go");
-    go.current_dir(root().join("clients/go"))
-        .args(["build", "-o"])
-        .arg(&program)
-        .arg("./cmd/conformance");
-    go.env("GOCACHE", target.join("cache"))
-        .env("GOMODCACHE", target.join("mod"))
-        .env("GOFLAGS", "-modcacherw");
-    let status = go.env("GOPROXY", "off").status().unwrap();
-    assert!(status.success(), "the Go client does not compile");
-    program
-}
-
 pub async fn java(driver: Driver) -> Option<Program> {
-    static SKIP_NOTICE: Once = Once::new();
-    static CLASS_PATH: OnceCell<Option<String>> = OnceCell::const_new();
-    let build = || {
-        is_toolchain_available("mvn", &["--version"], "Java and Maven", &SKIP_NOTICE)
-            .then(build_java)
-    };
-    let class_path = CLASS_PATH
-        .get_or_init(|| async { tokio::task::spawn_blocking(build).await.unwrap() })
-        .await
-        .as_ref()?;
-    let mut command = Command::new("java");
-    command.args([
-        "-XX:TieredStopAtLevel=1",
-        "-XX:+UseSerialGC",
-        "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
-        "-cp",
-        class_path,
-        match driver {
-            Driver::Conformance => "redlockd.conformance.Main",
-            Driver::Jobs => "redlockd.conformance.Job",
-        },
-    ]);
-    Some(Program::grpc(command))
+    static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
+    static BUILD: OnceCell<JavaBuild> = OnceCell::const_new();
+    let probe = || is_toolchain_available("mvn", &["--version"], "Java and Maven");
+    if !IS_AVAILABLE.get_or_init(probe) {
+        return None;
+    }
+    let build = BUILD.get_or_init(JavaBuild::new).await;
+    Some(Program::grpc(build.command("SharedArchiveFile", driver)))
 }
 
-/// Builds the Java program and returns its class path.
-fn build_java() -> String {
-    let built = Command::new(root().join("clients/java/build-conformance")).output().unwrap();
-    assert!(
-        built.status.success(),
-        "the Java client does not compile: {}",
-        String::from_utf8_lossy(&built.stderr)
-    );
-    String::from_utf8(built.stdout).unwrap().lines().last().unwrap().to_owned()
+/// The Java drivers, and a class data archive that shortens each of their starts by a third.
+struct JavaBuild {
+    class_path: String,
+    archive: PathBuf,
+}
+
+impl JavaBuild {
+    /// Builds the drivers, and archives the classes that a call to a real proxy loads.
+    async fn new() -> Self {
+        let class_path = build("java").await;
+        let driver_jar = Path::new(class_path.split(':').next().unwrap());
+        let built = Self { archive: driver_jar.with_extension("jsa"), class_path };
+        let cluster = Cluster::start(1);
+        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let mut first_run = built.command("ArchiveClassesAtExit", Driver::Conformance);
+        first_run.env("REDLOCKD_SERVER", proxy.url()).stdin(Stdio::null());
+        // If this fails, the drivers ignore the missing archive.
+        tokio::process::Command::from(first_run).output().await.unwrap();
+        built
+    }
+
+    fn command(&self, archive_option: &str, driver: Driver) -> Command {
+        let mut command = Command::new("java");
+        command.arg(format!("-XX:{archive_option}={}", self.archive.display())).args([
+            "-XX:TieredStopAtLevel=1",
+            "-XX:+UseSerialGC",
+            "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
+            "-cp",
+            &self.class_path,
+            match driver {
+                Driver::Conformance => "redlockd.conformance.Main",
+                Driver::Jobs => "redlockd.conformance.Job",
+            },
+        ]);
+        command
+    }
 }
 
 /// Returns a command that reruns this test binary as a driver of the Rust client.
