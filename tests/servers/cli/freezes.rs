@@ -44,7 +44,8 @@ async fn a_hold_is_extended_and_shortened_without_a_gap() {
             &["held: deploy until 20"],
         );
         for node in &cluster.nodes {
-            assert_eq!((node.pttl("deploy").unwrap() + 30_000) / 60_000, minutes);
+            let stored = || node.pttl("deploy").map(|ms| (ms + 30_000) / 60_000);
+            until("the new time", || async { (stored() == Some(minutes)).then_some(()) }).await;
         }
         assert_contains(&run(&proxy, &["list"]).stdout, &["hold until 20", ": release"]);
     }

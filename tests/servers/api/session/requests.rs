@@ -180,5 +180,7 @@ async fn explicit_renewal_changes_the_ttl() {
     }));
     let renewed = session.renewed(held.lease).await;
     assert!(renewed.0 > end.0 + std::time::Duration::from_secs(40));
-    assert!(cluster.nodes[0].pttl("a").unwrap() > 40_000);
+    // The proxy responds after a quorum, which need not include any particular node.
+    let extended = cluster.nodes.iter().filter(|node| node.pttl("a") > Some(40_000));
+    assert!(extended.count() >= 2);
 }
