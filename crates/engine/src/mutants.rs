@@ -44,16 +44,20 @@ mod chosen {
     /// Returns the position of a deliberate bug in [`ALL`] followed by [`ON_REAL_SERVERS`]. Panics
     /// if the name is unknown.
     pub const fn index_of(name: &str) -> usize {
+        find(name).expect("unknown mutant; `mutants/list.rs` lists the names")
+    }
+
+    const fn find(name: &str) -> Option<usize> {
         let mut index = 0;
         while index < ALL.len() + ON_REAL_SERVERS.len() {
             let (known, _) =
                 if index < ALL.len() { ALL[index] } else { ON_REAL_SERVERS[index - ALL.len()] };
             if is_equal(known.as_bytes(), name.as_bytes()) {
-                return index;
+                return Some(index);
             }
             index += 1;
         }
-        panic!("unknown mutant; `mutants/list.rs` lists the names")
+        None
     }
 
     /// Compares two strings at compile time, where `==` is not available.
@@ -67,7 +71,12 @@ mod chosen {
     /// Enables the deliberate bug with this name for mutation testing, or disables all for `None`.
     /// Panics if the name is unknown.
     pub fn choose(name: Option<&str>) {
-        CHOSEN.store(name.map_or(NONE, index_of), Ordering::Relaxed);
+        let index = name.map_or(NONE, |name| {
+            find(name).unwrap_or_else(|| {
+                panic!("unknown mutant `{name}`; `mutants/list.rs` lists the names")
+            })
+        });
+        CHOSEN.store(index, Ordering::Relaxed);
     }
 
     /// Returns whether the deliberate bug with this name is enabled. Until [`choose`] is called,

@@ -76,3 +76,9 @@ fn every_mutant_is_caught() {
     println!("{caught}/{} caught", chosen.len());
     assert_eq!(caught, chosen.len());
 }
+
+#[test]
+#[should_panic(expected = "unknown mutant `mistyped`")]
+fn an_unknown_mutant_is_rejected_by_name() {
+    redlockd_engine::mutants::choose(Some("mistyped"));
+}
