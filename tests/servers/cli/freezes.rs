@@ -38,14 +38,18 @@ async fn a_hold_is_extended_and_shortened_without_a_gap() {
     })
     .await;
 
-    for (time, minutes) in [("9h", 541), ("2m", 2)] {
+    for (time, before, after) in [("9h", 240, 541), ("2m", 541, 2)] {
         assert_contains(
             &run(&proxy, &["hold", "deploy", "--for", time, "--replace"]).stdout,
             &["held: deploy until 20"],
         );
         for node in &cluster.nodes {
-            let stored = || node.pttl("deploy").map(|ms| (ms + 30_000) / 60_000);
-            until("the new time", || async { (stored() == Some(minutes)).then_some(()) }).await;
+            // The proxy responds after a quorum, so this node may still store the previous time.
+            let minutes = until("the node to store the change", || async {
+                let minutes = (node.pttl("deploy")? + 30_000) / 60_000;
+                (minutes.abs_diff(before) > 60).then_some(minutes)
+            });
+            assert_eq!(minutes.await, after);
         }
         assert_contains(&run(&proxy, &["list"]).stdout, &["hold until 20", ": release"]);
     }
