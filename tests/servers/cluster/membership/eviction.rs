@@ -91,6 +91,16 @@ async fn allow_unsafe_disables_the_check() {
 }
 
 #[tokio::test]
+async fn an_eviction_is_detected_once_allow_unsafe_is_removed() {
+    let cluster = with_managed_node();
+    let proxy = Proxy::start_all_voting(&cluster, &["--allow-unsafe", "eviction"]).await;
+    hold_on_first(2, &cluster, &proxy, "job").await;
+    evict(&cluster.nodes[0]);
+    drop(proxy);
+    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+}
+
+#[tokio::test]
 async fn an_eviction_is_detected_after_the_statistics_were_reset() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0] =
