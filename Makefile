@@ -4,8 +4,9 @@
 CARGO ?= cargo
 # --workspace selects the same dependency features for every target, so cargo reuses their builds.
 CARGO_TEST = $(CARGO) test --locked --workspace
-# Lets rustc's allocator use huge pages. Tests must not inherit this, because Redis also reads it.
-HUGE_PAGES := MALLOC_CONF=thp:always,metadata_thp:always
+# Lets rustc's allocator use huge pages and keep them. Tests must not inherit this, because Redis
+# also reads it.
+HUGE_PAGES := MALLOC_CONF=thp:always,metadata_thp:always,narenas:1,dirty_decay_ms:-1
 # Builds binaries with the dependency features of the tests. --benches selects no target in these
 # packages, but makes cargo include their dev-dependencies when it resolves features.
 CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build --locked --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
