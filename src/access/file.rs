@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
+use redlockd_cluster::hash::sha256;
 use redlockd_cluster::metrics::Metrics;
 use redlockd_cluster::node::time_and_random::Env;
-use sha2::{Digest, Sha256};
 use tracing::{info, warn};
 
 use super::{AccessDenied, AccessPolicy};
@@ -160,7 +160,7 @@ fn format_errors(path: &Path, errors: &[String]) -> String {
 ///
 /// The hash is short enough to be exported as a metric value without rounding.
 fn version(text: &str) -> u32 {
-    Sha256::digest(text).iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte))
+    sha256(text).iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
 #[cfg(test)]

@@ -12,11 +12,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_cluster::hash::sha256;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
 use redlockd_engine::permissions::{NamePatterns, Permission, PermissionSet};
-use sha2::{Digest, Sha256};
 use toml::Value;
 
 use crate::admission::{CallerResourceUsage, IdentityLimits, Peer};
@@ -278,7 +278,7 @@ impl AccessPolicy {
         token: Option<&str>,
     ) -> Result<Arc<Identity>, AuthenticationError> {
         if let Some(token) = token {
-            let known = self.tokens.get(&<[u8; 32]>::from(Sha256::digest(token)));
+            let known = self.tokens.get(&sha256(token));
             return known
                 .map(|number| self.identities[*number].clone())
                 .ok_or(AuthenticationError::Token);
@@ -398,9 +398,7 @@ pub fn new_token() -> (String, String) {
 }
 
 fn hash_token(token: &str) -> String {
-    Sha256::digest(token)
-        .iter()
-        .fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    sha256(token).iter().fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use redlock_types::owner::is_on_host;
 use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::lease::OwnerLabel;
 use redlockd_engine::lock_summary::{LockFilter, owner_without_pid};
 
@@ -92,7 +93,7 @@ impl Api {
 
     fn spawn_scanner(&self) {
         let (overviews, coordinator) = (self.overviews.clone(), self.coordinator.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let drain_begins = coordinator.draining_owned();
             tokio::select! {
                 () = drain_begins => {}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redlockd_cli::output::{self, WriteOutcome};
+use redlockd_cluster::task::spawn_boxed;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -111,7 +112,7 @@ impl ProxyProcess {
         // and the access file, and reopens the audit log.
         let on_hangup =
             config_reloader.as_ref().map(|it| [it.requested.clone(), reload_files.clone()]);
-        tokio::spawn(handle_signals(signals, shutdown.clone(), on_hangup));
+        spawn_boxed(handle_signals(signals, shutdown.clone(), on_hangup));
         let (ready, is_ready) = tokio::sync::oneshot::channel();
         match dev_servers {
             None => {
@@ -122,8 +123,8 @@ impl ProxyProcess {
             // command immediately.
             Some(dev_servers) => {
                 let config = config.clone();
-                tokio::spawn(dev::watch(dev_servers, shutdown.clone()));
-                tokio::spawn(async move {
+                spawn_boxed(dev::watch(dev_servers, shutdown.clone()));
+                spawn_boxed(async move {
                     if is_ready.await.is_ok() {
                         announce(addresses, &config);
                         print_next_steps(addresses, &config);
@@ -131,7 +132,7 @@ impl ProxyProcess {
                 });
             }
         }
-        let on_start = |proxy| drop(config_reloader.map(|it| tokio::spawn(it.run(proxy))));
+        let on_start = |proxy| drop(config_reloader.map(|it| spawn_boxed(it.run(proxy))));
         proxy::serve_with(config, grpc, http, shutdown, reload_files, ready, on_start).await
     }
 }

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
+use redlockd_cluster::task::spawn_boxed;
 use redlockd_cluster::tls::server::{AlpnProtocols, ServerTls};
 use redlockd_engine::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
@@ -131,16 +133,14 @@ pub(crate) async fn serve_with(
     let socket = front_ends.socket.as_deref().map(UnixSocketListener::bind).transpose()?;
     let ports =
         Listeners { tcp: grpc, door: acceptor(api_tls.clone(), front_ends.plaintext), socket };
-    background.spawn(admin::serve(http, acceptor(admin_tls.clone(), false), admin));
+    background.spawn(admin::serve(http, acceptor(admin_tls.clone(), false), admin).boxed());
     reload::audit_proxy_event(&rules, "start", vec![("version", json!(env!("CARGO_PKG_VERSION")))]);
     let expiry_warning = api_tls.as_deref().and_then(reload::certificate_expiry_warning);
     expiry_warning.iter().for_each(|expiry_warning| warn!("{expiry_warning}"));
-    background.spawn(reload::run_reloader(
-        [api_tls, admin_tls],
-        rules.clone(),
-        reload,
-        coordinator.clone(),
-    ));
+    background.spawn(
+        reload::run_reloader([api_tls, admin_tls], rules.clone(), reload, coordinator.clone())
+            .boxed(),
+    );
     on_start(AddressReloader {
         running: config.clone(),
         router: coordinator.clone(),
@@ -150,8 +150,8 @@ pub(crate) async fn serve_with(
         background: JoinSet::new(),
     });
     let (health, health_service) = tonic_health::server::health_reporter();
-    background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()));
-    background.spawn(notify_when_ready(coordinator.clone(), ready));
+    background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()).boxed());
+    background.spawn(notify_when_ready(coordinator.clone(), ready).boxed());
 
     let service = GrpcService::new(api.clone());
     let others = other_services(&service, health_service)?;
@@ -159,7 +159,7 @@ pub(crate) async fn serve_with(
     let services = GrpcRouter::new(service, others)
         .with_cors_origins(AllowedOrigins::new(&front_ends.cors_origins));
     let mut server =
-        tokio::spawn(server::serve(ports, services, threads.all().to_vec(), ended.clone()));
+        spawn_boxed(server::serve(ports, services, threads.all().to_vec(), ended.clone()));
     tokio::select! {
         result = &mut server => return Ok(result?),
         () = shutdown.cancelled() => {}

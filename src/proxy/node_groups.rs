@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use futures::future::{BoxFuture, select};
 use redlockd_cluster::coordinator::client_activity::ClientActivity;
 use redlockd_cluster::coordinator::node_observer::{NodeObserver, RequestMetricsObserver};
@@ -42,7 +43,7 @@ pub(crate) fn start_on(
         all.push(start_group(threads, &config, registry, background, &activity, None)?);
     }
     let groups = NodeGroupRouter::new(all, config.first_routes());
-    background.spawn(groups.clone().run_migrations());
+    background.spawn(groups.clone().run_migrations().boxed());
     Ok(groups)
 }
 
@@ -158,11 +159,11 @@ fn start_shard(
     }
     for link in all_links {
         let stopped = coordinator.stopped();
-        background.spawn(async move { link.run_until(stopped).await });
+        background.spawn(async move { link.run_until(stopped).await }.boxed());
     }
     for task in tasks {
         let stopped = Box::pin(coordinator.stopped());
-        background.spawn(async move { drop(select(task, stopped).await) });
+        background.spawn(async move { drop(select(task, stopped).await) }.boxed());
     }
     WorkerConnections { coordinator, membership: Some(membership) }
 }

@@ -15,6 +15,7 @@ use redlockd_cli::format::health::state_name;
 use redlockd_cluster::coordinator::ServerStatusSnapshot;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
+use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::permissions::Permission;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -50,7 +51,7 @@ pub async fn serve(listener: TcpListener, acceptor: Arc<ConnectionAcceptor>, adm
             }
         };
         let (admin, acceptor) = (admin.clone(), acceptor.clone());
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let _permit = permit;
             let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, acceptor.open(stream, peer)).await else {
                 return;

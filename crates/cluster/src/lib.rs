@@ -19,7 +19,11 @@
 mod compat;
 pub mod coordinator;
 pub mod groups;
+#[doc(hidden)]
+pub mod hash;
 pub mod metrics;
 pub mod node;
+#[doc(hidden)]
+pub mod task;
 pub mod tls;
 pub mod trace;

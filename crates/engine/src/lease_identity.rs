@@ -12,7 +12,7 @@
 
 use std::fmt;
 
-use sha1::{Digest as _, Sha1};
+use sha1_smol::Sha1;
 
 use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
 
@@ -139,7 +139,7 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
     let kept =
         (has_form(stored, LeaseForm::Revoked) || is_minimum_hold(stored)).then(|| &stored[..16]);
     kept.and_then(|id| LeaseId::parse(std::str::from_utf8(id).ok()?)).unwrap_or_else(|| {
-        let hash = Sha1::digest(String::from_utf8_lossy(stored).as_bytes());
+        let hash = Sha1::from(String::from_utf8_lossy(stored).as_bytes()).digest().bytes();
         LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
     })
 }

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use sha1::{Digest as _, Sha1};
+use sha1_smol::Sha1;
 
 use crate::lease::LockValue;
 use crate::lease_identity::{LeaseForm, LeaseIdentity, LeaseSecret, is_later_version};
@@ -69,7 +69,9 @@ pub(crate) fn deletion_member(hash: u128) -> String {
 /// It includes the Redis key, because all keys of a hierarchical lock have the same
 /// [`LeaseSecret`].
 pub(crate) fn lease_hash(key: &str, lease: LeaseSecret) -> u128 {
-    let digest = Sha1::new().chain_update(lease.to_hex()).chain_update(key).finalize();
+    let mut hasher = Sha1::from(lease.to_hex());
+    hasher.update(key.as_bytes());
+    let digest = hasher.digest().bytes();
     u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
 }
 

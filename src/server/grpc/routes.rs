@@ -234,7 +234,7 @@ impl GrpcRouterState {
                 Ok(call) => call,
                 Err(refusal) => return self.finish_response(refusal.into(), None),
             };
-        let (response, permit) = self.serve_translated(request).await;
+        let (response, permit) = self.serve_translated(request.map(Body::new)).await;
         self.finish_response(
             connect_protocol::encode_response_as(codec, &method, response).await,
             permit,
@@ -260,7 +260,7 @@ impl GrpcRouterState {
     /// Admits and serves a Connect request that has been translated to gRPC.
     async fn serve_translated(
         &self,
-        request: Request<impl RequestBody>,
+        request: Request<Body>,
     ) -> (Response<ResponseBody>, Option<Permit>) {
         match self.admit(&request) {
             RequestAdmission::Refused(refusal) => (refusal, None),

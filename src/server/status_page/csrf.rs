@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlockd_cluster::hash::sha256;
 use redlockd_cluster::node::time_and_random::Env;
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 /// How long a CSRF token stays valid.
@@ -55,14 +55,14 @@ impl CsrfTokens {
             action: action.to_owned(),
             expires_at: now + TOKEN_LIFETIME,
         };
-        issued.insert(Sha256::digest(&secret).into(), token);
+        issued.insert(sha256(&secret), token);
         secret
     }
 
     /// Consumes a token. Returns whether it was issued for this identity and action and has not
     /// expired.
     pub(super) fn redeem(&self, secret: &str, identity: &str, action: &str) -> bool {
-        let token = self.issued.lock().remove(&<[u8; 32]>::from(Sha256::digest(secret)));
+        let token = self.issued.lock().remove(&sha256(secret));
         token.is_some_and(|token| {
             token.expires_at > self.env.now()
                 && token.identity == identity

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use redlockd_cli::format::health::{HealthLevel, cluster_label};
-use sha2::{Digest, Sha256};
+use redlockd_cluster::hash::sha256;
 
 use crate::server::html_builder::HtmlBuilder;
 
@@ -17,7 +17,7 @@ const REFRESH_SCRIPT: &str = include_str!("auto_refresh.js");
 ///
 /// It allows only the built-in style sheet and script, and forms that submit to this origin.
 pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
-    let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
+    let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(sha256(text)));
     format!(
         "default-src 'none'; style-src {}; script-src {}; img-src data:; form-action 'self'; \
          base-uri 'none'; frame-ancestors 'none'",

@@ -5,9 +5,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use fred::util::sha1_hash;
 use mlua::{Function, Lua, LuaOptions, Result, StdLib, Table, Value, Variadic};
 use redlockd_cluster::node::lua_scripts::{RespValue, Scripts};
+use redlockd_cluster::node::redis::sha1;
 
 use super::keyspace::{CommandReply, Keyspace};
 
@@ -38,7 +38,7 @@ pub fn scripts() -> Arc<Scripts> {
 pub fn hash(text: &str) -> String {
     let known = scripts();
     let known = [&known.batch, &known.free].into_iter().find(|script| script.text == text);
-    known.map_or_else(|| sha1_hash(text), |script| script.hash.to_string())
+    known.map_or_else(|| sha1(text), |script| script.hash.to_string())
 }
 
 /// Runs the production script with the given hash.
@@ -93,11 +93,11 @@ impl Interpreter {
             let outcome = words_of(&words).and_then(|words| server.borrow_mut().command(&words));
             to_lua(lua, outcome)
         })?;
-        let sha1 =
-            lua.create_function(|_, text: mlua::LuaString| Ok(sha1_hash(&text.to_string_lossy())))?;
+        let sha1hex =
+            lua.create_function(|_, text: mlua::LuaString| Ok(sha1(&text.to_string_lossy())))?;
         let execute =
-            lua.load(include_str!("redis.lua")).set_name("@redis.lua").call((command, sha1))?;
-        let scripts = Arc::new(Scripts::with_hasher(sha1_hash));
+            lua.load(include_str!("redis.lua")).set_name("@redis.lua").call((command, sha1hex))?;
+        let scripts = Arc::new(Scripts::with_hasher(sha1));
         let compile = |script: &str| lua.load(script).set_name("@user_script").into_function();
         let compiled = [compile(scripts.batch.text)?, compile(scripts.free.text)?];
         Ok(Self { lua, scripts, compiled, execute, data })

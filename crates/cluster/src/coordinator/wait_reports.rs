@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use redlockd_engine::deadlock::{DeadlockParticipant, find_cycles};
@@ -72,10 +73,11 @@ impl Coordinator {
             self.metrics.deadlocks(0);
         } else if !self.waits.detecting_deadlocks.swap(true, Ordering::AcqRel) {
             let this = self.clone();
-            self.tasks.spawn(async move {
+            let detect = async move {
                 this.break_deadlocks().await;
                 this.waits.detecting_deadlocks.store(false, Ordering::Release);
-            });
+            };
+            self.tasks.spawn(detect.boxed());
         }
     }
 

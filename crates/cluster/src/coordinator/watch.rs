@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::lease::{HoldMode, LockName, LockSelector, NamePrefix, OwnerLabel};
 use redlockd_engine::lock_listing::LockPageQuery;
@@ -407,7 +408,7 @@ impl Coordinator {
         };
         if begins {
             let coordinator = self.clone();
-            self.tasks.spawn(async move { coordinator.run_initial_scans().await });
+            self.tasks.spawn(async move { coordinator.run_initial_scans().await }.boxed());
         }
     }
 
@@ -531,7 +532,7 @@ impl Coordinator {
         };
         for lease_key in over {
             let coordinator = self.clone();
-            self.tasks.spawn(async move { coordinator.check_expiry(lease_key).await });
+            self.tasks.spawn(async move { coordinator.check_expiry(lease_key).await }.boxed());
         }
     }
 

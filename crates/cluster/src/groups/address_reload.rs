@@ -12,6 +12,7 @@ use redlockd_engine::mutant;
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{ServerHealth, ServerStatusSnapshot};
 use crate::node::operation_queue::Reachability;
+use crate::task::spawn_boxed;
 
 /// How long the new connections may take to become usable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -193,7 +194,7 @@ impl NodeGroupRouter {
             old.coordinator.replace_with(&new.coordinator);
         }
         let replaced: Vec<_> = old.coordinators().map(Arc::clone).collect();
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let closes = env.now() + CLOSE_DELAY;
             while env.now() < closes {
                 env.sleep_until(env.now() + MAINTENANCE_INTERVAL).await;

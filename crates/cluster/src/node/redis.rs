@@ -17,8 +17,6 @@ use fred::types::config::{
     UnresponsiveConfig,
 };
 use fred::types::{Builder, ConnectHandle, Message, RespVersion, Value};
-/// Computes a SHA-1 hex digest. Used for Redis script hashes and public lease IDs.
-pub use fred::util::sha1_hash as sha1;
 use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 use tokio::task::{AbortHandle, JoinError};
@@ -32,6 +30,11 @@ use super::lua_scripts::Scripts;
 use super::socket::RedisConnection;
 use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
 use super::{accepted_passwords, tcp_connect};
+
+/// Computes a SHA-1 hex digest. Used for Redis script hashes and public lease IDs.
+pub fn sha1(input: &str) -> String {
+    sha1_smol::Sha1::from(input).digest().to_string()
+}
 
 /// The capacity of the buffer for unread pub/sub messages. A subscriber that overflows it loses
 /// messages and reconnects.

@@ -37,6 +37,7 @@ use super::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo,
     accepted_passwords, dns_watch,
 };
+use crate::task::spawn_boxed;
 use crate::tls::nodes::describe_io_error;
 
 /// The buffer space that is reserved before each read.
@@ -118,7 +119,7 @@ impl RedisConnection {
             return;
         }
         let (host, info, state) = (host.clone(), self.info.clone(), self.state.clone());
-        self.dns_watch = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+        self.dns_watch = Some(AbortOnDropHandle::new(spawn_boxed(async move {
             dns_watch::moved(&host, peer, || field(info.get()?, "run_id").map(Arc::from), open)
                 .await;
             lock(&state).close(format!("{host} now resolves to another server than {peer}").into());

@@ -11,13 +11,13 @@ use parking_lot::{Mutex, MutexGuard};
 use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
-use sha2::{Digest, Sha256};
 use tracing::{info, warn};
 use webpki::EndEntityCert;
 
 use super::{
     TlsError, add_ca_certificates, certificates, earliest_expiry, file_error, private_key,
 };
+use crate::hash::sha256;
 
 /// The paths of the PEM files for the proxy's TLS listeners.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,7 +133,7 @@ impl ServerTls {
 
 impl ServerTlsFiles {
     fn contents(&self) -> FileHashes {
-        let hash = |file: &Path| std::fs::read(file).ok().map(|bytes| Sha256::digest(bytes).into());
+        let hash = |file: &Path| std::fs::read(file).ok().map(sha256);
         [hash(&self.cert), hash(&self.key), self.client_ca.as_deref().and_then(hash)]
     }
 

@@ -10,11 +10,11 @@ use redlockd_engine::multi_key::{KeyToLock, is_requested};
 use redlockd_engine::mutant;
 use redlockd_engine::validity::{self, DriftFactor};
 use redlockd_engine::wait_queue::QueueFull;
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 pub use crate::coordinator::caller_info::CallerInfo;
 use crate::coordinator::{NoQuorum, NodeDiagnostic};
+use crate::hash::sha256_of_parts;
 use crate::trace::Trace;
 
 /// The validated parameters of an acquire request.
@@ -318,9 +318,17 @@ pub(crate) fn request_hash(spec: &KeyRequest) -> Option<u128> {
 /// Hashes two byte strings to 128 bits. A length prefix keeps the boundary between them
 /// unambiguous.
 pub(crate) fn digest([first, second]: [&[u8]; 2]) -> u128 {
-    let digest = Sha256::new()
-        .chain_update((first.len() as u64).to_be_bytes())
-        .chain_update(first)
-        .chain_update(second);
-    digest.finalize().iter().take(16).fold(0_u128, |number, byte| number << 8 | u128::from(*byte))
+    let hash = sha256_of_parts(&[&(first.len() as u64).to_be_bytes(), first, second]);
+    u128::from_be_bytes(std::array::from_fn(|at| hash[at]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proxies of different versions must derive the same lease from one request ID.
+    #[test]
+    fn digest_is_stable() {
+        assert_eq!(digest([b"orders/42", b"request-1"]), 0xc77e9cbb_e49b9acf_70c10d5f_c76df777);
+    }
 }

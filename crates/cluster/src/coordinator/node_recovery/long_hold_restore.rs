@@ -16,6 +16,7 @@ use tracing::{debug, warn};
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
 use crate::node::lua_scripts::CopyPrecondition;
+use crate::task::spawn_boxed;
 
 /// Whether a node is still in quarantine when long holds are copied to it.
 ///
@@ -56,7 +57,7 @@ impl NodeRecovery {
                 continue;
             }
             let this = self.clone();
-            tokio::spawn(async move {
+            spawn_boxed(async move {
                 let progress = &this.nodes[recovering.node];
                 match this.copy_holds(&recovering, QuarantineStage::Running).await {
                     Ok(_) => *progress.saved_holds.lock() = copy,

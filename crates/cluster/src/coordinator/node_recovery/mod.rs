@@ -33,6 +33,7 @@ use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op, ReplyMetadata};
+use crate::task::spawn_boxed;
 
 mod long_hold_restore;
 mod resync;
@@ -132,7 +133,7 @@ impl NodeRecovery {
         loop {
             for recovering in self.membership.recovering_nodes(self.env.now()) {
                 if !self.nodes[recovering.node].busy.swap(true, Ordering::Relaxed) {
-                    tokio::spawn(self.clone().recover_node(recovering));
+                    spawn_boxed(self.clone().recover_node(recovering));
                 }
             }
             self.save_holds();

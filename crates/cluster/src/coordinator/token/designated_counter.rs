@@ -30,6 +30,7 @@ use crate::node::membership::SharedMembershipState;
 use crate::node::operation_queue::ReplyHandler;
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op, ReplyMetadata};
+use crate::task::spawn_boxed;
 
 /// The Redis key that stores the fencing token counter.
 const COUNTER_KEY: &str = "redlockd:fence:counter";
@@ -465,7 +466,7 @@ impl CounterServerClient {
     /// The task can reserve a new token block. Later requests stay queued until it finishes.
     fn retry_in_task(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>) {
         let fence = self.clone();
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             match fence.fetch_tokens(tokens_to_request(&receivers)).await {
                 Ok(batch) => fence.distribute(&batch, receivers),
                 Err(why) => fence.fail(&receivers, &why),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use redlockd_engine::mutant;
 
 use crate::node::lua_scripts::Scripts;
+use crate::node::redis::sha1;
 use crate::node::resp;
 
 const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
@@ -47,9 +48,8 @@ impl SlotCommandRewriter {
                 .replace("'SHARDNUMSUB', prefixed(...)", "first, ...")
                 .replace("'SPUBLISH', prefix .. first", "command, first");
         }
-        let hashes = [&scripts.batch, &scripts.free].map(|script| {
-            (script.hash.clone(), fred::util::sha1_hash(&[&prelude, script.text].concat()))
-        });
+        let hashes = [&scripts.batch, &scripts.free]
+            .map(|script| (script.hash.clone(), sha1(&[&prelude, script.text].concat())));
         Self { prefix: slot_prefix(slot), prelude, hashes }
     }
 
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn keys_and_channels_get_the_prefix() {
-        let scripts = Scripts::with_hasher(fred::util::sha1_hash);
+        let scripts = Scripts::with_hasher(sha1);
         let commands = SlotCommandRewriter::new(5_000, &scripts);
         let encode = |lines: &[&str]| {
             let mut out = Vec::new();
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_prelude_knows_every_command_of_the_scripts() {
-        let scripts = Scripts::with_hasher(fred::util::sha1_hash);
+        let scripts = Scripts::with_hasher(sha1);
         let text = [scripts.batch.text, scripts.free.text].concat();
         let calls = ["call('", "try('"].into_iter().flat_map(|start| text.split(start).skip(1));
         let commands: Vec<&str> = calls.filter_map(|call| call.split('\'').next()).collect();
