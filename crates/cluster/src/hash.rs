@@ -1,6 +1,11 @@
-//! SHA-256, from the `ring` crate that TLS already needs.
+//! Hash functions. SHA-256 comes from `ring`, which TLS already needs.
 
 use ring::digest::{Context, SHA256};
+
+/// Computes a SHA-1 hex digest. Used for Redis script hashes and public lease IDs.
+pub fn sha1(input: &str) -> String {
+    sha1_smol::Sha1::from(input).digest().to_string()
+}
 
 /// Returns the SHA-256 hash of `bytes`.
 pub fn sha256(bytes: impl AsRef<[u8]>) -> [u8; 32] {

@@ -24,11 +24,13 @@ const SERVER_RULES: DependencyRules = &[
 
 const CLUSTER_RULES: DependencyRules = &[
     ("metrics", &[]),
-    ("tls", &[]),
+    ("hash", &[]),
+    ("task", &[]),
+    ("tls", &["hash"]),
     ("trace", &["metrics"]),
-    ("node", &["tls"]),
-    ("coordinator", &["metrics", "node", "trace"]),
-    ("groups", &["coordinator", "metrics", "node"]),
+    ("node", &["hash", "task", "tls"]),
+    ("coordinator", &["hash", "metrics", "node", "task", "trace"]),
+    ("groups", &["coordinator", "metrics", "node", "task"]),
 ];
 
 /// Cargo enforces the dependencies between crates. These rules also reject the released paths that
@@ -165,7 +167,8 @@ fn source_files_are_short() {
 #[test]
 fn the_engine_imports_no_clocks_threads_or_io_libraries() {
     // SHA-1 is a pure function, which the engine needs for lease IDs and tombstones.
-    let dependencies = "[dependencies]\nredlock-types.workspace = true\nsha-1.workspace = true\n\n";
+    let dependencies =
+        "[dependencies]\nredlock-types.workspace = true\nsha1_smol.workspace = true\n\n";
     assert!(read("crates/engine/Cargo.toml").contains(dependencies));
     let mut imports = 0;
     for file in sources(&root().join("crates/engine/src"))

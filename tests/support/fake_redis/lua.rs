@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use mlua::{Function, Lua, LuaOptions, Result, StdLib, Table, Value, Variadic};
+use redlockd_cluster::hash::sha1;
 use redlockd_cluster::node::lua_scripts::{RespValue, Scripts};
-use redlockd_cluster::node::redis::sha1;
 
 use super::keyspace::{CommandReply, Keyspace};
 

@@ -30,11 +30,7 @@ use super::lua_scripts::Scripts;
 use super::socket::RedisConnection;
 use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
 use super::{accepted_passwords, tcp_connect};
-
-/// Computes a SHA-1 hex digest. Used for Redis script hashes and public lease IDs.
-pub fn sha1(input: &str) -> String {
-    sha1_smol::Sha1::from(input).digest().to_string()
-}
+pub use crate::hash::sha1;
 
 /// The capacity of the buffer for unread pub/sub messages. A subscriber that overflows it loses
 /// messages and reconnects.

@@ -19,6 +19,12 @@ fn evict(node: &Redis) {
     assert_ne!(node.info("evicted_keys"), "0");
 }
 
+/// Waits until a proxy stores the cluster ID. Earlier evictions are taken to precede an upgrade.
+async fn wait_for_cluster_id(node: &Redis) {
+    let is_identified = || !node.cli(&["GET", "redlockd:identity"]).is_empty();
+    until("the cluster ID", || async { is_identified().then_some(()) }).await;
+}
+
 async fn assert_recovers(cluster: &Cluster, proxy: &Proxy) {
     assert_not_granted(proxy, "job").await;
     wait_for_rejoin(&cluster.nodes[0]).await;
@@ -61,8 +67,7 @@ async fn a_policy_change_with_an_eviction_is_detected_by_a_proxy_that_starts_lat
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     hold_on_first(2, &cluster, &proxy, "job").await;
-    let is_identified = || !cluster.nodes[0].cli(&["GET", "redlockd:identity"]).is_empty();
-    until("the cluster ID", || async { is_identified().then_some(()) }).await;
+    wait_for_cluster_id(&cluster.nodes[0]).await;
     drop(proxy);
     for setting in EVICTING.chunks(2).rev() {
         cluster.nodes[0].cli(&["CONFIG", "SET", &setting[0][2..], setting[1]]);
@@ -95,6 +100,7 @@ async fn an_eviction_is_detected_once_allow_unsafe_is_removed() {
     let cluster = with_managed_node();
     let proxy = Proxy::start_all_voting(&cluster, &["--allow-unsafe", "eviction"]).await;
     hold_on_first(2, &cluster, &proxy, "job").await;
+    wait_for_cluster_id(&cluster.nodes[0]).await;
     evict(&cluster.nodes[0]);
     drop(proxy);
     assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;

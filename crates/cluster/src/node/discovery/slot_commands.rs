@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use redlockd_engine::mutant;
 
+use crate::hash::sha1;
 use crate::node::lua_scripts::Scripts;
-use crate::node::redis::sha1;
 use crate::node::resp;
 
 const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
