@@ -192,14 +192,28 @@ async fn a_hold_is_lifted_on_a_full_server() {
     cluster.wait_for_no_keys().await;
 }
 
+/// A repair that overlaps the end of a hold can leave its tombstone until the hold would have
+/// ended. Each step therefore has its own proxy, so that no repair is pending when a hold ends.
 #[tokio::test]
 async fn an_ended_hold_leaves_no_lasting_data() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut client = proxy.client().await;
-    let cancelled = granted(&mut client, job("cancelled")).await;
-    release(&mut client, &cancelled.lock_id).await;
+    let cancelled = granted(&mut proxy.client().await, job("cancelled")).await;
     assert_eq!(run(&proxy, &["hold", "lifted", "--for", "30d", "--reason", "freeze"]).code, DONE);
+    proxy.idle().await;
+    drop(proxy);
+
+    // A proxy that has seen no hold waits five probe intervals before its first repair.
+    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "2m"]).await;
+    release(&mut proxy.client().await, &cancelled.lock_id).await;
+    proxy.idle().await;
+    drop(proxy);
+
+    // A repair extends the metadata last, so longer metadata shows that the repair has finished.
+    let shorten = "for _, key in ipairs(redis.call('KEYS', 'redlockd:about:*')) do \
+                   redis.call('EXPIRE', key, 1800) end";
+    cluster.nodes.iter().for_each(|node| drop(node.cli(&["EVAL", shorten, "0"])));
+    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "200ms"]).await;
     let script = "local count = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
                   if redis.call('TTL', key) > 3600 then count = count + 1 end end return count";
     let lasting_keys = || {
