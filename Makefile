@@ -10,11 +10,13 @@ HUGE_PAGES := MALLOC_CONF=thp:always,metadata_thp:always,narenas:1,dirty_decay_m
 # Builds binaries with the dependency features of the tests. --benches selects no target in these
 # packages, but makes cargo include their dev-dependencies when it resolves features.
 CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build --locked --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
-# The load tests and long checks need an optimized build. OPT_LEVEL=0 reuses the build of `make test`.
+# The features of `make run` and `make test`, which share one unoptimized build without mimalloc.
+QUICK_FEATURES := --no-default-features --features redlockd/server
+# The load tests and long checks need an optimized build.
 OPT_LEVEL ?= 1
 LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
-# One build serves `test-sim` and `mutants`. The simulation uses little of the large server crate.
-SIM_TEST = $(LONG_TEST) --features redlockd-sim/mutants --config profile.dev.package.redlockd.opt-level=0 --test sim
+# One build serves `test-sim` and `mutants`. The simulation spends little time in the API crate.
+SIM_TEST = $(LONG_TEST) --features redlockd-sim/mutants --config profile.dev.package.redlockd-api.opt-level=0 --test sim
 PYTHON ?= python3
 VENV := target/venv
 # Cargo's output directory.
@@ -122,7 +124,7 @@ need-redis:
 	@tools/need redis-server=redis-server
 
 run: need-redis
-	$(CARGO_BUILD) --bin redlockd
+	$(CARGO_BUILD) $(QUICK_FEATURES) --bin redlockd
 	$(TARGET)/debug/redlockd dev $(ARGS)
 
 # The test binaries of `make test`, apart from the simulation. Only `make test-all` builds the others.
@@ -151,8 +153,8 @@ endif
 
 test:
 	@tools/need curl=curl redis-server=redis-server
-	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_BINARIES) --test sim --no-run
-	$(CARGO_TEST) $(QUICK_BINARIES) --test sim -- $(SKIP_SLOW)
+	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) --test sim --no-run
+	$(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) --test sim -- $(SKIP_SLOW)
 
 # `.ci/run` runs each of these.
 test-all: test-alerts test-rust test-generated test-clients test-sim

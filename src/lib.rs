@@ -12,24 +12,14 @@
 //!
 //! # Features
 //!
-//! `server` (default) enables `config`, `proxy`, `dev` and the `redlockd` binary.
+//! - `server` (default) enables `config`, `proxy`, `dev` and the `redlockd` binary.
+//! - `mimalloc` (default) makes the binary use that allocator. It has no effect on the library.
 
 // Output goes through `redlockd_cli::output`, which handles a full disk and a closed pipe.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 #![warn(unreachable_pub)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod access;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod admission;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod api;
-#[cfg(feature = "server")]
-mod build_profile;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod commands;
@@ -40,22 +30,15 @@ pub mod config;
 pub mod dev;
 #[cfg(feature = "server")]
 pub mod proxy;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod server;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod session;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod telemetry;
-#[cfg(all(test, feature = "server"))]
-mod test_env;
-#[cfg(feature = "server")]
-mod toml_syntax;
 
 #[doc(hidden)]
 pub use compat::legacy_modules::*;
 pub use redlock_client as client;
 pub use redlock_client::fenced;
 pub use redlock_proto as proto;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use redlockd_api::{access, admission, api, session, telemetry};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use redlockd_server as server;

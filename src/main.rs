@@ -15,6 +15,7 @@ use redlockd_cli::output;
 
 mod git_commit;
 
+#[cfg(feature = "mimalloc")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

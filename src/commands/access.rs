@@ -7,9 +7,9 @@ use redlockd_cli::output;
 use redlockd_engine::permissions::{NamePatterns, Permission};
 
 use super::{USAGE, output_exit_code};
-use crate::access::file::load;
-use crate::access::{AccessPolicy, Identity, PeerCredentials, new_token};
 use crate::commands::args::{CanArgs, TokenArgs};
+use redlockd_api::access::file::load;
+use redlockd_api::access::{AccessPolicy, Identity, PeerCredentials, new_token};
 
 /// Runs `redlockd can`: prints whether the access file grants a permission to a client.
 ///

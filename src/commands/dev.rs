@@ -7,12 +7,12 @@ use redlockd_engine::membership::FencingCounterKind;
 
 use super::proxy_process::ProxyProcess;
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors};
-use crate::build_profile::IS_OPTIMIZED;
 use crate::commands::args::DevArgs;
 use crate::config::Origin;
 use crate::config::ProxyConfig;
 use crate::dev::redis_cluster::RedisCluster;
 use crate::dev::{self, Cluster, DevError, Server};
+use redlockd_api::build_profile::IS_OPTIMIZED;
 
 /// Runs `redlockd dev`: starts local Redis servers and a proxy, and serves until shutdown.
 ///

@@ -20,11 +20,11 @@ use tracing_subscriber::{Registry, reload};
 
 use super::config_reload::{ConfigReloader, ConfigSource};
 use super::{UNAVAILABLE, runtime};
-use crate::build_profile::IS_OPTIMIZED;
 use crate::commands::preflight;
 use crate::config::{Config, Layers, LogFormat, ProxyConfig};
 use crate::dev::{self, Cluster};
 use crate::proxy;
+use redlockd_api::build_profile::IS_OPTIMIZED;
 
 /// The highest value to which the proxy raises its open file limit.
 ///

@@ -6,11 +6,17 @@ pub(crate) const MOVED_TARGETS: &[(&str, &[&str])] = &[
     ("redlockd::commands::preflight", &["redlockd::preflight"]),
     ("redlockd::commands::proxy_process", &["redlockd::commands::process"]),
     ("redlockd::proxy", &["redlockd::run", "redlockd::proxy"]),
-    ("redlockd::server::admin", &["redlockd::admin"]),
-    ("redlockd::server::grpc::server", &["redlockd::grpc::server"]),
-    ("redlockd::server::transport", &["redlockd::transport"]),
-    ("redlockd::telemetry::audit::writer", &["redlockd::audit::writer"]),
-    ("redlockd::telemetry::otlp::export", &["redlockd::otlp::sender"]),
+    ("redlockd_api::access", &["redlockd::access"]),
+    ("redlockd_api::access::file", &["redlockd::access::file"]),
+    ("redlockd_api::session::revoke", &["redlockd::session::revoke"]),
+    (
+        "redlockd_api::telemetry::audit::writer",
+        &["redlockd::telemetry::audit::writer", "redlockd::audit::writer"],
+    ),
+    (
+        "redlockd_api::telemetry::otlp::export",
+        &["redlockd::telemetry::otlp::export", "redlockd::otlp::sender"],
+    ),
     ("redlockd_cluster::coordinator::node_observer", &["redlockd::coordinator::observer"]),
     (
         "redlockd_cluster::coordinator::node_recovery",
@@ -27,4 +33,10 @@ pub(crate) const MOVED_TARGETS: &[(&str, &[&str])] = &[
     ("redlockd_cluster::node::data_loss_detection", &["redlockd::node::monitor"]),
     ("redlockd_cluster::tls::nodes", &["redlockd::tls::nodes"]),
     ("redlockd_cluster::tls::server", &["redlockd::tls::server"]),
+    ("redlockd_server::admin", &["redlockd::server::admin", "redlockd::admin"]),
+    (
+        "redlockd_server::grpc::server",
+        &["redlockd::server::grpc::server", "redlockd::grpc::server"],
+    ),
+    ("redlockd_server::transport", &["redlockd::server::transport", "redlockd::transport"]),
 ];

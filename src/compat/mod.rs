@@ -12,5 +12,3 @@ pub(crate) mod first_release;
 pub(crate) mod legacy_modules;
 #[cfg(feature = "server")]
 pub(crate) mod log_targets;
-#[cfg(feature = "server")]
-mod renamed_methods;

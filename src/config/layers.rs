@@ -15,7 +15,7 @@ use redlockd_engine::membership::FencingCounterKind;
 
 use super::keys::{ConfigValueKind, KEYS, Key};
 use super::trace_export::check_endpoint;
-use crate::toml_syntax;
+use redlockd_api::toml_syntax;
 
 /// The source of a configuration value.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,9 +12,11 @@ use crate::compat::log_targets::MOVED_TARGETS;
 ///
 /// Any other name needs a `=LEVEL` suffix. Without one, it is probably a mistyped level, and would
 /// silence all logging.
-const KNOWN_CRATES: [&str; 10] = [
+const KNOWN_CRATES: [&str; 12] = [
     "redlockd",
+    "redlockd_api",
     "redlockd_cluster",
+    "redlockd_server",
     "axum",
     "fred",
     "h2",
@@ -87,8 +89,13 @@ mod tests {
             ("warn,redlockd::coordinator=debug", RECOVERY, Some(Level::DEBUG)),
             ("redlockd::coordinator=debug,redlockd::coordinator::seating=off", RECOVERY, None),
             ("warn,redlockd::coordinator::wake=debug", RECOVERY, Some(Level::WARN)),
-            ("info,redlockd::grpc=error", "redlockd::server::grpc::server", Some(Level::ERROR)),
-            ("info,redlockd::grpc=error", "redlockd::server::admin", Some(Level::INFO)),
+            ("info,redlockd::grpc=error", "redlockd_server::grpc::server", Some(Level::ERROR)),
+            ("info,redlockd::grpc=error", "redlockd_server::admin", Some(Level::INFO)),
+            ("warn,redlockd=debug", "redlockd_server::admin", Some(Level::DEBUG)),
+            ("warn,redlockd::server=debug", "redlockd_server::admin", Some(Level::DEBUG)),
+            ("info,redlockd::session=off", "redlockd_api::session::revoke", None),
+            ("info,redlockd::access::file=off", "redlockd_api::access::file", None),
+            ("info,redlockd::access::file=off", "redlockd_api::access", Some(Level::INFO)),
             ("error,redlockd::run=info", "redlockd::proxy", Some(Level::INFO)),
         ] {
             assert_eq!(most_verbose(filter, target), level, "{filter} for {target}");
@@ -111,7 +118,9 @@ mod tests {
     fn current_paths_exist() {
         for (current, _) in MOVED_TARGETS {
             let path = current
+                .replace("redlockd_api::", "crates/api/src/")
                 .replace("redlockd_cluster::", "crates/cluster/src/")
+                .replace("redlockd_server::", "crates/server/src/")
                 .replace("redlockd::", "src/");
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path.replace("::", "/"));
             assert!(

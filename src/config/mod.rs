@@ -26,7 +26,6 @@ mod opentelemetry;
 mod proxy_config;
 mod reload;
 mod resolve;
-pub(crate) mod stored_settings;
 mod trace_export;
 
 pub use groups::Group;

@@ -12,8 +12,8 @@ use tracing::info;
 
 use super::node_groups::start_group;
 use super::reload::audit_proxy_event;
-use crate::access::authorization::AccessRules;
 use crate::config::{Config, ProxyConfig};
+use redlockd_api::access::authorization::AccessRules;
 
 /// The handle that changes the Redis addresses of a running proxy.
 pub(crate) struct AddressReloader {

@@ -22,8 +22,6 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 use tracing::{info, warn};
 
-use crate::admission::AdmissionControl;
-use crate::api::Api;
 use crate::config::{
     Config, FrontEndConfig, OtelSampler, ProxyConfig, ServerTlsFiles, Tracing, settings,
 };
@@ -33,15 +31,17 @@ use crate::proto::operator_service_server::OperatorServiceServer;
 use crate::proto::recovery_service_server::RecoveryServiceServer;
 use crate::proto::settings_service_server::SettingsServiceServer;
 use crate::proxy::threads::ServerThreads;
-use crate::server::admin::{self, AdminService};
-use crate::server::grpc::cors::AllowedOrigins;
-use crate::server::grpc::routes::GrpcRouter;
-use crate::server::grpc::server::{self, Listeners};
-use crate::server::grpc::service::GrpcService;
-use crate::server::proto_descriptors::DESCRIPTOR_SETS;
-use crate::server::status_page::StatusPages;
-use crate::server::transport::{ConnectionAcceptor, UnixSocketListener};
-use crate::telemetry::otlp::{SamplingRule, Tracer};
+use redlockd_api::admission::AdmissionControl;
+use redlockd_api::api::Api;
+use redlockd_api::telemetry::otlp::{SamplingRule, Tracer};
+use redlockd_server::admin::{self, AdminService};
+use redlockd_server::grpc::cors::AllowedOrigins;
+use redlockd_server::grpc::routes::GrpcRouter;
+use redlockd_server::grpc::server::{self, Listeners};
+use redlockd_server::grpc::service::GrpcService;
+use redlockd_server::proto_descriptors::DESCRIPTOR_SETS;
+use redlockd_server::status_page::StatusPages;
+use redlockd_server::transport::{ConnectionAcceptor, UnixSocketListener};
 
 mod address_reload;
 mod node_groups;

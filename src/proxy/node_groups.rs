@@ -43,7 +43,7 @@ pub(crate) fn start_on(
         all.push(start_group(threads, &config, registry, background, &activity, None)?);
     }
     let groups = NodeGroupRouter::new(all, config.first_routes());
-    background.spawn(groups.clone().run_migrations().boxed());
+    background.spawn(groups.clone().run_migrations());
     Ok(groups)
 }
 
@@ -150,7 +150,7 @@ fn start_shard(
         config.cluster().counter,
         &nodes.key_prefix,
     );
-    tasks.push(Box::pin(recovery.run()));
+    tasks.push(recovery.run());
     let settings = coordinator_settings(config);
     let previous = previous.map(|previous| &*previous.coordinator);
     let coordinator = Coordinator::to_replace(previous, settings, links, counter, env, metrics);

@@ -11,11 +11,11 @@ use redlockd_engine::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::access::AccessPolicy;
-use crate::access::authorization::AccessRules;
-use crate::access::file::AccessFile;
 use crate::config::Config;
-use crate::telemetry::audit::{AuditFields, AuditLog};
+use redlockd_api::access::AccessPolicy;
+use redlockd_api::access::authorization::AccessRules;
+use redlockd_api::access::file::AccessFile;
+use redlockd_api::telemetry::audit::{AuditFields, AuditLog};
 
 /// Interval for checking the TLS, access and audit files for changes.
 ///

@@ -5,9 +5,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::ValueEnum;
+use rand::distr::Open01;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use rand_distr::{Distribution, Exp1};
 use tokio::time::Instant;
 
 /// The distribution of the intervals between requests in an open-loop test.
@@ -136,8 +136,9 @@ impl ScheduleState {
     }
 }
 
+/// Draws from the exponential distribution with mean 1.
 fn exponential(random: &mut impl Rng) -> f64 {
-    Exp1.sample(random)
+    -random.sample::<f64, _>(Open01).ln()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use rand::Rng;
-use rand_distr::{Distribution, Zipf};
+use rand::distr::weighted::WeightedIndex;
 
 /// The maximum number of lock names in a distribution. More names would not change the
 /// measurements.
@@ -43,7 +43,7 @@ impl NameDistribution {
     pub fn sampler(self) -> NameSampler {
         match self {
             Self::Zipf(count, exponent) => NameSampler::Zipf(
-                Zipf::new(count.into(), exponent)
+                WeightedIndex::new((1..=count).map(|rank| f64::from(rank).powf(-exponent)))
                     .expect("the Zipf count and exponent were validated during parsing"),
             ),
             other => NameSampler::Plain(other),
@@ -99,10 +99,10 @@ impl fmt::Display for NameDistribution {
 }
 
 /// A sampler that draws lock name indexes from a [`NameDistribution`] distribution.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub enum NameSampler {
     Plain(NameDistribution),
-    Zipf(Zipf<f64>),
+    Zipf(WeightedIndex<f64>),
 }
 
 impl NameSampler {
@@ -114,8 +114,7 @@ impl NameSampler {
                 random.random_range(0..*count) as usize
             }
             Self::Plain(_) => 0,
-            // Zipf samples start at 1.
-            Self::Zipf(zipf) => zipf.sample(random) as usize - 1,
+            Self::Zipf(weights) => random.sample(weights),
         }
     }
 }
@@ -161,6 +160,8 @@ mod tests {
             "exponent 0 is uniform"
         );
         assert!(shares("zipf:100:3", 100_000)[0] > 0.8);
+        assert_eq!(shares("zipf:1", 100), [1.0]);
+        assert!(shares("zipf:1000000:10", 10_000)[0] > 0.99);
     }
 
     #[test]

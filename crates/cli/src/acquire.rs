@@ -11,12 +11,12 @@ use redlock_proto::{self as proto, proto_duration};
 use redlock_types::{clock, text};
 
 use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
-use crate::format::duration::{format_proto_duration, from_proto};
-use crate::format::holder::{hold_terms, other_holders, owner_label};
 use crate::json::{JsonObject, millis};
 use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
 use crate::{OutputFormat, hold_lookup};
+use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::holder::{hold_terms, other_holders, owner_label};
 
 /// Maximum time that one acquire request waits for the lock. Longer waits are split into several
 /// requests, because load balancers close a request that is idle for about a minute.

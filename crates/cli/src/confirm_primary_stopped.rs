@@ -9,9 +9,9 @@ use redlock_proto::recovery_service_client::RecoveryServiceClient;
 use tonic::{Code, Status};
 
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
-use crate::format::duration::{format_duration, from_proto};
 use crate::json::JsonObject;
 use crate::output;
+use redlockd_format::duration::{format_duration, from_proto};
 
 /// Arguments of `redlockd nodes confirm-stopped`.
 #[derive(Args, Debug)]

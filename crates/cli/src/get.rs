@@ -9,10 +9,10 @@ use redlock_types::text;
 use super::table::{Alignment, Table, wrapped};
 use super::waits::{waiter_json, waiter_text};
 use super::{CliError, ClientArgs, ExitCode, unexpected_response};
-use crate::format::duration::{format_duration, format_proto_duration, from_proto};
-use crate::format::holder::{REVOKED_NOTICE, end_time, lease_state, owner_label};
 use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
+use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
+use redlockd_format::holder::{REVOKED_NOTICE, end_time, lease_state, owner_label};
 
 /// Maximum number of waiters listed in text output.
 const MAX_WAITERS_SHOWN: usize = 5;

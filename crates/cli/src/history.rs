@@ -18,10 +18,10 @@ use super::{
     CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, clock, day, time_of_day,
     wall_clock,
 };
-use crate::format::history::{EventText, describe_event, kind_name};
-use crate::format::holder::owner_label;
 use crate::json::JsonObject;
 use crate::output;
+use redlockd_format::history::{EventText, describe_event, kind_name};
+use redlockd_format::holder::owner_label;
 
 /// Arguments of `redlockd history`.
 #[derive(Args, Debug)]

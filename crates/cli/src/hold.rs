@@ -12,10 +12,10 @@ use redlock_types::text;
 
 use super::acquire::{print_contended, send_acquire};
 use super::{CliError, ClientArgs, ExitCode};
-use crate::format::holder::{end_time, hold_period};
 use crate::hold_lookup;
 use crate::json::JsonObject;
 use crate::lock_args::default_owner;
+use redlockd_format::holder::{end_time, hold_period};
 
 /// Arguments of `redlockd hold`.
 #[derive(Args, Debug)]

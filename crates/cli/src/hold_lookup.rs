@@ -11,8 +11,8 @@ use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState};
 
-use crate::format::duration::from_proto;
 use crate::{CliError, ClientArgs, OutputFormat, ServerOptions, retry};
+use redlockd_format::duration::from_proto;
 
 /// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,11 +10,11 @@ use redlock_proto::Holder;
 use redlock_types::text;
 
 use crate::calendar::{self, Calendar, CalendarUnit, Period, parse_time_of_day, parse_time_zone};
-use crate::format::duration::from_proto;
-use crate::format::holder::{held_for, hold_terms, owner_label, reason_suffix};
 use crate::json::{JsonObject, millis};
 use crate::marker::{self, Marker, RunResult};
 use crate::{CliError, ClientArgs, ExitCode, hold_lookup};
+use redlockd_format::duration::from_proto;
+use redlockd_format::holder::{held_for, hold_terms, owner_label, reason_suffix};
 
 /// Arguments of `redlockd job`.
 #[derive(Args, Debug)]

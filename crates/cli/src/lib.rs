@@ -31,7 +31,6 @@ mod calendar;
 mod confirm_primary_stopped;
 mod data_loss_policy;
 pub mod duration_flag;
-pub mod format;
 pub mod get;
 pub mod groups;
 pub mod history;
@@ -54,6 +53,7 @@ pub mod settings;
 mod table;
 #[cfg(test)]
 mod test_support;
+pub mod text_width;
 pub mod top;
 #[doc(hidden)]
 pub mod unhold;

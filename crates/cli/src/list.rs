@@ -14,10 +14,10 @@ use tonic::{Code, Status};
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat};
-use crate::format::duration::{format_proto_duration, from_proto};
-use crate::format::holder::{end_time, holders_cell, listed_hold_terms};
 use crate::json::JsonObject;
 use crate::output;
+use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::holder::{end_time, holders_cell, listed_hold_terms};
 
 /// Timeout for one page of results. It is long because a sorted page scans all keys on the nodes.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);

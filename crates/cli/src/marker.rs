@@ -12,9 +12,9 @@ use jiff::Timestamp;
 use redlock_proto::{GetResponse, Holder};
 
 use crate::calendar::{CalendarUnit, Period};
-use crate::format::duration::from_proto;
-use crate::format::holder::end_time;
 use crate::{ExitCode, hold_lookup};
+use redlockd_format::duration::from_proto;
+use redlockd_format::holder::end_time;
 
 /// The start of the reason of a job's lock. The period's label follows.
 const RUN_REASON: &str = "run for the period ";

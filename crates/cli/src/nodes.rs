@@ -12,12 +12,12 @@ use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, wall_clock};
 use crate::confirm_primary_stopped::{self, ConfirmStoppedArgs};
 use crate::data_loss_policy::{self, OnDataLossArgs};
-use crate::format::duration::{format_proto_duration, from_proto};
-use crate::format::health::{state_name, word};
-use crate::format::settings;
 use crate::json::{JsonObject, millis};
 use crate::output;
 use crate::settings::{SetNodesArgs, set_nodes};
+use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::health::{state_name, word};
+use redlockd_format::settings;
 
 /// Arguments of `redlockd nodes`.
 #[derive(Args, Debug)]

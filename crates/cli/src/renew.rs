@@ -8,8 +8,8 @@ use redlock_proto::renew_response::Outcome;
 use redlock_proto::{RenewRequest, duration, proto_duration};
 
 use super::{CliError, ClientArgs, ExitCode, LockIdArg, unexpected_response};
-use crate::format::duration::format_duration;
 use crate::json::JsonObject;
+use redlockd_format::duration::format_duration;
 
 /// Arguments of `redlockd renew`.
 #[derive(Args, Debug)]

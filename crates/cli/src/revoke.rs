@@ -7,9 +7,9 @@ use redlock_proto::{Deleted, Ending, RevokeRequest};
 use redlock_types::text;
 
 use super::{CliError, ClientArgs, ExitCode, unexpected_response};
-use crate::format::duration::format_proto_duration;
-use crate::format::holder::owner_label;
 use crate::json::JsonObject;
+use redlockd_format::duration::format_proto_duration;
+use redlockd_format::holder::owner_label;
 
 /// Arguments of `redlockd revoke`.
 #[derive(Args, Debug)]

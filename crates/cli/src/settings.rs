@@ -13,10 +13,10 @@ use redlock_proto::{
 use tonic::{Code, Status};
 
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
-use crate::format::duration::{format_duration, format_proto_duration, from_proto};
-use crate::format::settings as describe;
 use crate::json::JsonObject;
 use crate::output;
+use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
+use redlockd_format::settings as describe;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

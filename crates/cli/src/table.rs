@@ -2,7 +2,7 @@
 
 use redlock_types::text;
 
-use crate::format::text_width::{display_width, truncate};
+use crate::text_width::{display_width, truncate};
 
 /// Maximum line width, chosen to fit terminals, emails and tickets.
 pub(crate) const WIDTH: usize = 80;

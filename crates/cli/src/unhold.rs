@@ -8,9 +8,9 @@ use redlock_proto::{GetRequest, GetResponse, Holder, RevokeRequest};
 use redlock_types::text;
 
 use super::{CliError, ClientArgs, ExitCode, ServerOptions, hold_lookup, list, retry};
-use crate::format::holder::owner_label;
 use crate::json::JsonObject;
 use crate::marker::RunResult;
+use redlockd_format::holder::owner_label;
 
 /// Arguments of `redlockd unhold`.
 #[derive(Args, Debug)]

@@ -8,10 +8,10 @@ use redlock_proto::{Deadlock, DeadlockMember, ListWaitsRequest, Waiter, WaitingL
 use redlock_types::text;
 
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
-use crate::format::duration::format_proto_duration;
-use crate::format::holder::{contested_subtree, owner_label};
 use crate::json::JsonObject;
 use crate::output;
+use redlockd_format::duration::format_proto_duration;
+use redlockd_format::holder::{contested_subtree, owner_label};
 
 /// Maximum number of waiters listed per queue in text output.
 const MAX_WAITERS_SHOWN: usize = 3;

@@ -9,10 +9,10 @@ use redlock_proto::{WatchEventKind, WatchRequest, WatchResponse};
 use redlock_types::text;
 
 use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
-use crate::format::duration::format_proto_duration;
-use crate::format::holder::owner_label;
 use crate::json::{JsonObject, millis};
 use crate::output::WriteOutcome;
+use redlockd_format::duration::format_proto_duration;
+use redlockd_format::holder::owner_label;
 
 /// Arguments of `redlockd watch`.
 #[derive(Args, Debug)]

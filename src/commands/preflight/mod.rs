@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use redlockd_cli::format::text_width::pad;
 use redlockd_cli::output;
+use redlockd_cli::text_width::pad;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
@@ -23,8 +23,8 @@ use redlockd_engine::preflight::{
 use serde_json::{Value, json};
 
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
-use crate::config::stored_settings::{differences, policy_difference};
 use crate::config::{Config, ProxyConfig};
+use redlockd_api::stored_settings::{differences, policy_difference};
 
 mod inspection;
 mod maintenance;

@@ -74,15 +74,15 @@ pub mod page {
 
 pub mod people {
     pub mod overview {
-        pub use redlockd_cli::format::counts::{count, lock_count_summary as extent, number};
+        pub use redlockd_format::counts::{count, lock_count_summary as extent, number};
     }
     pub mod span {
-        pub use redlockd_cli::format::duration::{
+        pub use redlockd_format::duration::{
             format_duration as span, format_proto_duration as lasts, from_proto as of,
         };
     }
     pub mod verdict {
-        pub use redlockd_cli::format::health::{
+        pub use redlockd_format::health::{
             HealthLevel as Mood, HealthSummary as Verdict, summarize_health as verdict, word,
         };
     }

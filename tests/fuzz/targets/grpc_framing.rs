@@ -8,20 +8,22 @@
 #![no_main]
 #![allow(dead_code, reason = "the target uses only a part of each included module")]
 
-#[path = "../../../src/server/grpc/body_limit.rs"]
+#[path = "../../../crates/server/src/grpc/body_limit.rs"]
 mod body_limit;
-#[path = "../../../src/server/grpc/fair_reader.rs"]
+#[path = "../../../crates/server/src/grpc/fair_reader.rs"]
 mod fair_reader;
-#[path = "../../../src/server/grpc/http_version.rs"]
+#[path = "../../../crates/server/src/grpc/http_version.rs"]
 mod http_version;
-#[path = "../../../src/server/grpc/memory_budget.rs"]
+#[path = "../../../crates/server/src/grpc/memory_budget.rs"]
 mod memory_budget;
-#[path = "../../../src/server/grpc/timeout.rs"]
+#[path = "../../../crates/server/src/grpc/timeout.rs"]
 mod timeout;
-#[path = "../../../src/server/grpc/unary_fast_path.rs"]
+#[path = "../../../crates/server/src/grpc/unary_fast_path.rs"]
 mod unary_fast_path;
 
-/// A stand-in for the server's `api` module, from which `memory_budget` takes its error.
+extern crate self as redlockd_api;
+
+/// A stand-in for the `api` module, from which `memory_budget` takes its error.
 mod api {
     pub mod error {
         pub struct ApiError(pub tonic::Status);

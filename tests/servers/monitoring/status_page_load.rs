@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{AcquireRequest, ListWaitsRequest};
-use redlockd_cli::format::counts::count;
+use redlockd_format::counts::count;
 use tokio::task::JoinSet;
 
 use crate::support::*;

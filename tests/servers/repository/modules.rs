@@ -5,21 +5,44 @@ use super::*;
 /// Each top-level module of a crate, with the other modules of that crate that it may use.
 type DependencyRules = &'static [(&'static str, &'static [&'static str])];
 
-const SERVER_RULES: DependencyRules = &[
-    ("build_profile", &[]),
+const ROOT_RULES: DependencyRules = &[
     ("git_commit", &[]),
     ("dev", &[]),
+    ("config", &[]),
+    ("proxy", &["config", "proto"]),
+    ("commands", &["config", "dev", "proxy"]),
+];
+
+const SERVER_RULES: DependencyRules = &[
+    ("html_builder", &[]),
+    ("proto_descriptors", &["proto"]),
+    ("transport", &[]),
+    ("grpc", &["proto", "proto_descriptors", "transport"]),
+    ("status_page", &["html_builder", "proto", "proto_descriptors", "transport"]),
+    ("admin", &["proto", "status_page", "transport"]),
+];
+
+const API_RULES: DependencyRules = &[
+    ("build_profile", &[]),
+    ("stored_settings", &[]),
     ("test_env", &[]),
     ("telemetry", &[]),
     ("toml_syntax", &[]),
-    ("config", &["toml_syntax"]),
     ("admission", &[]),
     ("access", &["admission", "telemetry", "toml_syntax"]),
     ("session", &["access", "admission"]),
-    ("api", &["access", "admission", "build_profile", "config", "proto", "session", "telemetry"]),
-    ("server", &["access", "admission", "api", "proto", "session", "telemetry"]),
-    ("proxy", &["access", "admission", "api", "config", "proto", "server", "telemetry"]),
-    ("commands", &["access", "build_profile", "config", "dev", "proxy"]),
+    (
+        "api",
+        &[
+            "access",
+            "admission",
+            "build_profile",
+            "proto",
+            "session",
+            "stored_settings",
+            "telemetry",
+        ],
+    ),
 ];
 
 const CLUSTER_RULES: DependencyRules = &[
@@ -37,7 +60,12 @@ const CLUSTER_RULES: DependencyRules = &[
 /// the crate root re-exports, such as `crate::engine`.
 #[test]
 fn modules_use_only_their_allowed_dependencies() {
-    for (directory, rules) in [("src", SERVER_RULES), ("crates/cluster/src", CLUSTER_RULES)] {
+    for (directory, rules) in [
+        ("src", ROOT_RULES),
+        ("crates/server/src", SERVER_RULES),
+        ("crates/api/src", API_RULES),
+        ("crates/cluster/src", CLUSTER_RULES),
+    ] {
         let (directory, mut checked) = (root().join(directory), 0);
         for file in sources(&directory) {
             let top = file.strip_prefix(&directory).unwrap().iter().next().unwrap();
@@ -130,10 +158,10 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
 fn sibling_modules_have_no_import_cycle() {
     let all = library();
     let mut seen = 0;
-    // The test above covers the top level of the server crate.
+    // The test above covers the top level of these crates, whose aliases form cycles with `compat`.
+    let with_aliases = ["src/lib.rs", "crates/api/src/lib.rs"].map(|file| root().join(file));
     let is_parent = |file: &&PathBuf| {
-        file.ends_with("mod.rs")
-            || (file.ends_with("lib.rs") && **file != root().join("src/lib.rs"))
+        file.ends_with("mod.rs") || (file.ends_with("lib.rs") && !with_aliases.contains(file))
     };
     for directory in all.iter().filter(is_parent).map(|file| file.parent().unwrap()) {
         let mut left = siblings(directory, &all);

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, select};
-use redlockd::admission;
-use redlockd::api::convert::slot;
-use redlockd::session::SessionManager;
+use redlockd_api::admission;
+use redlockd_api::api::convert::slot;
+use redlockd_api::session::SessionManager;
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
 use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
-use redlockd::session::{LeaseNumber, Seq, SessionOptions};
+use redlockd_api::session::{LeaseNumber, Seq, SessionOptions};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
-use redlockd::access::authorization::CallerAuthorizer;
-use redlockd::admission::CallerResourceUsage;
-use redlockd::session::{
+use redlockd_api::access::authorization::CallerAuthorizer;
+use redlockd_api::admission::CallerResourceUsage;
+use redlockd_api::session::{
     ClientInput, ClientRequest, LeaseNumber, Message, RequestError, Response, Seq, SessionEvent,
     SessionLeaseInfo, SessionOptions, SessionOutbox,
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redlockd::fenced::FencedRegister;
+use redlock_client::fenced::FencedRegister;
 use redlockd_engine::fencing::Token;
 
 /// One `FencedRegister` per lock name. The registers check tokens and store no data.

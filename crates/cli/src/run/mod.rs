@@ -19,10 +19,10 @@ use redlock_types::{clock, text};
 use tokio::time::Instant;
 
 use super::{CliError, ExitCode, ServerOptions, connect_error, with_flag_names};
-use crate::format::duration::format_duration;
-use crate::format::holder::{hold_terms, owner_label};
 use crate::lock_args::LockArgs;
 use crate::{hold_lookup, marker, output};
+use redlockd_format::duration::format_duration;
+use redlockd_format::holder::{hold_terms, owner_label};
 
 mod exec_wrapper;
 mod nested_invocation;

@@ -20,10 +20,10 @@ use super::signals::Signals;
 use super::supervisor::CommandExit;
 use super::{RunArgs, failure};
 use crate::calendar::{Calendar, CalendarUnit, Period, now, parse_time_of_day, parse_time_zone};
-use crate::format::duration::format_duration;
-use crate::format::holder::{held_for, owner_label, reason_suffix};
 use crate::marker::{self, Marker, RunResult};
 use crate::{CliError, ExitCode, hold_lookup, output, unhold};
+use redlockd_format::duration::format_duration;
+use redlockd_format::holder::{held_for, owner_label, reason_suffix};
 
 /// The maximum length of a lock name in bytes.
 const MAX_NAME_LENGTH: usize = 512;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use redlock_types::text;
 
 use super::RunArgs;
-use crate::format::holder::{held_for, hold_terms, owner_label};
 use crate::{hold_lookup, output};
+use redlockd_format::holder::{held_for, hold_terms, owner_label};
 
 /// How long `redlockd run` waits for a lock before it prints who holds it. Most waits are shorter.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);

@@ -9,14 +9,14 @@ use redlock_proto::{
 };
 use redlock_types::text;
 
-use crate::format::counts::lock_count_summary;
-use crate::format::duration::{format_proto_duration, from_proto};
-use crate::format::health::{
+use crate::table::{Alignment, Table, wrapped_to};
+use crate::text_width::truncate;
+use redlockd_format::counts::lock_count_summary;
+use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::health::{
     HealthLevel, cluster_label, failing_nodes_first, state_name, summarize_health,
 };
-use crate::format::holder::{contested_subtree, holders_cell, reason_suffix};
-use crate::format::text_width::truncate;
-use crate::table::{Alignment, Table, wrapped_to};
+use redlockd_format::holder::{contested_subtree, holders_cell, reason_suffix};
 
 /// Maximum number of rows per table.
 const MAX_TABLE_ROWS: usize = 8;
@@ -273,8 +273,8 @@ fn node(node: &NodeStatus) -> [String; 3] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::text_width::display_width;
     use crate::table::WIDTH;
+    use crate::text_width::display_width;
 
     fn board(
         overview: OverviewResponse,

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::{BoxFuture, join};
 use redlockd_engine::migration::{
     ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
 };
@@ -47,8 +47,10 @@ impl NodeGroupRouter {
     ///
     /// A long hold is a lock key that outlives its lease. The repair copies it to the nodes that
     /// lack it.
-    pub async fn run_migrations(self: Arc<Self>) {
-        join(self.drive_migrations(), self.run_hold_repairs()).await;
+    pub fn run_migrations(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            join(self.drive_migrations(), self.run_hold_repairs()).await;
+        })
     }
 
     async fn drive_migrations(&self) {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::{BoxFuture, join};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
@@ -120,12 +120,11 @@ impl NodeRecovery {
     ///
     /// Also detects the end of a rollout that changes a stored setting, and synchronizes the nodes'
     /// fencing token counters before the node list changes.
-    pub async fn run(self: Arc<Self>) {
-        join(
-            self.recover_nodes(),
-            rollout_detection::run(&self.membership, &self.links, &*self.env),
-        )
-        .await;
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let rollouts = rollout_detection::run(&self.membership, &self.links, &*self.env);
+            join(self.recover_nodes(), rollouts).await;
+        })
     }
 
     async fn recover_nodes(self: &Arc<Self>) {

@@ -490,6 +490,11 @@ impl NodeLink {
         }
     }
 
+    /// Boxes [`Self::run`], so that it is compiled in this crate and not in the caller's.
+    fn run_boxed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.run())
+    }
+
     /// Runs the connection like [`Self::run`] until `stop` completes and no call is in flight.
     /// Later operations fail at once.
     #[doc(hidden)]
@@ -502,7 +507,7 @@ impl NodeLink {
         };
         tokio::select! {
             biased;
-            () = self.run() => {}
+            () = self.run_boxed() => {}
             () = idle => {}
         }
         let why = "the proxy has reloaded its node addresses; retry";

@@ -1,0 +1,202 @@
+//! Loads and reloads the access file, which defines client identities and permissions.
+//!
+//! A changed file replaces the active policy only if all of it is valid.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use redlock_types::text;
+use redlockd_cluster::hash::sha256;
+use redlockd_cluster::metrics::Metrics;
+use redlockd_cluster::node::time_and_random::Env;
+use tracing::{info, warn};
+
+use super::{AccessDenied, AccessPolicy};
+#[doc(hidden)]
+pub use crate::compat::aliases::access_file::*;
+use crate::telemetry::log_throttle::LogThrottle;
+
+/// Maximum size of the access file in bytes, far above that of any hand-written file.
+const MAX_FILE_SIZE: u64 = 4 << 20;
+
+/// The reloadable access file and the policy most recently loaded from it.
+pub struct AccessFile {
+    path: PathBuf,
+    /// Whether denials are enforced. If `false`, they are logged and the request proceeds.
+    enforce: bool,
+    /// The callback that checks whether a newly parsed access file is compatible with the proxy's
+    /// configuration.
+    validate: PolicyValidator,
+    state: Mutex<LoadedPolicy>,
+    log_throttle: LogThrottle<AccessDenied>,
+    env: Arc<dyn Env>,
+    metrics: Arc<Metrics>,
+}
+
+/// A check that a parsed policy is compatible with the proxy's configuration.
+type PolicyValidator = Box<dyn Fn(&AccessPolicy) -> Result<(), String> + Send + Sync>;
+
+struct LoadedPolicy {
+    text: String,
+    access: Arc<AccessPolicy>,
+    /// The error of the last reload, stored so that it is logged only once.
+    last_error: Option<String>,
+}
+
+impl AccessFile {
+    /// Loads and validates the access file at `path`.
+    pub fn open(
+        path: &Path,
+        enforce: bool,
+        validate: PolicyValidator,
+        env: Arc<dyn Env>,
+        metrics: Arc<Metrics>,
+    ) -> Result<Self, String> {
+        let text = read(path)?;
+        let access = Arc::new(parse(path, &text)?);
+        validate(&access)?;
+        metrics.access_version(version(&text));
+        let state = Mutex::new(LoadedPolicy { text, access, last_error: None });
+        Ok(Self {
+            path: path.to_owned(),
+            enforce,
+            validate,
+            state,
+            log_throttle: LogThrottle::default(),
+            env,
+            metrics,
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, LoadedPolicy> {
+        self.state.lock()
+    }
+
+    /// Returns the active access policy.
+    pub fn access(&self) -> Arc<AccessPolicy> {
+        self.state().access.clone()
+    }
+
+    /// Reloads the file if its contents have changed.
+    ///
+    /// Returns `Some(Ok(()))` if a new policy is active, `Some(Err(_))` for a new error, and `None`
+    /// if there is nothing new to report. After an error, the previous policy stays active.
+    pub fn reload(&self) -> Option<Result<(), String>> {
+        let read = read(&self.path);
+        let mut state = self.state();
+        if read.as_ref().is_ok_and(|text| *text == state.text) {
+            state.last_error = None;
+            return None;
+        }
+        let parsed = read.and_then(|text| {
+            let access = parse(&self.path, &text)?;
+            (self.validate)(&access).map(|()| (access, text))
+        });
+        match parsed {
+            Ok((mut access, text)) => {
+                access.inherit_usage(&state.access);
+                self.metrics.access_version(version(&text));
+                info!(file = %self.path.display(), "reloaded the access file");
+                *state = LoadedPolicy { text, access: Arc::new(access), last_error: None };
+                Some(Ok(()))
+            }
+            Err(why) => {
+                let is_new = state.last_error.replace(why.clone()).as_ref() != Some(&why);
+                if is_new {
+                    warn!(%why, "cannot reload the access file; the previous version stays active");
+                }
+                is_new.then_some(Err(why))
+            }
+        }
+    }
+
+    /// Returns whether the last reload rejected the file, so that an earlier policy is active.
+    #[doc(hidden)]
+    pub fn is_rejected(&self) -> bool {
+        self.state().last_error.is_some()
+    }
+
+    /// Returns whether denials are enforced, as opposed to only logged.
+    pub fn is_enforced(&self) -> bool {
+        self.enforce
+    }
+
+    /// Counts and logs a denial. Returns whether the request must be rejected.
+    pub(super) fn record_denial(&self, denied: &AccessDenied) -> bool {
+        self.metrics.access_refused(self.enforce);
+        if self.log_throttle.is_due(denied.clone(), self.env.now()) {
+            let what = if self.enforce {
+                "access denied"
+            } else {
+                "this request lacks the required credentials or permission, but is served because \
+                 access.enforce is false"
+            };
+            warn!(why = %denied, "{what}; identical access denials will not be logged for the next \
+                minute");
+        }
+        self.enforce
+    }
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    text::read_file(path, MAX_FILE_SIZE).map_err(|why| format_errors(path, &[why]))
+}
+
+/// Reads and parses an access file without activating it. The error names the file and lists all
+/// problems.
+pub fn load(path: &Path) -> Result<AccessPolicy, String> {
+    parse(path, &read(path)?)
+}
+
+fn parse(path: &Path, text: &str) -> Result<AccessPolicy, String> {
+    AccessPolicy::parse(text).map_err(|errors| format_errors(path, &errors))
+}
+
+fn format_errors(path: &Path, errors: &[String]) -> String {
+    format!("access.file {}: {}", path.display(), errors.join("; "))
+}
+
+/// Returns a 32-bit hash of the access file's contents, which identifies the file's version.
+///
+/// The hash is short enough to be exported as a metric value without rounding.
+fn version(text: &str) -> u32 {
+    sha256(text).iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use redlockd_cluster::metrics::Registry;
+    use redlockd_cluster::node::time_and_random::SystemEnv;
+
+    use super::super::tests::example;
+    use super::*;
+
+    #[test]
+    fn an_invalid_file_does_not_replace_the_active_policy() {
+        let on_disk = tempfile::NamedTempFile::new().unwrap();
+        let write = |text: &str| std::fs::write(on_disk.path(), text).unwrap();
+        write("[ci]\nlock = [\"ci/*\"]");
+        let no_tokens = |access: &AccessPolicy| {
+            if access.has_tokens() { Err("no tokens here".to_owned()) } else { Ok(()) }
+        };
+        let metrics = Arc::new(Registry::new().unwrap().metrics(&[], None));
+        let file = AccessFile::open(
+            on_disk.path(),
+            true,
+            Box::new(no_tokens),
+            Arc::new(SystemEnv),
+            metrics,
+        )
+        .unwrap();
+        let first = file.access();
+        for wrong in ["[orders]\nlock = [", &example()] {
+            write(wrong);
+            file.reload();
+            assert!(Arc::ptr_eq(&first, &file.access()), "{wrong}");
+        }
+        write("[orders]\nlock = [\"new\"]");
+        file.reload();
+        assert!(file.access().named("ci").is_none() && file.access().named("orders").is_some());
+    }
+}

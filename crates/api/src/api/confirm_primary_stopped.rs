@@ -1,0 +1,58 @@
+//! The `ConfirmStopped` handler, which operators call after a Redis failover.
+//!
+//! The call confirms that a node's old Redis server has stopped.
+//!
+//! Without this confirmation, the node is excluded from quorums until a majority of the other nodes
+//! has recorded the failover.
+
+use redlockd_engine::membership::SettingsError;
+use redlockd_engine::permissions::Permission;
+use serde_json::json;
+
+use super::error::ApiError;
+use super::field_error::invalid_field;
+use super::handle::{Api, RequestContext};
+use super::settings::{check_reason, node_name};
+use super::unavailable_cause::UnavailableCause;
+use crate::proto::{self, proto_duration};
+
+impl Api {
+    /// Handles `ConfirmStopped`: records that a node's old Redis server has stopped.
+    ///
+    /// The node counts towards quorums again once all leases from the old server have expired.
+    #[doc(hidden)]
+    pub async fn confirm_stopped(
+        &self,
+        proto::ConfirmStoppedRequest { node, group, reason }: proto::ConfirmStoppedRequest,
+        context: RequestContext,
+    ) -> Result<proto::ConfirmStoppedResponse, ApiError> {
+        context.authorizer.may(Permission::Operate, "")?;
+        check_reason(&reason)?;
+        let group = self.node_group(&group)?;
+        let settings = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
+        let (name, configured) =
+            (node_name("node", &node, group, &settings)?, &settings.configured_nodes);
+        let index = configured.iter().position(|known| *known == name).ok_or_else(|| {
+            invalid_field(
+                "node",
+                format!(
+                    "{name:?} is not one of this proxy's nodes; choose one of {}",
+                    configured.join(", ")
+                ),
+            )
+        })?;
+        let fields =
+            vec![("group", json!(*group.name)), ("node", json!(*name)), ("reason", json!(reason))];
+        context.authorizer.log_event_confirmed("confirm_stopped", fields).await?;
+        let was_waiting = group.confirm_old_server_stopped(index).await.map_err(|error| {
+            ApiError::unavailable(
+                UnavailableCause::NodesMissing,
+                format!("{error}. Repeat the command when the node responds"),
+                Vec::new(),
+            )
+        })?;
+        let left =
+            group.nodes()[index].status.vote_status.as_ref().and_then(|status| status.left());
+        Ok(proto::ConfirmStoppedResponse { was_waiting, quarantine_left: left.map(proto_duration) })
+    }
+}

@@ -1,0 +1,208 @@
+//! The state that all request handlers share, and the steps that every request passes through.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderMap;
+use redlockd_cluster::coordinator::acquire::request::CallerInfo;
+use redlockd_cluster::coordinator::client_activity::ClientActivity;
+use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_cluster::trace::Trace;
+use redlockd_engine::lease::TtlBounds;
+use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
+use tokio::time::Instant;
+
+use super::error::ApiError;
+use super::overview_cache::OverviewCache;
+use crate::access::authorization::{AccessRules, CallerAuthorizer, Credentials};
+use crate::admission::{
+    AdmissionControl, CallerResourceUsage, LimitExceeded, LimitedResource, Peer, Permit,
+};
+use crate::session::SessionManager;
+use crate::telemetry::otlp::Tracer;
+
+/// A handle to the proxy's request handlers, bound to one caller. Cheap to clone.
+#[derive(Clone)]
+pub struct Api {
+    pub(super) coordinator: Arc<NodeGroupRouter>,
+    pub(super) sessions: Arc<SessionManager>,
+    pub(super) admission: Arc<AdmissionControl>,
+    pub(super) ttls: TtlBounds,
+    pub(super) max_hold: Duration,
+    pub(super) rules: AccessRules,
+    pub(super) caller: CallerResourceUsage,
+    /// Caller metadata that is common to all requests of this caller, such as the peer address.
+    pub(super) caller_info: Arc<CallerInfo>,
+    pub(super) tracer: Option<Arc<Tracer>>,
+    pub(super) overviews: Arc<OverviewCache>,
+}
+
+/// Per-request context: receipt time, deadline, the caller's credentials and the trace.
+pub struct RequestContext {
+    pub(super) received: Instant,
+    pub(super) deadline: Option<Instant>,
+    pub(super) authorizer: CallerAuthorizer,
+    pub(super) trace: Trace,
+}
+
+/// A handler's response, paired with the outcome label for metrics.
+pub(super) type HandlerResult<T> = Result<(T, RequestOutcome), ApiError>;
+
+impl Api {
+    /// Creates the request handlers.
+    ///
+    /// `coordinator` executes the lock operations, and `admission` limits concurrent requests.
+    /// `ttls` and `rules` restrict what callers may request.
+    pub fn new(
+        coordinator: Arc<NodeGroupRouter>,
+        admission: Arc<AdmissionControl>,
+        ttls: TtlBounds,
+        rules: AccessRules,
+    ) -> Self {
+        let sessions = SessionManager::new(coordinator.clone(), admission.clone());
+        let (caller, caller_info, overviews) =
+            (CallerResourceUsage::default(), Arc::default(), Arc::default());
+        let max_hold = DEFAULT_MAX_HOLD;
+        Self {
+            coordinator,
+            sessions,
+            admission,
+            ttls,
+            max_hold,
+            rules,
+            caller,
+            caller_info,
+            tracer: None,
+            overviews,
+        }
+    }
+
+    /// Sets `limits.max_hold`, the maximum time for which a request may reserve a lock with
+    /// `hold_for`.
+    #[doc(hidden)]
+    pub fn with_max_hold(self, max_hold: Duration) -> Self {
+        Self { max_hold, ..self }
+    }
+
+    /// Sets the tracer that samples requests. `None` disables tracing.
+    pub fn with_tracer(self, traces: Option<Arc<Tracer>>) -> Self {
+        Self { tracer: traces, ..self }
+    }
+
+    /// Returns a handle for the client `peer`, so that its requests count against that client's
+    /// resource limits.
+    pub fn for_peer(&self, peer: Peer) -> Self {
+        let caller_info = Arc::new(CallerInfo { peer: peer.to_string(), ..CallerInfo::default() });
+        Self { caller: self.admission.caller(peer), caller_info, ..self.clone() }
+    }
+
+    /// Returns this caller's ID and the proxy's tracker of active clients.
+    ///
+    /// The server uses them to prioritize reads from busy connections over reads from connections
+    /// that were idle.
+    pub fn client_activity(&self) -> (usize, Arc<ClientActivity>) {
+        (self.caller.id(), self.coordinator.client_activity().clone())
+    }
+
+    /// Reserves one unit of the limited resource `pool` for this caller. Fails if the limit is
+    /// reached.
+    pub fn acquire_permit(&self, pool: LimitedResource) -> Result<Permit, LimitExceeded> {
+        self.admission.acquire_permit(pool, &self.caller)
+    }
+
+    /// Returns whether requests need credentials attached, because an access file or audit log is
+    /// configured.
+    pub fn needs_credentials(&self) -> bool {
+        self.rules.needs_credentials()
+    }
+
+    /// Creates the context for a request that has just arrived.
+    ///
+    /// `timeout` is the client's timeout. `headers` may carry a W3C trace context.
+    pub fn request_context(
+        &self,
+        headers: &HeaderMap,
+        timeout: Option<Duration>,
+        credentials: Option<Credentials>,
+    ) -> RequestContext {
+        let received = self.coordinator.now();
+        // Expire slightly early, so that our error reaches the client before its own timeout fires.
+        let margin = |timeout: Duration| {
+            (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(10))
+        };
+        // A timeout that overflows `Instant` means no deadline.
+        let deadline = timeout
+            .and_then(|timeout| received.checked_add(timeout.saturating_sub(margin(timeout))));
+        let trace = self
+            .tracer
+            .as_ref()
+            .map(|traces| traces.trace_request(headers, received))
+            .unwrap_or_default();
+        RequestContext {
+            received,
+            deadline,
+            authorizer: CallerAuthorizer::new(&self.rules, credentials),
+            trace,
+        }
+    }
+
+    /// Waits until the proxy has finished all work during a graceful shutdown. Call this after the
+    /// coordinator has started to drain.
+    ///
+    /// The work comprises sessions, requests, acquire attempts and the operations queued for each
+    /// reachable node.
+    pub async fn drained(&self) {
+        self.sessions.ended().await;
+        self.coordinator.drained().await;
+        while !self.admission.is_idle() {
+            self.coordinator
+                .env()
+                .sleep_until(self.coordinator.now() + Duration::from_millis(5))
+                .await;
+            self.coordinator.drained().await;
+        }
+    }
+
+    /// Runs a handler with admission control, metrics, tracing and the client's deadline.
+    ///
+    /// `work` is passed pinned because the future is large and moving it would copy it.
+    pub(super) async fn serve<T>(
+        &self,
+        rpc: Rpc,
+        pool: LimitedResource,
+        context: &RequestContext,
+        work: Pin<&mut impl Future<Output = HandlerResult<T>>>,
+    ) -> Result<T, ApiError> {
+        // The guard records the request as cancelled if this future is dropped.
+        let mut guard =
+            self.admission.begin_request(rpc, context.received).with_trace(&context.trace);
+        let answer = match guard.admit(pool, &context.authorizer.caller(&self.caller)) {
+            Err(full) => Err(full.into()),
+            Ok(()) => {
+                let work = async {
+                    match context.trace.is_enabled() {
+                        // Boxed, so that the many untraced requests do not pay for the larger
+                        // future.
+                        true => Box::pin(context.trace.scope(work)).await,
+                        false => work.await,
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    answer = work => answer,
+                    () = self.coordinator.deadline(context.deadline) => Err(ApiError::deadline_exceeded()),
+                }
+            }
+        };
+        guard.set_outcome(answer.as_ref().map_or_else(ApiError::outcome, |(_, outcome)| *outcome));
+        answer.map(|(answer, _)| answer)
+    }
+
+    /// Authenticates a caller without checking any permission, for example for gRPC reflection
+    /// requests.
+    pub fn authenticate(&self, credentials: Option<Credentials>) -> Result<(), ApiError> {
+        Ok(CallerAuthorizer::new(&self.rules, credentials).authenticate()?)
+    }
+}

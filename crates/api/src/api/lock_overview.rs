@@ -1,0 +1,188 @@
+//! The `Overview` handler, which summarizes the held locks.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use redlock_types::owner::is_on_host;
+use redlockd_cluster::groups::NodeGroup;
+use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_cluster::task::spawn_boxed;
+use redlockd_engine::lease::OwnerLabel;
+use redlockd_engine::lock_summary::{LockFilter, owner_without_pid};
+
+use super::convert;
+use super::error::ApiError;
+use super::handle::{Api, RequestContext};
+use super::overview_cache::{MAX_VIEWS, OverviewFilter, OverviewSnapshot};
+use crate::access::authorization::CallerAuthorizer;
+use crate::admission::LimitedResource;
+use crate::proto::{self, proto_duration};
+
+/// Maximum time that an `Overview` request waits for an uncached lock summary before returning
+/// partial results.
+const FIRST_SCAN_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Maximum number of owners listed in an overview.
+const MAX_OWNERS: usize = 20;
+
+impl Api {
+    /// Returns this proxy's host name and port.
+    #[doc(hidden)]
+    pub fn proxy_name(&self) -> &str {
+        self.coordinator.name()
+    }
+
+    /// Returns the sorted addresses of the default group's lock nodes, which identify the cluster.
+    fn cluster_addresses(&self) -> Vec<String> {
+        let nodes = self.coordinator.iter().take(1).flat_map(|group| group.nodes());
+        let mut addresses: Vec<String> = nodes.map(|node| node.address.to_string()).collect();
+        addresses.sort();
+        addresses
+    }
+
+    /// Returns the names in the default group's node list. Added nodes come last, so the first name
+    /// identifies the cluster while it grows.
+    #[doc(hidden)]
+    pub fn node_list(&self) -> Vec<String> {
+        let list = |group: &NodeGroup| {
+            group.stored_settings().map_or_else(|| group.node_names(), |settings| settings.nodes)
+        };
+        self.coordinator.iter().take(1).flat_map(list).map(|name| name.to_string()).collect()
+    }
+
+    /// Handles `Overview`: returns the cluster's readiness and a summary of the held locks.
+    pub async fn overview(
+        &self,
+        message: proto::OverviewRequest,
+        context: RequestContext,
+    ) -> Result<proto::OverviewResponse, ApiError> {
+        let work = async {
+            let view = self.view(message, &context.authorizer)?;
+            let now = self.coordinator.now();
+            let is_first = self.overviews.request_view(&view, now).ok_or_else(too_many_views)?;
+            if is_first {
+                self.spawn_scanner();
+            }
+            let known = self.wait_for_snapshot(&view).await;
+            let mut response = self.overview_response(&view, known).await;
+            if context
+                .authorizer
+                .identity()
+                .is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.operate))
+            {
+                (response.cluster, response.node_list) =
+                    (self.cluster_addresses(), self.node_list());
+            }
+            Ok((response, RequestOutcome::Ok))
+        };
+        self.serve(Rpc::Overview, LimitedResource::Requests, &context, pin!(work)).await
+    }
+
+    fn view(
+        &self,
+        message: proto::OverviewRequest,
+        authorizer: &CallerAuthorizer,
+    ) -> Result<OverviewFilter, ApiError> {
+        let prefix = convert::prefix(&message.prefix)?;
+        authorizer.may_see_below(prefix.as_str())?;
+        let owner = convert::share(&message.owner)?;
+        let host = convert::host(&message.host)?.map(str::to_ascii_lowercase);
+        Ok(OverviewFilter {
+            filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() },
+            host,
+        })
+    }
+
+    fn spawn_scanner(&self) {
+        let (overviews, coordinator) = (self.overviews.clone(), self.coordinator.clone());
+        spawn_boxed(async move {
+            let drain_begins = coordinator.draining_owned();
+            tokio::select! {
+                () = drain_begins => {}
+                () = overviews.run_scanner(coordinator) => {}
+            }
+        });
+    }
+
+    /// Returns the cached lock summary for the filter `view`. If the filter is new, waits briefly
+    /// for its first scan to finish.
+    async fn wait_for_snapshot(&self, view: &OverviewFilter) -> Option<OverviewSnapshot> {
+        loop {
+            let read = self.overviews.scan_finished.notified();
+            tokio::pin!(read);
+            read.as_mut().enable();
+            let known = self.overviews.snapshot(view)?;
+            let until = known.since + FIRST_SCAN_TIMEOUT;
+            if known.is_complete || self.coordinator.now() >= until {
+                return Some(known);
+            }
+            tokio::select! {
+                () = read => {}
+                () = self.coordinator.env().sleep_until(until) => {}
+            }
+        }
+    }
+
+    /// Lists the node groups that cannot grant locks, each with its reasons.
+    ///
+    /// The list is empty if the proxy as a whole is not ready.
+    fn groups_not_ready(&self) -> Vec<String> {
+        let is_ready = self.coordinator.ready().is_ok();
+        let troubles = self.coordinator.problems().into_iter().filter(|_| is_ready);
+        troubles.map(|(group, reasons)| format!("{group}: {}", reasons.join("; "))).collect()
+    }
+
+    async fn overview_response(
+        &self,
+        view: &OverviewFilter,
+        known: Option<OverviewSnapshot>,
+    ) -> proto::OverviewResponse {
+        let weakest = self.coordinator.weakest();
+        let quorum = weakest.quorum();
+        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
+        let [voting, needed, nodes] =
+            [weakest.voting(), quorum.size(), quorum.listed()].map(|number| number as u32);
+        let mut response = proto::OverviewResponse {
+            not_ready: self.coordinator.ready().err().unwrap_or_default(),
+            groups_not_ready: self.groups_not_ready(),
+            voting,
+            quorum: needed,
+            nodes,
+            restricted: view.filter.seen_by.is_some(),
+            proxy: self.proxy_name().to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            unfinished: true,
+            ..proto::OverviewResponse::default()
+        };
+        let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {
+            let label = lease.owner.as_ref().map_or("", OwnerLabel::as_str);
+            view.filter.matches(lease.name.as_str(), owner_without_pid(label))
+                && view.host.as_ref().is_none_or(|host| is_on_host(label, host))
+        });
+        response.at_risk = at_risk.map(convert::at_risk).collect();
+        let Some(OverviewSnapshot { digest, since, is_complete, is_partial }) = known else {
+            return response;
+        };
+        response.partial = is_partial;
+        // Older clients ignore `partial`, and would report that no lock is held.
+        response.unfinished = !is_complete || (is_partial && digest.locks() == 0);
+        response.age = Some(proto_duration(self.coordinator.now() - since));
+        response.locks = digest.locks();
+        let held = self.coordinator.to_listed_locks(digest.longest().chain(digest.first()), since);
+        let mut held: Vec<proto::HeldLock> = held.into_iter().map(convert::held_lock).collect();
+        self.add_lock_metadata(&mut held).await;
+        response.first = held.split_off(digest.longest().count());
+        response.longest_held = held;
+        let share =
+            |(owner, locks): (&str, u64)| proto::OwnerShare { owner: owner.to_owned(), locks };
+        response.owners = digest.owners(MAX_OWNERS).into_iter().map(share).collect();
+        response
+    }
+}
+
+fn too_many_views() -> ApiError {
+    ApiError::exhausted(format!(
+        "this proxy is already serving the maximum of {MAX_VIEWS} Overview requests with different \
+         filters; retry later"
+    ))
+}

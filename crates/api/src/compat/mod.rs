@@ -1,0 +1,5 @@
+//! Aliases and forwarders that keep the names of earlier releases compiling.
+#![allow(missing_docs)]
+
+pub(crate) mod aliases;
+mod renamed_methods;

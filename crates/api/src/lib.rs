@@ -1,0 +1,30 @@
+//! The request handlers of a proxy, which all front ends share.
+//!
+//! - [`api`] implements each RPC on top of [`redlockd_cluster`].
+//! - [`session`] renews the leases of streaming clients.
+//! - [`access`] authenticates and authorizes callers, and [`admission`] limits their requests.
+//! - [`telemetry`] writes the audit log and exports traces.
+//!
+//! This crate is internal to redlockd. Only the items that the `redlockd` crate re-exports are
+//! stable.
+
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+#![warn(unreachable_pub)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+pub mod access;
+pub mod admission;
+pub mod api;
+#[doc(hidden)]
+pub mod build_profile;
+mod compat;
+pub mod session;
+#[doc(hidden)]
+pub mod stored_settings;
+pub mod telemetry;
+#[cfg(test)]
+mod test_env;
+#[doc(hidden)]
+pub mod toml_syntax;
+
+use redlock_proto as proto;

@@ -1,0 +1,84 @@
+//! Compares this proxy's configuration with the settings that are in effect, which the Redis nodes
+//! store: the node list, `max_ttl` and the data loss policy.
+
+use std::sync::Arc;
+
+use humantime::format_duration;
+use redlockd_engine::membership::{MembershipView, StoredSettings};
+use redlockd_engine::routing_table::DEFAULT_GROUP;
+
+/// Returns a description and a remedy for each setting of `group` whose value in effect differs
+/// from this proxy's configuration.
+pub fn differences(settings: &StoredSettings, group: &str) -> Vec<(String, String)> {
+    let nodes = settings.nodes_differ().then(|| node_list_difference(settings, group));
+    let max_ttl = settings.max_ttl_differs().then(|| max_ttl_difference(settings));
+    nodes.into_iter().chain(max_ttl).collect()
+}
+
+/// Returns a description and a remedy if the data loss policy in effect is not the configured one.
+pub fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, String)> {
+    let (configured, option) = (view.overridden_policy()?.as_str(), group_option(group));
+    Some((
+        describe("on_data_loss", false, view.data_loss_policy().as_str(), configured),
+        format!("Correct the file, or run `redlockd nodes on-data-loss {option}{configured}`"),
+    ))
+}
+
+fn group_option(group: &str) -> String {
+    if ["", DEFAULT_GROUP].contains(&group) { String::new() } else { format!("--group {group} ") }
+}
+
+fn describe(setting: &str, is_changing: bool, target: &str, configured: &str) -> String {
+    let verb = if is_changing { "is changing to" } else { "is" };
+    format!("the {setting} in effect {verb} {target}, but this proxy's file has {configured}")
+}
+
+fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, String) {
+    let is_changing = settings.pinned_nodes.is_some() && settings.steps_left() > 0;
+    let (target, configured) = (settings.target_nodes(), settings.configured_nodes.join(","));
+    let option = group_option(group);
+    let command = format!("run `redlockd nodes set {option}{configured}`");
+    let remedy = match names_after_replacement(target, &settings.configured_nodes) {
+        _ if is_changing => "Update nodes.urls when the change is complete".to_owned(),
+        Some(names) => format!(
+            "If the new server replaces the missing one, set `names = {names:?}` next to \
+             nodes.urls. Otherwise correct nodes.urls, or {command}"
+        ),
+        None if settings.pinned_nodes.is_some()
+            && target.iter().all(|name| settings.configured_nodes.contains(name)) =>
+        {
+            format!(
+                "To add the standby nodes, {command}. To drop them, wait for max_ttl after their \
+                 removal, then delete them from the file and stop their servers"
+            )
+        }
+        None => format!("Correct nodes.urls, or {command}"),
+    };
+    (describe("node list", is_changing, &target.join(","), &configured), remedy)
+}
+
+/// Returns the value of `nodes.names` that puts the one new node of `configured` in the place of
+/// the one missing node of `listed`. `None` if the lists differ in another way.
+fn names_after_replacement<'a>(
+    listed: &'a [Arc<str>],
+    configured: &'a [Arc<str>],
+) -> Option<Vec<&'a str>> {
+    let missing: Vec<_> = listed.iter().filter(|name| !configured.contains(name)).collect();
+    let [missing] = missing[..] else { return None };
+    let name = |name: &'a Arc<str>| &**if listed.contains(name) { name } else { missing };
+    (listed.len() == configured.len()).then(|| configured.iter().map(name).collect())
+}
+
+fn max_ttl_difference(settings: &StoredSettings) -> (String, String) {
+    let is_changing = settings.pinned_max_ttl.is_some() && settings.max_ttl_change.is_some();
+    let [target, configured] =
+        [settings.pinned_max_ttl.unwrap_or(settings.max_ttl), settings.configured_max_ttl]
+            .map(|duration| format_duration(duration).to_string().replace(' ', ""));
+    let remedy = match is_changing {
+        true => "Update limits.max_ttl when the change is complete".to_owned(),
+        false => {
+            format!("Update limits.max_ttl, or run `redlockd limits set --max-ttl {configured}`")
+        }
+    };
+    (describe("max_ttl", is_changing, &target, &configured), remedy)
+}

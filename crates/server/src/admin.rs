@@ -1,0 +1,197 @@
+//! The admin HTTP server: `/metrics`, `/livez`, `/readyz` and the status page.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{RawQuery, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use redlockd_cluster::coordinator::ServerStatusSnapshot;
+use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_cluster::metrics::Registry;
+use redlockd_cluster::task::spawn_boxed;
+use redlockd_engine::permissions::Permission;
+use redlockd_format::health::state_name;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tracing::debug;
+
+use crate::proto::NodeRole;
+use crate::status_page::{StatusPages, auth};
+use crate::transport::{ClientStream, ConnectionAcceptor};
+use redlockd_api::access::authorization::{AccessRules, CallerAuthorizer};
+use redlockd_api::access::{AccessDenied, PeerCredentials};
+use redlockd_api::api::operators::node_status;
+
+/// Maximum number of concurrent connections to the admin HTTP server.
+///
+/// Probes and scrapers need few, and must not use up the file descriptors that lock clients and
+/// nodes need.
+const MAX_CONNECTIONS: usize = 64;
+/// Timeout for a connection's handshake and for the headers of each request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves the admin endpoints on `listener` until the future is dropped.
+pub async fn serve(listener: TcpListener, acceptor: Arc<ConnectionAcceptor>, admin: AdminService) {
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    // The semaphore is never closed.
+    while let Ok(permit) = permits.clone().acquire_owned().await {
+        let (stream, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                debug!(%error, "cannot accept a connection on the admin port");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let (admin, acceptor) = (admin.clone(), acceptor.clone());
+        spawn_boxed(async move {
+            let _permit = permit;
+            let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, acceptor.open(stream, peer)).await else {
+                return;
+            };
+            let service = TowerToHyperService::new(admin.router(&stream));
+            let connection = http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(IDLE_TIMEOUT)
+                .serve_connection(TokioIo::new(stream), service);
+            // Errors on a single admin connection are not worth logging.
+            let _ = connection.await;
+        });
+    }
+}
+
+/// The state behind the admin endpoints: metrics, health checks and the status page.
+#[derive(Clone)]
+pub struct AdminService {
+    coordinator: Arc<NodeGroupRouter>,
+    registry: Arc<Registry>,
+    /// The access rules for `/metrics` and `/readyz?verbose`. `None` leaves both endpoints public.
+    rules: Option<AccessRules>,
+    /// The credentials of the connected client. Empty unless access rules protect the metrics.
+    peer_credentials: Arc<PeerCredentials>,
+    /// The status page, if it is enabled.
+    pages: Option<StatusPages>,
+}
+
+impl AdminService {
+    /// Creates the admin endpoints. With `rules`, `/metrics` and `/readyz?verbose` require the
+    /// `operate` permission.
+    pub fn new(
+        coordinator: Arc<NodeGroupRouter>,
+        registry: Arc<Registry>,
+        rules: Option<AccessRules>,
+        pages: Option<StatusPages>,
+    ) -> Self {
+        Self { coordinator, registry, rules, peer_credentials: Arc::default(), pages }
+    }
+
+    /// Builds the router for one connection, bound to that connection's credentials.
+    fn router(self, stream: &ClientStream) -> Router {
+        let peer_credentials = if self.rules.is_some() {
+            Arc::new(stream.peer_credentials())
+        } else {
+            self.peer_credentials
+        };
+        let pages = self.pages.as_ref().map(|pages| pages.routes(stream)).unwrap_or_default();
+        Self { peer_credentials, ..self }.monitoring_routes().merge(pages)
+    }
+
+    /// Returns the routes `/metrics`, `/livez` and `/readyz`.
+    #[doc(hidden)]
+    pub fn monitoring_routes(self) -> Router {
+        Router::new()
+            .route("/metrics", get(metrics))
+            .route("/livez", get(async || "ok\n"))
+            .route("/readyz", get(ready))
+            .with_state(self)
+    }
+
+    fn authorize(&self, headers: &HeaderMap) -> Result<(), AccessDeniedResponse> {
+        let Some(rules) = &self.rules else { return Ok(()) };
+        CallerAuthorizer::new(rules, Some(auth::credentials(&self.peer_credentials, headers)))
+            .may(Permission::Operate, "")
+            .map_err(AccessDeniedResponse)
+    }
+}
+
+/// An access denial, rendered as HTTP 401 or 403.
+struct AccessDeniedResponse(AccessDenied);
+
+impl IntoResponse for AccessDeniedResponse {
+    fn into_response(self) -> Response {
+        let status = if let AccessDenied::Stranger(_) = self.0 {
+            StatusCode::UNAUTHORIZED
+        } else {
+            StatusCode::FORBIDDEN
+        };
+        (status, [(header::WWW_AUTHENTICATE, "Bearer")], format!("{}\n", self.0)).into_response()
+    }
+}
+
+async fn metrics(
+    State(admin): State<AdminService>,
+    headers: HeaderMap,
+) -> Result<Response, AccessDeniedResponse> {
+    admin.authorize(&headers)?;
+    admin.coordinator.observe();
+    Ok((
+        [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+        admin.registry.render(),
+    )
+        .into_response())
+}
+
+/// Handles `/readyz`: 200 if locks can be granted, otherwise 503 with the reasons. `?verbose` adds
+/// a line per node.
+async fn ready(
+    State(admin): State<AdminService>,
+    headers: HeaderMap,
+    RawQuery(query): RawQuery,
+) -> Result<Response, AccessDeniedResponse> {
+    let (status, mut text) = match admin.coordinator.ready() {
+        Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
+        Err(reasons) => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; ")))
+        }
+    };
+    if query
+        .is_some_and(|query| query.split('&').any(|part| part.split('=').next() == Some("verbose")))
+    {
+        admin.authorize(&headers)?;
+        let is_single_group = admin.coordinator.iter().count() == 1;
+        for group in admin.coordinator.iter() {
+            if !is_single_group {
+                let reasons = admin.coordinator.group_problems(group);
+                let state = if reasons.is_empty() {
+                    "ready".to_owned()
+                } else {
+                    format!("not ready: {}", reasons.join("; "))
+                };
+                text.push_str(&format!("group {}: {state}\n", group.name));
+            }
+            let nodes = group.nodes().into_iter().map(|node| ("node", node));
+            for (role, server) in nodes.chain(group.fence().map(|fence| ("fence", fence))) {
+                text.push_str(&format!("{role} {}: {}\n", server.address, describe(&server)));
+            }
+        }
+    }
+    Ok((status, text).into_response())
+}
+
+fn describe(server: &ServerStatusSnapshot) -> String {
+    let node = node_status(server.clone(), NodeRole::Unspecified);
+    let (state, why) = (state_name(&node), node.detail.as_str());
+    // Most reasons already start with the state, so do not repeat it.
+    match why {
+        "" => state.to_owned(),
+        _ if why.starts_with(state) => why.to_owned(),
+        _ => format!("{state}: {why}"),
+    }
+}

@@ -1,0 +1,50 @@
+//! The gRPC front end, which also serves the Connect protocol (JSON or protobuf) on the same port.
+//!
+//! Connections:
+//!
+//! - [`server`] accepts connections, and `http_version` identifies their HTTP version.
+//! - `fair_reader` delays idle connections that resume, so that they cannot starve the active ones.
+//! - [`memory_budget`] limits the memory that one connection can occupy.
+//! - `wakeup_batching` batches wakeups between server threads.
+//!
+//! Requests:
+//!
+//! - [`routes`] dispatches a request to its service, and [`body_limit`] limits its body's size and
+//!   arrival time.
+//! - [`unary_fast_path`] is the fast path for unary calls.
+//! - `request_decoder` converts compressed or JSON message streams, using `compression` and
+//!   `framing`.
+//! - [`service`] implements the tonic traits on top of [`redlockd_api::api`].
+//! - [`status`] has the errors of this front end.
+//! - [`grant_delivery`] releases a grant whose response was not sent.
+//! - [`half_close`] distinguishes a half-close from a stream reset.
+//!
+//! Connect over HTTP/1.1 or HTTP/2:
+//!
+//! - [`connect_protocol`] translates requests into gRPC calls, and [`json`] converts their
+//!   messages.
+//! - `connect_protocol_stream` translates the responses of streaming calls.
+//! - [`cors`] decides which web origins may call.
+
+pub mod body_limit;
+mod compression;
+pub mod connect_protocol;
+mod connect_protocol_stream;
+pub mod cors;
+pub(crate) mod fair_reader;
+mod framing;
+pub mod grant_delivery;
+pub mod half_close;
+mod http_version;
+pub mod json;
+mod json_duplicates;
+pub mod memory_budget;
+mod request_decoder;
+pub mod routes;
+pub mod server;
+pub mod service;
+pub mod status;
+#[doc(hidden)]
+pub mod timeout;
+pub mod unary_fast_path;
+mod wakeup_batching;

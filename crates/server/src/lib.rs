@@ -1,0 +1,25 @@
+//! The network front ends of a proxy.
+//!
+//! [`transport`] accepts connections. [`grpc`] serves gRPC and JSON calls. [`admin`] serves
+//! metrics, health probes and the [`status_page`]. Front ends only translate requests;
+//! [`redlockd_api`] implements them.
+//!
+//! This crate is internal to redlockd. Only the items that the `redlockd` crate re-exports are
+//! stable.
+
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+#![warn(unreachable_pub)]
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
+pub mod admin;
+mod compat;
+pub mod grpc;
+pub mod html_builder;
+pub mod proto_descriptors;
+pub mod status_page;
+#[cfg(test)]
+#[path = "../../api/src/test_env.rs"]
+mod test_env;
+pub mod transport;
+
+use redlock_proto as proto;

@@ -1,0 +1,161 @@
+//! HTML components shared by the status pages: lock and owner links, tables and shell quoting.
+
+use std::borrow::Cow;
+use std::fmt::{Display, Write};
+
+use redlock_types::text;
+use redlockd_engine::lock_summary::owner_without_pid;
+use redlockd_format::counts::count;
+use redlockd_format::duration::format_proto_duration;
+use redlockd_format::holder::{listed_hold, other_holders};
+use url::form_urlencoded::Serializer;
+
+use crate::html_builder::HtmlBuilder;
+use crate::proto::HeldLock;
+
+/// Builds a page URL with percent-encoded query parameters.
+///
+/// All URLs are relative, so that a reverse proxy can serve the pages under a path prefix.
+pub(super) fn address(page: &str, fields: &[(&str, &str)]) -> String {
+    format!("{page}?{}", Serializer::new(String::new()).extend_pairs(fields).finish())
+}
+
+/// Appends client-supplied text to the page, with invisible characters made visible.
+///
+/// A `bdi` element keeps the text from changing the direction of the surrounding text.
+pub(super) fn untrusted_text(page: &mut HtmlBuilder, text: &str) {
+    page.leaf("bdi", &[], text::visible(text));
+}
+
+/// Appends a lock name as a link to the lock's page.
+pub(super) fn lock(page: &mut HtmlBuilder, name: &str) {
+    page.tag("a", &[("href", &address("./lock", &[("name", name)]))], |link| {
+        untrusted_text(link, &text::name(name))
+    });
+}
+
+/// Appends the name of a lock's owner as a link to the list of that owner's locks.
+///
+/// The link omits the process ID from the owner label.
+pub(super) fn owner(page: &mut HtmlBuilder, label: &str) {
+    match label {
+        "" => page.leaf("span", &[("class", &"soft")], "no label"),
+        _ => page.tag(
+            "a",
+            &[("href", &address("./locks", &[("owner", owner_without_pid(label))]))],
+            |link| untrusted_text(link, label),
+        ),
+    }
+}
+
+/// Appends a right-aligned table cell.
+pub(super) fn number_cell(row: &mut HtmlBuilder, text: impl Display) {
+    row.leaf("td", &[("class", &"number")], text);
+}
+
+/// Appends a table header. A label that starts with `#` marks a right-aligned numeric column.
+pub(super) fn heads(table: &mut HtmlBuilder, labels: &[&str]) {
+    table.tag("thead", &[], |head| {
+        head.tag("tr", &[], |row| {
+            for head in labels {
+                match head.strip_prefix('#') {
+                    Some(head) => row.leaf("th", &[("class", &"number")], head),
+                    None => row.leaf("th", &[], head),
+                }
+            }
+        });
+    });
+}
+
+/// Appends a table of held locks with their holders, ages and remaining times.
+pub(super) fn held(page: &mut HtmlBuilder, locks: &[HeldLock]) {
+    page.tag("table", &[], |table| {
+        heads(table, &["Lock", "#Held for", "#Time left"]);
+        table.tag("tbody", &[], |body| {
+            locks.iter().for_each(|lock| body.tag("tr", &[], |row| held_lock(row, lock)))
+        });
+    });
+}
+
+fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
+    row.tag("td", &[], |cell| {
+        lock(cell, &held.name);
+        cell.tag("small", &[], |small| {
+            owner(small, &held.owner);
+            small.text(other_holders(held.holders as usize));
+            if let Some(hold) = listed_hold(held) {
+                small.text(format!(", {hold}"));
+            }
+            if held.revoked {
+                small.text(", revoked");
+            }
+            if held.waiters > 0 {
+                small.text(format!(", {} waiting", count(held.waiters.into(), "client")));
+            }
+            if !held.reason.is_empty() {
+                small.text(": ");
+                untrusted_text(small, &held.reason);
+            }
+        });
+    });
+    // This cell is empty for a very recent lease, whose age is not recorded yet.
+    number_cell(row, format_proto_duration(held.held_for));
+    number_cell(row, format_proto_duration(held.hold_ends_in.or(held.time_left)));
+}
+
+/// Quotes a word for a shell command that the user can copy from the page.
+///
+/// Invisible characters become explicit escapes, so that the copied command is exactly what the
+/// user sees.
+pub(super) fn shell_quote(word: &str) -> Cow<'_, str> {
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.into();
+    }
+    if text::visible(word) == word {
+        return format!("'{}'", word.replace('\'', r"'\''")).into();
+    }
+    let mut quoted = "$'".to_owned();
+    for character in word.chars() {
+        let single = character.to_string();
+        match character {
+            '\'' | '\\' => quoted.extend(['\\', character]),
+            _ if text::visible(&single) == single => quoted.push(character),
+            // Writing to a `String` cannot fail.
+            _ => drop(write!(quoted, "\\U{:08x}", u32::from(character))),
+        }
+    }
+    quoted.push('\'');
+    quoted.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_names_are_url_encoded() {
+        let name = "a/b?c=%d&e#f +ü<\"'";
+        let address = address("./lock", &[("name", name)]);
+        assert!(address.is_ascii() && !address.contains(['#', ' ', '<', '"', '\'']), "{address}");
+        let (_, query) = address.split_once('?').unwrap();
+        let fields: Vec<_> = url::form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+        assert_eq!(fields, [("name".to_owned(), name.to_owned())]);
+    }
+
+    #[test]
+    fn words_are_quoted_for_the_shell() {
+        for (word, written) in [
+            ("orders/42", "orders/42"),
+            ("", "''"),
+            ("a b", "'a b'"),
+            ("it's", r"'it'\''s'"),
+            ("$(id)", "'$(id)'"),
+            ("größe", "'größe'"),
+            ("a\u{202e}'b", r"$'a\U0000202e\'b'"),
+        ] {
+            assert_eq!(shell_quote(word), written);
+        }
+    }
+}

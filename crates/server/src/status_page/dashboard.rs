@@ -1,0 +1,311 @@
+//! Renders the status page's dashboard (health, held locks, waiters and nodes).
+
+use redlockd_format::counts::{lock_count_summary, number};
+use redlockd_format::duration::{format_proto_duration, from_proto};
+use redlockd_format::health::{HealthSummary, failing_nodes_first, state_name};
+use redlockd_format::settings;
+
+use super::components::{heads, held, lock, number_cell, owner};
+use super::wait_queues::{self, SlowQueue};
+use crate::html_builder::HtmlBuilder;
+use crate::proto::{
+    Deadlock, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState,
+    NodeStatus, OverviewResponse, OwnerShare,
+};
+
+/// Maximum number of rows per table.
+const MAX_TABLE_ROWS: usize = 10;
+
+/// The data shown on the dashboard.
+pub(super) struct DashboardData<'a> {
+    /// Health summary for the top of the page.
+    pub verdict: &'a HealthSummary,
+    /// The held locks, their owners, and any leases that are in danger of being lost.
+    pub overview: &'a OverviewResponse,
+    /// Wait queues and deadlocks.
+    pub waits: &'a ListWaitsResponse,
+    /// Wait queues whose first waiter has waited unusually long.
+    pub stuck: Vec<SlowQueue<'a>>,
+    /// Node states, or `None` if the client may not list the nodes.
+    pub nodes: Option<&'a ListNodesResponse>,
+}
+
+/// Renders the dashboard.
+pub(super) fn render(
+    page: &mut HtmlBuilder,
+    &DashboardData { verdict, overview, waits, ref stuck, nodes }: &DashboardData<'_>,
+) {
+    page.tag(
+        "section",
+        &[("class", &format!("verdict {}", super::css_class(verdict.mood)))],
+        |section| {
+            section.leaf("h1", &[], &verdict.sentence);
+            if !verdict.wrong.is_empty() {
+                section.tag("ul", &[], |list| {
+                    for problem in &verdict.wrong {
+                        list.tag("li", &[], |item| text_with_code(item, problem));
+                    }
+                });
+            }
+            if let Some(step) = &verdict.step {
+                section.tag("p", &[], |line| {
+                    line.leaf("strong", &[], "Next step: ");
+                    text_with_code(line, step);
+                });
+            }
+        },
+    );
+    // The table of nodes comes first only while it explains a problem.
+    let has_failing_node = !verdict.wrong.is_empty();
+    nodes.into_iter().filter(|_| has_failing_node).for_each(|nodes| servers(page, nodes));
+    current_problems(page, &waits.deadlocks, &overview.at_risk);
+    wait_queues::stuck(page, stuck);
+    page.tag("div", &[("class", &"sides")], |sides| {
+        sides.tag("section", &[], |section| wait_queues::queue_table(section, waits));
+        sides.tag("section", &[], |section| locks(section, overview));
+        sides.tag("section", &[], |section| owners(section, &overview.owners));
+    });
+    nodes.into_iter().filter(|_| !has_failing_node).for_each(|nodes| servers(page, nodes));
+}
+
+/// Appends text, rendering the parts between backticks as `code` elements.
+pub(super) fn text_with_code(line: &mut HtmlBuilder, text: &str) {
+    for (number, part) in text.split('`').enumerate() {
+        if number % 2 == 1 { line.leaf("code", &[], part) } else { line.text(part) }
+    }
+}
+
+fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[LeaseAtRisk]) {
+    if at_risk.is_empty() && deadlocks.is_empty() {
+        return;
+    }
+    page.leaf("h2", &[], "Current problems");
+    deadlocks.iter().for_each(|deadlock| wait_queues::render_deadlock(page, deadlock));
+    if at_risk.is_empty() {
+        return;
+    }
+    page.tag("table", &[], |table| {
+        heads(table, &["Leases at risk", "#Expires in"]);
+        table.tag("tbody", &[], |body| {
+            for lease in &at_risk[..at_risk.len().min(MAX_TABLE_ROWS)] {
+                body.tag("tr", &[], |row| {
+                    row.tag("td", &[], |cell| {
+                        lock(cell, &lease.name);
+                        cell.tag("small", &[], |small| {
+                            owner(small, &lease.owner);
+                            small.text(format!(
+                                ": {}",
+                                lease.detail.lines().next().unwrap_or_default()
+                            ));
+                        });
+                    });
+                    number_cell(row, format_proto_duration(lease.validity));
+                });
+            }
+        });
+    });
+    if at_risk.len() > MAX_TABLE_ROWS {
+        page.leaf(
+            "p",
+            &[("class", &"soft")],
+            format!("And {} more.", at_risk.len() - MAX_TABLE_ROWS),
+        );
+    }
+}
+
+fn locks(section: &mut HtmlBuilder, overview: &OverviewResponse) {
+    section.leaf("h2", &[], "Longest-held locks");
+    section.leaf("p", &[("class", &"soft")], lock_count_summary(overview));
+    let longest = &overview.longest_held;
+    // Very recent leases have no recorded age yet, so fill the table with other held locks.
+    let others =
+        overview.first.iter().filter(|lock| longest.iter().all(|known| known.name != lock.name));
+    let locks: Vec<HeldLock> = longest.iter().chain(others).take(MAX_TABLE_ROWS).cloned().collect();
+    if locks.is_empty() {
+        return;
+    }
+    held(section, &locks);
+    if overview.locks > MAX_TABLE_ROWS as u64 {
+        section.tag("p", &[], |line| line.leaf("a", &[("href", &"./locks")], "List locks by name"));
+    }
+}
+
+fn owners(section: &mut HtmlBuilder, shares: &[OwnerShare]) {
+    if shares.is_empty() {
+        return;
+    }
+    section.leaf("h2", &[], "Locks by owner");
+    section.leaf(
+        "p",
+        &[("class", &"soft")],
+        "Locks whose owners differ only in their process ID are counted together.",
+    );
+    section.tag("table", &[], |table| {
+        heads(table, &["Owner", "#Locks"]);
+        table.tag("tbody", &[], |body| {
+            for share in &shares[..shares.len().min(MAX_TABLE_ROWS)] {
+                body.tag("tr", &[], |row| {
+                    row.tag("td", &[], |cell| owner(cell, &share.owner));
+                    number_cell(row, number(share.locks));
+                });
+            }
+        });
+    });
+}
+
+fn servers(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
+    page.leaf("h2", &[("id", &"nodes")], "Nodes");
+    page.tag("table", &[], |table| {
+        table.tag("thead", &[], |head| {
+            head.tag("tr", &[], |row| {
+                row.leaf("th", &[], "Server");
+                row.leaf("th", &[], "State");
+                row.leaf("th", &[("class", &"number")], "Round trip");
+                for wide in ["Clock offset", "Uptime"] {
+                    row.leaf("th", &[("class", &"number wide")], wide);
+                }
+                row.leaf("th", &[("class", &"wide")], "Version");
+            });
+        });
+        table.tag("tbody", &[], |body| {
+            failing_nodes_first(nodes)
+                .into_iter()
+                .for_each(|node| body.tag("tr", &[], |row| server(row, node)))
+        });
+    });
+    if let Some(warning) = settings::rejected_config(nodes) {
+        page.tag("p", &[("class", &"fair-text")], |paragraph| text_with_code(paragraph, &warning));
+    }
+    for group in &nodes.groups {
+        let label =
+            if nodes.groups.len() > 1 { format!("Group {}: ", group.name) } else { String::new() };
+        for line in group.settings.iter().flat_map(settings::lines) {
+            page.tag("p", &[("class", &"soft")], |paragraph| {
+                text_with_code(paragraph, &format!("{label}{line}"))
+            });
+        }
+    }
+}
+
+fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
+    row.tag("td", &[], |cell| {
+        cell.text(&node.node);
+        if node.role() == NodeRole::Fence {
+            cell.leaf("small", &[], "fencing counter");
+        } else if !node.name.is_empty() && node.name != node.node {
+            cell.leaf("small", &[], format!("name: {}", node.name));
+        }
+    });
+    row.tag("td", &[], |cell| {
+        let class = match node.state() {
+            _ if node.standby => "soft",
+            NodeState::Up => "good-text",
+            NodeState::Quarantined => "fair-text",
+            _ => "bad-text",
+        };
+        cell.leaf("span", &[("class", &class)], state_name(node));
+    });
+    let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
+    let micros = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3));
+    number_cell(row, micros.unwrap_or_default());
+    let tenths =
+        |ahead: prost_types::Duration| ahead.seconds * 10_000 + i64::from(ahead.nanos) / 100_000;
+    let clock = node.clock_offset.map(|ahead| format!("{:+.1} ms", tenths(ahead) as f64 / 10.0));
+    for wide in [clock.unwrap_or_default(), format_proto_duration(node.uptime)] {
+        row.leaf("td", &[("class", &"number wide")], wide);
+    }
+    row.leaf("td", &[("class", &"wide")], &node.version);
+}
+
+#[cfg(test)]
+mod tests {
+    use redlockd_format::health::summarize_health;
+
+    use super::*;
+
+    fn page(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
+        let mut page = HtmlBuilder::default();
+        let (verdict, waits) = (summarize_health(overview, nodes), ListWaitsResponse::default());
+        render(
+            &mut page,
+            &DashboardData { verdict: &verdict, overview, waits: &waits, stuck: Vec::new(), nodes },
+        );
+        page.finish()
+    }
+
+    fn healthy() -> OverviewResponse {
+        OverviewResponse { voting: 3, quorum: 2, nodes: 3, ..OverviewResponse::default() }
+    }
+
+    #[test]
+    fn idle_cluster_renders_no_tables() {
+        let page = page(&healthy(), None);
+        assert!(
+            page.contains("Locks are granted.")
+                && page.contains("No lock is held.")
+                && page.contains("No clients are waiting."),
+            "{page}"
+        );
+        assert!(
+            ["Current problems", "Locks by owner", "Nodes", "<table"]
+                .iter()
+                .all(|part| !page.contains(part)),
+            "{page}"
+        );
+    }
+
+    #[test]
+    fn failing_nodes_come_first() {
+        let page_with = |state: NodeState| {
+            let node = |(name, state): (&str, NodeState)| NodeStatus {
+                node: name.into(),
+                state: state.into(),
+                ..NodeStatus::default()
+            };
+            let nodes = [("r1", NodeState::Up), ("r2", state)].map(node).into();
+            let page = page(
+                &healthy(),
+                Some(&ListNodesResponse { nodes, ..ListNodesResponse::default() }),
+            );
+            let mut parts = ["<td>r1", "<td>r2", "Longest wait queues"];
+            parts.sort_by_key(|part| page.find(part).unwrap());
+            parts
+        };
+        assert_eq!(page_with(NodeState::Up), ["Longest wait queues", "<td>r1", "<td>r2"]);
+        assert_eq!(page_with(NodeState::Down), ["<td>r2", "<td>r1", "Longest wait queues"]);
+    }
+
+    #[test]
+    fn names_owners_and_reasons_are_escaped() {
+        let (odd, link) = ("<i>a/b?\"&'#</i>", "%3Ci%3Ea%2Fb%3F%22%26%27%23%3C%2Fi%3E");
+        let node =
+            NodeStatus { node: odd.to_owned(), detail: odd.to_owned(), ..NodeStatus::default() };
+        let lease = LeaseAtRisk {
+            name: odd.to_owned(),
+            owner: odd.to_owned(),
+            detail: odd.to_owned(),
+            validity: None,
+        };
+        let overview = OverviewResponse {
+            locks: 1,
+            not_ready: vec![odd.to_owned()],
+            first: vec![HeldLock {
+                name: odd.to_owned(),
+                owner: odd.to_owned(),
+                ..HeldLock::default()
+            }],
+            owners: vec![OwnerShare { owner: odd.to_owned(), locks: 1 }],
+            at_risk: vec![lease],
+            ..healthy()
+        };
+        let page = page(
+            &overview,
+            Some(&ListNodesResponse { nodes: vec![node], ..ListNodesResponse::default() }),
+        );
+        assert!(!page.contains("<i>") && page.matches("&lt;i&gt;").count() >= 8, "{page}");
+        assert!(
+            page.contains(&format!("href=\"./lock?name={link}\""))
+                && page.contains(&format!("href=\"./locks?owner={link}\""))
+        );
+    }
+}
