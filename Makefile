@@ -286,7 +286,9 @@ test-packages:
 	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
 # Compares `crates/proto` with the code generated from the protobuf schema. WRITE=1 replaces it.
-GENERATED_TEST = $(CARGO_TEST) --features redlock-proto/regenerate --test generated
+# The generator needs its own build of prost-reflect, with more features.
+GENERATED_TEST = $(CARGO_TEST) --features redlock-proto/regenerate --test generated \
+  --config profile.dev.package.prost-reflect.opt-level=0
 
 test-generated:
 	$(GENERATED_TEST)
