@@ -527,8 +527,8 @@ fuzz: $(CARGO_FUZZ) tests/fuzz/Cargo.lock
 tests/fuzz/Cargo.lock: Cargo.lock
 	cp $< $@
 
-# The build profile for `micro` and the `test-*` targets. PROFILE=dev reuses the build of `make
-# test`, or for `micro` that of `make test-all`.
+# The build profile for `micro` and the `test-*` targets. PROFILE=dev reuses most of the build of
+# `make test`, or for `micro` that of `make test-all`.
 PROFILE ?= release
 BUILT := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
 
