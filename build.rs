@@ -1,5 +1,6 @@
 //! Sets `COMMIT_LOG` to the path of a file that identifies the commit being built, and
-//! `BUILD_OPT_LEVEL` to the profile's optimization level.
+//! `BUILD_OPT_LEVEL` to the profile's optimization level, which the tests compare with what the
+//! proxy reports.
 //!
 //! `src/git_commit.rs` includes that file itself. Reading it here would rerun this script after every
 //! commit, which would rebuild the library and all tests.

@@ -249,7 +249,7 @@ fn traces(
     let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
     let follows_caller = OtelSampler::from_variables(|name| std::env::var(name).ok())
         .is_none_or(|sampler| sampler.is_parent_based);
-    let sampling = SamplingRule { ratio: config.sample_ratio, follows_caller };
+    let sampling = SamplingRule::new(config.sample_ratio, follows_caller);
     Ok(Some(Tracer::start_with(endpoint, sampling, coordinator.name().to_owned(), env, metrics)?))
 }
 

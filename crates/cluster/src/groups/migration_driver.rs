@@ -48,6 +48,7 @@ impl NodeGroupRouter {
     /// A long hold is a lock key that outlives its lease. The repair copies it to the nodes that
     /// lack it.
     pub fn run_migrations(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        // Boxing makes this crate compile the loops, which shortens the build of the last crate.
         Box::pin(async move {
             join(self.drive_migrations(), self.run_hold_repairs()).await;
         })

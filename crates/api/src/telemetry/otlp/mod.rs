@@ -29,13 +29,21 @@ mod traceparent;
 use export::SpanSender;
 use traceparent::TraceParent;
 
-/// The rule that selects the requests to trace.
+/// The rule that selects the requests to trace. This type is not offered to users.
 #[doc(hidden)]
+#[non_exhaustive]
 pub struct SamplingRule {
     /// The fraction of traces to sample.
     pub ratio: f64,
     /// Whether the sampled flag of a `traceparent` header takes precedence over `ratio`.
     pub follows_caller: bool,
+}
+
+impl SamplingRule {
+    /// Creates a rule from the values of its fields.
+    pub fn new(ratio: f64, follows_caller: bool) -> Self {
+        Self { ratio, follows_caller }
+    }
 }
 
 /// A tracer that samples requests and exports their spans to an OTLP collector.

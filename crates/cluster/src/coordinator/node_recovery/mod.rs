@@ -121,6 +121,7 @@ impl NodeRecovery {
     /// Also detects the end of a rollout that changes a stored setting, and synchronizes the nodes'
     /// fencing token counters before the node list changes.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        // Boxing makes this crate compile the loops, which shortens the build of the last crate.
         Box::pin(async move {
             let rollouts = rollout_detection::run(&self.membership, &self.links, &*self.env);
             join(self.recover_nodes(), rollouts).await;
