@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY, RespValue};
 use redlockd_cluster::node::resp::RespReply;
 use redlockd_cluster::node::{NodeTimestamp, Op};
-use redlockd_engine::lease_identity::LeaseForm;
+use redlockd_engine::lease_identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use tokio::sync::mpsc;
 
@@ -345,10 +345,21 @@ fn deleting_value(batch: &[Op], key: &str, old_value: &str) -> String {
         || is_resync_write(batch, key)
         || is_revocation(batch, key, old_value)
         || batch.iter().any(replaces)
+        || batch.iter().any(|op| writes_later_version(op, key, old_value))
     {
         return old_value.to_owned();
     }
     values.into_keys().next().unwrap_or_else(|| "no release".to_owned())
+}
+
+/// Returns whether `op` repairs or migrates a later version of the active lease in `old_value`.
+fn writes_later_version(op: &Op, key: &str, old_value: &str) -> bool {
+    let (Op::Restore { value, .. } | Op::Half { value, .. }) = op else { return false };
+    let Some(old) = LeaseIdentity::of(old_value.as_bytes()) else { return false };
+    let new = value.identity();
+
+    let is_same_lease = &**op.key() == key && new.key == old.key;
+    is_same_lease && old.form == LeaseForm::Active && new.is_later_than(&old)
 }
 
 /// Returns whether `batch` resyncs `key`. A resync may replace any value, because the recovering
@@ -411,4 +422,22 @@ pub fn superseding(old_value: &str, by: &str) -> String {
         }
         _ => by.to_owned(),
     }
+}
+
+#[test]
+fn a_repair_may_remove_only_an_earlier_active_version_of_its_lease() {
+    use redlockd_engine::lease::LockValue;
+
+    let value =
+        |secret: u128, version: u128| LockValue::with_head(secret << 32 | version, None, None);
+    let ends_at = NodeTimestamp { micros: 0 };
+    let repair = [Op::Restore { key: "lock:a".into(), value: value(1, 5), ends_at }];
+    let may_remove =
+        |key, old: LockValue| deleting_value(&repair, key, old.as_str()) == old.as_str();
+
+    assert!(may_remove("lock:a", value(1, 4)));
+    assert!(!may_remove("lock:b", value(1, 4)));
+    assert!(!may_remove("lock:a", value(2, 4)));
+    assert!(!may_remove("lock:a", value(1, 6)));
+    assert!(!may_remove("lock:a", value(1, 4).in_form(LeaseForm::Revoked)));
 }
