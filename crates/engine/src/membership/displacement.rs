@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::replaced_server::NOT_STARTED_MS;
 use super::servers_in_use::IN_USE_TTL;
 use super::{MembershipRecordState, MembershipView};
+use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::membership_record::{IncarnationId, MembershipRecord, RecoveryReason};
 use crate::node_identity::InUseEntry;
 use crate::quorum::NodeIndex;
@@ -21,6 +22,9 @@ const BLOCKED: &str = "blocked";
 /// The time for which an in-use entry must keep being refreshed to show that its server still runs.
 const OVERLAP_PROOF: Duration = Duration::from_secs(3);
 
+/// The time within which a correction of several hostnames is expected to reach a proxy.
+const DNS_SETTLE_TIME: Duration = Duration::from_secs(3);
+
 /// The state of the displacement rule for one node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Displacement {
@@ -30,6 +34,8 @@ pub(super) struct Displacement {
     rival: Option<RivalServer>,
     /// The ID of a recovery that began while another server was in use, and must start again.
     invalid_recovery: Option<Arc<str>>,
+    /// The last time at which the node had a blocked record and no resync was possible.
+    last_blocked: Option<Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -61,7 +67,7 @@ impl MembershipView {
             if let Some((entry, expiry)) = self.server_in_use(node, least).cloned() {
                 let is_other = !self.has_incarnation(node, entry.incarnation());
                 displacing.extend(is_other.then_some(node));
-                if !is_other || !self.can_resync(node) {
+                if !is_other || !self.review_replacement(node) {
                     if !mutant!("unannounced-incarnation-is-merged") {
                         self.latest[node] = entry.incarnation();
                     }
@@ -77,6 +83,28 @@ impl MembershipView {
                 self.nodes[node].displacement.invalid_recovery = Some(joining.mark.clone());
             }
         }
+    }
+
+    /// Returns whether the connected server may replace the one in use by a resync.
+    ///
+    /// Wrong DNS answers are corrected one hostname at a time, and the first correction makes a
+    /// resync possible. A blocked server therefore waits until its hostname is resolved again.
+    fn review_replacement(&mut self, node: NodeIndex) -> bool {
+        let can_resync = self.can_resync(node);
+        if !self.has_blocked_record(node) {
+            return can_resync;
+        }
+
+        let now = self.last_reply();
+        // At a start or a reload, no resync is possible only because the other nodes are unread.
+        let is_starting = self.began.is_none_or(|began| now < began + ALL_NODES_TIMEOUT);
+        let known = &mut self.nodes[node];
+        if !can_resync && !is_starting {
+            known.displacement.last_blocked = Some(now);
+        }
+
+        let last_blocked = known.displacement.last_blocked;
+        can_resync && last_blocked.is_none_or(|at| known.connected >= at + DNS_SETTLE_TIME)
     }
 
     fn set_rival(&mut self, node: NodeIndex, rival: Option<(Arc<str>, Duration)>) {

@@ -37,3 +37,33 @@ fn a_restart_is_recognized_at_the_address_of_either_proxy() {
         assert_eq!(world.texts[0].is_empty(), is_blocked, "{endpoint}");
     }
 }
+
+#[test]
+fn a_blocked_server_replaces_the_one_in_use_only_after_a_new_lookup() {
+    let record = format_1_record(RUN).replace("a,b,c,d,e", "a,b,c");
+    let mut world = TestCluster::of(cluster(&NAMES[..3]), &record);
+    world.settle();
+    world.advance(ALL_NODES_TIMEOUT);
+    world.members.on_lost(2, world.now);
+    world.texts[0].clear();
+    let run_for_five_seconds = |world: &mut TestCluster| {
+        for _ in 0..5 {
+            world.advance(Duration::from_secs(1));
+            read_identity(world, 0, "x:6379");
+            read_identity(world, 1, "b:6379");
+            world.members.review();
+            world.settle();
+        }
+    };
+    run_for_five_seconds(&mut world);
+    assert!(world.members.has_blocked_record(0));
+
+    world.members.on_reachable(2);
+    run_for_five_seconds(&mut world);
+    assert!(world.members.is_blocked(0));
+    assert!(world.members.must_reconnect(0, world.now));
+
+    world.members.on_connected(0, RUN.into(), replication("r", false), world.now);
+    run_for_five_seconds(&mut world);
+    assert!(matches!(world.actions()[..], [(0, RecoveryAction::Teach(_))]));
+}
