@@ -14,4 +14,4 @@ kind: Kustomization
 resources: [../kubernetes, redis.yaml]
 patches: [{path: proxies.yaml}]
 images:
-  - {name: registry.example/redlockd, newTag: 0.1.4}
+  - {name: registry.example/redlockd, newTag: 0.1.5}
