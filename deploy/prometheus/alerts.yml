@@ -2,7 +2,7 @@
 # in prometheus.yml. alerts_test.yml has a firing and a non-firing case for each.
 #
 # Some thresholds assume default proxy settings. If you change a setting, adjust its rules:
-#   nodes.timeout = 50ms        RedlockNodeSlow (le must be a bucket boundary)
+#   nodes.timeout = 500ms       RedlockNodeSlow (le must be a bucket boundary)
 #   nodes.drift_factor = 0.002  RedlockClockDrift (half the factor)
 #   limits.max_ttl = 5m         RedlockNodeQuarantined, RedlockNodeForeign (twice the TTL)
 #
@@ -205,7 +205,7 @@ groups:
 
       - alert: RedlockNodeSlow
         expr: >-
-          1 - rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.05"}[5m])
+          1 - rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}[5m])
           / ignoring (le) rate(redlock_node_request_duration_seconds_count{op="batch"}[5m])
           > 0.05
         for: 10m
@@ -215,7 +215,7 @@ groups:
           summary: Redis server {{ $labels.node }} responds slowly to {{ $labels.instance }}
           description: >-
             {{ $value | humanizePercentage }} of the calls from {{ $labels.instance }} to
-            {{ $labels.node }} took longer than 50 ms, the default nodes.timeout. A slow minority of
+            {{ $labels.node }} took longer than 500 ms, the default nodes.timeout. A slow minority of
             nodes has no effect, but a slow majority affects every grant. First step: compare the
             round-trip times in `redlockd nodes`. If one server is slow, check its SLOWLOG, disk and
             CPU. If all are slow, check the proxy's host.

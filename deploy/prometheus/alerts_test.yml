@@ -554,12 +554,12 @@ tests:
       - { eval_time: 10m, alertname: RedlockNodeRestarted, exp_alerts: [] }
       - { eval_time: 20m, alertname: RedlockNodeRestarted, exp_alerts: [] }
 
-  - name: "RedlockNodeSlow: fires when 4 of 60 calls take longer than 50 ms"
+  - name: "RedlockNodeSlow: fires when 4 of 60 calls take longer than 500 ms"
     interval: 1m
     input_series:
-      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="batch",le="0.05"}'
+      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="batch",le="0.5"}'
         values: '0+56x15'
-      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="batch",le="0.1"}'
+      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="batch",le="1"}'
         values: '0+60x15'
       - series: 'redlock_node_request_duration_seconds_count{job="redlockd",instance="p1:9464",node="r1:6379",op="batch"}'
         values: '0+60x15'
@@ -577,7 +577,7 @@ tests:
             exp_annotations:
               summary: Redis server r1:6379 responds slowly to p1:9464
               description: >-
-                6.667% of the calls from p1:9464 to r1:6379 took longer than 50 ms, the default
+                6.667% of the calls from p1:9464 to r1:6379 took longer than 500 ms, the default
                 nodes.timeout. A slow minority of nodes has no effect, but a slow majority affects
                 every grant. First step: compare the round-trip times in `redlockd nodes`. If one
                 server is slow, check its SLOWLOG, disk and CPU. If all are slow, check the proxy's
@@ -586,15 +586,15 @@ tests:
   - name: "RedlockNodeSlow: ignores 2 of 60 slow calls, a short spike, and slow connects"
     interval: 1m
     input_series:
-      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="batch",le="0.05"}'
+      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="batch",le="0.5"}'
         values: '0+58x15'
       - series: 'redlock_node_request_duration_seconds_count{job="redlockd",instance="p1:9464",node="r1:6379",op="batch"}'
         values: '0+60x15'
-      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r2:6379",op="batch",le="0.05"}'
+      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r2:6379",op="batch",le="0.5"}'
         values: '0x3 60+60x11'
       - series: 'redlock_node_request_duration_seconds_count{job="redlockd",instance="p1:9464",node="r2:6379",op="batch"}'
         values: '0+60x15'
-      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="connect",le="0.05"}'
+      - series: 'redlock_node_request_duration_seconds_bucket{job="redlockd",instance="p1:9464",node="r1:6379",op="connect",le="0.5"}'
         values: '0x15'
       - series: 'redlock_node_request_duration_seconds_count{job="redlockd",instance="p1:9464",node="r1:6379",op="connect"}'
         values: '0+5x15'

@@ -60,9 +60,6 @@ impl LocalCluster {
             if is_first { "now" } else { "wait" }.to_owned(),
             Origin::Dev,
         );
-        // Use long timeouts, so that a busy host does not make the servers look unresponsive.
-        layers.set("nodes.timeout", "500ms".to_owned(), Origin::Dev);
-        layers.set("fencing.timeout", "500ms".to_owned(), Origin::Dev);
         if let Some(fence) = &self.cluster.fence {
             layers.set("fencing.url", fence.url(), Origin::Dev);
         }

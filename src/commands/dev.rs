@@ -12,7 +12,6 @@ use crate::config::Origin;
 use crate::config::ProxyConfig;
 use crate::dev::redis_cluster::RedisCluster;
 use crate::dev::{self, Cluster, DevError, Server};
-use redlockd_api::build_profile::IS_OPTIMIZED;
 
 /// Runs `redlockd dev`: starts local Redis servers and a proxy, and serves until shutdown.
 ///
@@ -48,12 +47,6 @@ pub fn run(args: &DevArgs) -> ExitCode {
     layers.set_default("drain_delay", "0s".to_owned(), Origin::Dev);
     // Keep the startup summary readable: each node logs several lines at the info level.
     layers.set_default("log.level", "warn".to_owned(), Origin::Dev);
-    // An unoptimized proxy on a busy machine can miss the default timeouts by itself.
-    if !IS_OPTIMIZED {
-        for key in ["nodes.timeout", "fencing.timeout"] {
-            layers.set_default(key, "500ms".to_owned(), Origin::Dev);
-        }
-    }
     layers.set("nodes.urls", urls.clone(), Origin::Dev);
     if let Some(fence) = &cluster.fence {
         layers.set("fencing.url", fence.url(), Origin::Dev);

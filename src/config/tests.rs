@@ -38,7 +38,7 @@ fn only_node_and_counter_urls_are_required() {
     let config = layers(&MINIMAL).resolve().unwrap();
     assert_eq!(config.listen.to_string(), "127.0.0.1:50051");
     assert_eq!(config.nodes.quorum.size(), 2);
-    assert_eq!(config.nodes.timeout, Duration::from_millis(50));
+    assert_eq!(config.nodes.timeout, Duration::from_millis(500));
     assert_eq!(config.limits.ttl.longest.as_duration(), Duration::from_secs(300));
     assert_eq!(config.nodes.drift, DriftFactor::DEFAULT);
 }

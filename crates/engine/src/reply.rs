@@ -203,12 +203,17 @@ impl NodeErrorKind {
     }
 }
 
+/// The part of a timeout error that names the setting to raise.
+const TIMEOUT_SETTING: &str = "see nodes.timeout, or fencing.timeout for a counter server";
+
 impl fmt::Display for NodeErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Timeout(after) => write!(f, "timeout: no answer within {} ms", after.as_millis()),
+            Self::Timeout(after) => {
+                write!(f, "timeout: no answer within {} ms ({TIMEOUT_SETTING})", after.as_millis())
+            }
             Self::Silent => {
-                write!(f, "timeout: an earlier request to this node is still unanswered")
+                write!(f, "timeout: an earlier request is still unanswered ({TIMEOUT_SETTING})")
             }
             Self::Down(what) => write!(f, "down: {what}"),
             Self::ConnectionLost(what) => write!(f, "connection lost: {what}"),
@@ -217,8 +222,8 @@ impl fmt::Display for NodeErrorKind {
             Self::Suspended => {
                 write!(
                     f,
-                    "suspended: several consecutive requests timed out; the proxy probes the node \
-                     twice a second"
+                    "suspended: several consecutive requests timed out ({TIMEOUT_SETTING}); the \
+                     proxy probes the node twice a second"
                 )
             }
             Self::MailboxFull => write!(f, "the proxy's request queue for this node is full"),

@@ -215,7 +215,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "nodes.timeout",
-        "50ms",
+        "500ms",
         ConfigValueKind::Text,
         "Timeout for each call to a node, 1ms to 1m",
     ),
@@ -319,7 +319,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "fencing.timeout",
-        "100ms",
+        "500ms",
         ConfigValueKind::Text,
         "Timeout for each request to the Redis server that issues fencing tokens, 1ms to 1m",
     ),

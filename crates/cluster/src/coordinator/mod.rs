@@ -585,9 +585,7 @@ impl ServerStatusSnapshot {
     /// Returns the server's health and the reason for it. The reason is empty if the server is up.
     pub fn condition(&self) -> (ServerHealth, String) {
         match (&self.status.reach, &self.status.vote_status) {
-            (Reachability::Silent, _) => {
-                (ServerHealth::Silent, "a request to the server timed out".to_owned())
-            }
+            (Reachability::Silent, _) => (ServerHealth::Silent, NodeErrorKind::Silent.to_string()),
             (Reachability::Suspended, _) => {
                 (ServerHealth::Suspended, NodeErrorKind::Suspended.to_string())
             }

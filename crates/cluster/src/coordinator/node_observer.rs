@@ -120,7 +120,8 @@ impl LinkObserver for NodeObserver {
             Reachability::Up => info!(node, "node is up"),
             Reachability::Silent => warn!(
                 node,
-                "request timed out; the node is treated as unresponsive until it replies"
+                "request timed out; the node is treated as unresponsive until it replies. If it is \
+                 only slow, raise nodes.timeout, or fencing.timeout for a counter server"
             ),
             Reachability::Down(why) => warn!(node, %why, "node is down"),
             Reachability::Unfit(why) => {

@@ -297,8 +297,8 @@ impl NodeLink {
                         (stage, deadline) = (CallTimeoutState::Overdue, sent_at + self.timing.replace);
                     }
                     CallTimeoutState::Overdue => {
-                        let ms = self.timing.replace.as_millis();
-                        return (stage, Err(ConnectionError::Closed(format!("the node did not respond for {ms} ms; reconnecting").into())));
+                        let timeout = self.describe_timeout(self.timing.replace);
+                        return (stage, Err(ConnectionError::Closed(format!("the node did not respond for {timeout}; reconnecting").into())));
                     }
                 },
             }

@@ -70,8 +70,8 @@ impl NodeLink {
                 ConnectionError::Closed(why) => Reachability::Down(why),
             }),
             () = self.env.sleep_until(self.env.now() + self.timing.connect) => {
-                let ms = self.timing.connect.as_millis();
-                Err(Reachability::Down(format!("the node did not respond for {ms} ms").into()))
+                let timeout = self.describe_timeout(self.timing.connect);
+                Err(Reachability::Down(format!("the node did not respond for {timeout}").into()))
             }
         }
     }

@@ -78,7 +78,8 @@ impl LinkConfig {
         let second = Duration::from_secs(1);
         Self {
             call,
-            connect: second.max(2 * call),
+            // TLS, the login and a discovery together take up to ten round trips.
+            connect: second.max(4 * call),
             replace: second.max(4 * call),
             release_lives: longest_ttl,
             look: second,
@@ -445,6 +446,12 @@ impl NodeLink {
     /// Returns `None` once the previous node list can no longer reach a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.membership.as_ref()?.previous_quorum()
+    }
+
+    /// Formats one of the link's timeouts for an error, with the setting that it is derived from.
+    fn describe_timeout(&self, timeout: Duration) -> String {
+        let setting = if self.membership.is_some() { "nodes.timeout" } else { "fencing.timeout" };
+        format!("{} ms (see {setting})", timeout.as_millis())
     }
 
     fn state(&self) -> MutexGuard<'_, LinkState> {

@@ -27,8 +27,8 @@ impl NodeLink {
             biased;
             opened = opening => opened,
             () = self.env.sleep_until(started + self.timing.connect) => {
-                let ms = self.timing.connect.as_millis();
-                Err(Reachability::Down(format!("the Redis connection attempt timed out after {ms} ms").into()))
+                let timeout = self.describe_timeout(self.timing.connect);
+                Err(Reachability::Down(format!("the Redis connection attempt timed out after {timeout}").into()))
             }
         };
         // An unreachable slot may have moved to a primary of its own.
