@@ -155,8 +155,8 @@ pub fn longest_wait(ttl: Ttl, min_validity_ms: u64, factor: DriftFactor) -> Dura
     })
 }
 
-/// Returns how long an attempt waits for votes: a tenth of the TTL, but at least 5 ms (protocol
-/// section 2).
+/// Returns how long an attempt waits for the votes of a slow minority: a tenth of the TTL, but at
+/// least 5 ms (protocol section 2).
 pub fn vote_timeout(ttl: Ttl) -> Duration {
     (ttl.as_duration() / 10).max(Duration::from_millis(5))
 }

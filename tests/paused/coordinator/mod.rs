@@ -443,13 +443,23 @@ async fn timeouts_do_not_count_as_refusals_and_are_cleaned_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_waits_a_tenth_of_its_ttl_for_votes() {
+async fn a_quorum_that_needs_more_than_a_tenth_of_the_ttl_grants_the_lock() {
+    for nodes in [1, 3, 5] {
+        let world = world(nodes).await;
+        world.set_delays(&vec![150; nodes]);
+        assert!(world.acquire(spec(1_000)).await.is_ok(), "{nodes} nodes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_waits_half_of_its_ttl_for_a_quorum() {
     let world = world(3).await;
     world.set_delays(&[1, 900, 900]);
     let start = Instant::now();
     let failure = world.acquire(spec(1_000)).await.err().unwrap();
-    assert_eq!(ms_since(start), 100);
-    assert!(matches!(failure, AcquireFailure::NoQuorum(_)), "{failure:?}");
+    assert_eq!(ms_since(start), 500);
+    let AcquireFailure::NoQuorum(error) = failure else { panic!("{failure:?}") };
+    assert!(error.nodes[1].said.contains("request a longer TTL"), "{error:?}");
     let start = Instant::now();
     sleep(Duration::from_secs(10)).await;
     world.acquire(spec(10)).await.err().unwrap();

@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use redlock_types::text::format_duration;
 
-use crate::lease::OwnerLabel;
+use crate::lease::{OwnerLabel, Ttl};
 use crate::node_incarnation::NodeSet;
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
+use crate::validity::vote_timeout;
 use crate::vote_tally::{MembershipProof, VoteTally, VoterEligibility};
 
 mod holder_query;
@@ -113,6 +114,8 @@ pub struct AcquireRound {
     votes: VoteTally<VoteState>,
     decided: bool,
     given_up: bool,
+    /// Whether the wait for votes ended before a quorum had replied.
+    timed_out: bool,
     /// The node that is asked before the others. `None` if all are asked in parallel.
     first: Option<NodeIndex>,
     /// Whether the node that was asked first refused the lock.
@@ -130,6 +133,7 @@ impl AcquireRound {
             votes,
             decided: false,
             given_up: false,
+            timed_out: false,
             first: None,
             refused_by_first: false,
         }
@@ -218,6 +222,18 @@ impl AcquireRound {
         self.decide()
     }
 
+    /// Returns the time from the attempt's start after which [`Self::on_timeout`] is due.
+    ///
+    /// Once a quorum has replied, a retry can do without the remaining nodes. Until then, a retry
+    /// would be just as slow, so the attempt waits longer.
+    #[doc(hidden)]
+    pub fn timeout(&self, ttl: Ttl) -> Duration {
+        if self.quorum.reached(self.progress().replied) {
+            return vote_timeout(ttl);
+        }
+        vote_timeout(ttl).max(ttl.as_duration() / 2)
+    }
+
     /// Ends the wait for votes. Nodes that have not replied count as unknown.
     pub fn on_timeout(&mut self) -> AcquireStep {
         // Queued requests stay queued, so that `give_up` drops them.
@@ -230,11 +246,11 @@ impl AcquireRound {
             return AcquireStep::Wait;
         }
         self.decided = true;
-        AcquireStep::GiveUp(if self.quorum.reached(self.progress().replied) {
-            QuorumFailure::Contended
-        } else {
-            QuorumFailure::NoQuorum
-        })
+        if self.quorum.reached(self.progress().replied) {
+            return AcquireStep::GiveUp(QuorumFailure::Contended);
+        }
+        self.timed_out = true;
+        AcquireStep::GiveUp(QuorumFailure::NoQuorum)
     }
 
     /// Sets the vote state to `new` for every node whose state satisfies `matches`. Use this only
@@ -496,6 +512,12 @@ impl AcquireRound {
             .replies()
             .enumerate()
             .map(|(node, vote)| match vote {
+                VoteState::Queued
+                | VoteState::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, .. })
+                    if self.timed_out =>
+                {
+                    "not awaited: no answer within half of the TTL; request a longer TTL".to_owned()
+                }
                 VoteState::NotAsked | VoteState::Queued | VoteState::Sent | VoteState::Dropped => {
                     NodeErrorKind::NotAwaited.to_string()
                 }

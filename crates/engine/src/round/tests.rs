@@ -525,3 +525,16 @@ fn a_token_is_valid_if_a_quorum_stores_its_block_and_no_voter_a_later_one() {
     round.on_block_stored(2, 7, Some(knows(7)));
     assert_eq!(round.check_token(7), FencingTokenVerdict::Good);
 }
+
+#[test]
+fn a_split_vote_waits_only_a_tenth_of_the_ttl_for_the_last_node() {
+    let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap();
+    let proof = Some(MembershipProof::default());
+    let mut round = AcquireRound::new(Quorum::of(3).unwrap());
+
+    round.record(0, Reply::Yes, proof);
+    assert_eq!(round.timeout(ttl), Duration::from_millis(500));
+
+    assert_eq!(round.record(1, Reply::Other(StoredLock::default()), proof), AcquireStep::Wait);
+    assert_eq!(round.timeout(ttl), Duration::from_millis(100));
+}

@@ -228,7 +228,7 @@ async fn too_many_requests_are_refused_and_served_again_later() {
     .await;
 
     let mut client = proxy.client().await;
-    // An acquire waits for votes for a tenth of its TTL.
+    // An acquire waits for a quorum for half of its TTL.
     cluster.nodes[..2].iter().for_each(Redis::pause);
     let slow =
         spawn_acquire(&client, AcquireRequest { ttl: seconds(280), ..request_for("orders/44") });

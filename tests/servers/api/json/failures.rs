@@ -123,7 +123,7 @@ async fn too_many_requests_are_refused() {
     )
     .await;
     let url = proxy.url();
-    // An acquire waits for votes for a tenth of its TTL.
+    // An acquire waits for a quorum for half of its TTL.
     cluster.nodes[..2].iter().for_each(Redis::pause);
     let _slow = Process::spawn(
         curl(&[&url], ACQUIRE, r#"{"name": "a", "ttl": "280s"}"#).stdout(Stdio::null()),

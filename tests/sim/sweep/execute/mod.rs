@@ -28,7 +28,7 @@ mod third_proxy;
 /// The lease TTL and `max_ttl`: long enough to outlast a list change and a resync.
 const TTL_MS: u64 = 8_000;
 
-/// The TTL of a paused acquire, which waits a tenth of its TTL for votes.
+/// The TTL of a paused acquire, which waits at least a tenth of its TTL for votes.
 const PAUSED_TTL_MS: u64 = 30_000;
 
 /// The pause before the grant and the operation, so that each gives the lease a distinct expiry.

@@ -155,7 +155,7 @@ async fn await_votes(
     collector: &VoteCollector,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> VoteWaitResult {
-    let votes_end = collector.started + vote_timeout(spec.ttl);
+    let mut votes_end = collector.started + vote_timeout(spec.ttl);
     let mut votes_timer = coordinator.env.sleep_until(votes_end);
     let mut deadline = std::pin::pin!(coordinator.deadline(spec.deadline));
     let mut stage = VoteStage::Open;
@@ -171,7 +171,11 @@ async fn await_votes(
             () = answer.closed() => return VoteWaitResult::Abandoned,
             () = &mut votes_timer, if stage != VoteStage::Closed => {
                 let now = coordinator.env.now();
-                if stage == VoteStage::Open && now > votes_end + STALL_GRACE {
+                let due = collector.started + collector.lock().round.timeout(spec.ttl);
+                if now < due {
+                    votes_end = due;
+                    votes_timer = coordinator.env.sleep_until(due);
+                } else if stage == VoteStage::Open && now > votes_end + STALL_GRACE {
                     // The timer fired late, so this proxy stalled. Replies may be unread in the
                     // sockets.
                     stage = VoteStage::Stalled;
