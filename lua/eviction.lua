@@ -16,8 +16,8 @@ local stats = redis.call('INFO', 'stats')
 local evicted = string.match(stats, '\nevicted_keys:(%d+)')
 local owner, baseline = string.match(redis.call('GET', baseline_key) or '', '^(%S+) (%d+)$')
 if owner ~= run_id then baseline = ARGV[2] end
--- The proxy that stored the identity would have stored a baseline for any count but zero.
-if not owner and redis.call('GET', KEYS[4]) then baseline = '0' end
+-- A proxy that stores identities omits the baseline only for a count of zero, or under `resume`.
+if owner ~= run_id and redis.call('GET', KEYS[4]) then baseline = '0' end
 
 local commands = string.match(stats, '\ntotal_commands_processed:(%d+)') or '0'
 local per_command = redis.pcall('INFO', 'commandstats')

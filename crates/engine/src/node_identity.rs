@@ -154,6 +154,8 @@ pub struct IdentityReading {
     pub run_id: Arc<str>,
     /// The resolved address of the server, with its database number.
     pub endpoint: Arc<str>,
+    /// Whether the server has evicted keys under an `allkeys` policy, which can evict the identity.
+    pub evicts_any_key: bool,
 }
 
 /// The writes that accompany a read of a server's identity. The default writes nothing.

@@ -8,7 +8,7 @@ use redlockd_engine::node_identity::DataLossPolicy;
 use redlockd_engine::preflight::{FindingSeverity, PreflightFinding};
 
 use super::inspection::ObservedServerState;
-use crate::config::settings::FAILOVER_MARGIN;
+use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
 /// The label that starts the note about a group with only one node.
@@ -62,16 +62,30 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
 
 /// Adjusts a finding about an eviction policy to what the server can do. Returns `false` if the
 /// server cannot evict.
-pub(super) fn adapt_eviction(finding: &mut PreflightFinding, server: &ObservedServerState) -> bool {
+pub(super) fn adapt_eviction(
+    finding: &mut PreflightFinding,
+    server: &ObservedServerState,
+    config: &ProxyConfig,
+    members: &MembershipView,
+) -> bool {
     let policy = server.info.settings.eviction.as_deref().unwrap_or_default();
-    if policy.starts_with("volatile-") && server.reports_evictions {
+    let is_detectable = policy.starts_with("volatile-") && server.reports_evictions;
+    let is_accepted = is_detectable || config.get(ON_DATA_LOSS) == DataLossPolicy::Resume;
+
+    if is_accepted && members.tolerates_evictions() {
+        finding.severity = FindingSeverity::Warning;
+        finding.advice = "Locking continues under `resume`, but an evicted lock can be granted \
+             again. To prevent that, set maxmemory-policy to noeviction"
+            .to_owned();
+    } else if is_accepted {
         finding.severity = FindingSeverity::Warning;
         finding.advice = "Keep the server below maxmemory, or set maxmemory-policy to noeviction: \
              the proxy treats each eviction like a restart. CONFIG RESETSTAT can hide an eviction"
             .to_owned();
     } else if finding.severity == FindingSeverity::Unsafe {
         finding.advice = "Set maxmemory-policy to noeviction or volatile-lru, or maxmemory to 0: \
-             this policy can also evict the keys with which the proxy detects a lost lock"
+             this policy can also evict the keys with which the proxy detects a lost lock. If a \
+             rare second holder is acceptable, set nodes.on_data_loss to `resume` instead"
             .to_owned();
     }
     server.has_memory_limit

@@ -173,7 +173,7 @@ impl Report {
             findings.retain_mut(|it| {
                 it.name != "eviction"
                     || it.node != *address
-                    || maintenance::adapt_eviction(it, server)
+                    || maintenance::adapt_eviction(it, server, config, members)
             });
             findings.extend(maintenance::min_replicas_finding(
                 address,

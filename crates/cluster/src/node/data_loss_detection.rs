@@ -60,6 +60,8 @@ pub(super) struct DataLossDetector {
     /// server reports none.
     pub replid: OnceLock<Arc<str>>,
     may_evict: AtomicBool,
+    /// Whether evictions are only logged. The stored baseline then stays unchanged.
+    tolerates_evictions: AtomicBool,
     /// Whether the next call must read every `INFO` section that can reveal data loss.
     is_check_requested: AtomicBool,
     evictions: Mutex<EvictedKeyCounts>,
@@ -82,6 +84,8 @@ struct EvictedKeyCounts {
     ///
     /// This is possible under an `allkeys` eviction policy.
     may_lose_baseline: bool,
+    /// The number of tolerated evictions on this connection when they were last logged.
+    logged: u64,
 }
 
 impl DataLossDetector {
@@ -115,6 +119,14 @@ impl DataLossDetector {
         }
     }
 
+    pub(super) fn tolerate_evictions(&self, is_tolerated: bool) {
+        self.tolerates_evictions.store(is_tolerated, Ordering::Relaxed);
+    }
+
+    fn tolerates_evictions(&self) -> bool {
+        self.tolerates_evictions.load(Ordering::Relaxed)
+    }
+
     pub(super) fn request_check(&self) {
         self.is_check_requested.store(true, Ordering::Relaxed);
     }
@@ -131,7 +143,8 @@ impl DataLossDetector {
             is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
         let may_evict = (is_check_requested && self.endpoint.checks_eviction)
             || self.may_evict.load(Ordering::Relaxed);
-        match (may_fail_over && !mutant!("no-batch-replication-check"), may_evict) {
+        let counts_evictions = may_evict && !self.tolerates_evictions();
+        match (may_fail_over && !mutant!("no-batch-replication-check"), counts_evictions) {
             (false, false) => &[],
             (true, false) => &["replication"],
             (false, true) => &["stats"],
@@ -199,18 +212,30 @@ impl DataLossDetector {
             .and_then(|count| count.parse().ok())
             .unwrap_or_default();
         evictions.has_baseline &= commands >= std::mem::replace(&mut evictions.commands, commands);
-        let has_evicted = count > *evictions.accounted.get_or_insert(count);
+
+        let new_evictions = count.saturating_sub(*evictions.accounted.get_or_insert(count));
+        // A full cache evicts constantly, so only each tenfold increase is logged.
+        if self.tolerates_evictions() && new_evictions > evictions.logged.saturating_mul(10) {
+            evictions.logged = new_evictions;
+            warn!(
+                node = self.endpoint.label,
+                evicted_keys = count,
+                "the Redis server has evicted keys; locking continues because nodes.on_data_loss \
+                 is `resume`, and an evicted lock can be granted again"
+            );
+        }
+
         let policy = field(info, "maxmemory_policy");
         let can_evict = policy.is_some_and(|policy| policy != "noeviction")
             && field(info, "maxmemory") != Some("0");
         evictions.may_lose_baseline |=
             can_evict && policy.is_some_and(|policy| policy.starts_with("allkeys"));
-        if (can_evict || has_evicted) && !self.may_evict.swap(true, Ordering::Relaxed) {
+        if (can_evict || new_evictions > 0) && !self.may_evict.swap(true, Ordering::Relaxed) {
             warn!(
                 node = self.endpoint.label,
                 policy,
-                "the Redis server can evict keys, and each eviction temporarily excludes it from the quorum; set \
-                     maxmemory-policy to noeviction"
+                "the Redis server can evict keys, including locks; to prevent that, set \
+                 maxmemory-policy to noeviction"
             );
         }
     }
@@ -218,6 +243,9 @@ impl DataLossDetector {
     /// Returns whether the proxy must check the server for newly evicted keys before counting its
     /// replies as votes.
     pub(super) fn needs_eviction_check(&self) -> bool {
+        if self.tolerates_evictions() {
+            return false;
+        }
         let evictions = self.evictions();
         // A server that cannot evict now may have done so while no proxy was connected.
         (self.may_evict.load(Ordering::Relaxed) || evictions.latest > Some(0))

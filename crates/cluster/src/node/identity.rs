@@ -33,13 +33,17 @@ pub fn operation(update: &IdentityUpdate) -> Op {
 pub struct ConnectedServer {
     run_id: Arc<str>,
     endpoint: Arc<str>,
+    evicts_any_key: bool,
 }
 
 impl ConnectedServer {
     /// Describes the server of `connection`. `address` is the node's configured address.
     pub fn new(connection: &dyn Connection, address: &str, run_id: &Arc<str>) -> Self {
         let endpoint = connection.endpoint().unwrap_or_else(|| address.into());
-        Self { run_id: run_id.clone(), endpoint }
+        let policy = connection.info_field("maxmemory_policy").unwrap_or_default();
+        let has_evicted = connection.info_field("evicted_keys").is_some_and(|count| count != "0");
+        let evicts_any_key = has_evicted && policy.starts_with("allkeys");
+        Self { run_id: run_id.clone(), endpoint, evicts_any_key }
     }
 
     /// Applies `update` in a call of its own. Returns the identity, and the whole reply.
@@ -74,6 +78,7 @@ impl ConnectedServer {
         reading.record = MembershipRecord::parse(&replies.record);
         reading.in_use = notes[1..].iter().filter_map(entry).collect();
         (reading.run_id, reading.endpoint) = (self.run_id.clone(), self.endpoint.clone());
+        reading.evicts_any_key = self.evicts_any_key;
         Ok(reading)
     }
 }

@@ -45,6 +45,8 @@ pub struct SharedMembershipState {
     /// The `max_ttl` that an operator has set, in milliseconds, or zero if none is set. Cached
     /// because every request reads it.
     pinned_max_ttl_ms: AtomicU64,
+    /// The result of [`MembershipView::tolerates_evictions`], cached because every call reads it.
+    tolerates_evictions: AtomicBool,
     /// One signal per node, which triggers an immediate health check of that node.
     probe_requests: Vec<Notify>,
     /// The table that maps lock names to node groups, shared by all groups.
@@ -86,6 +88,7 @@ impl SharedMembershipState {
             suspend_count: AtomicU32::new(0),
             quorum: AtomicU64::new(quorum.to_bits()),
             pinned_max_ttl_ms: AtomicU64::new(0),
+            tolerates_evictions: AtomicBool::new(false),
             probe_requests,
             routing: OnceLock::new(),
             seen_route_changes: AtomicU64::new(0),
@@ -116,6 +119,7 @@ impl SharedMembershipState {
         self.quorum.store(members.quorum().to_bits(), Ordering::Relaxed);
         self.pinned_max_ttl_ms
             .store(members.pinned_max_ttl_ms().unwrap_or_default(), Ordering::Relaxed);
+        self.tolerates_evictions.store(members.tolerates_evictions(), Ordering::Relaxed);
         if members.take_needs_broadcast() {
             self.call_all();
         }
@@ -505,6 +509,10 @@ impl MembershipHandle {
     /// Converts `now` to the time scale of the membership view.
     pub(super) fn elapsed(&self, now: Instant) -> Duration {
         self.membership.since_epoch(now)
+    }
+
+    pub(super) fn tolerates_evictions(&self) -> bool {
+        self.membership.tolerates_evictions.load(Ordering::Relaxed)
     }
 
     pub(super) fn checks_identity(&self) -> bool {

@@ -136,6 +136,10 @@ pub trait Connection: Send + Sync {
     #[doc(hidden)]
     fn request_data_loss_check(&self) {}
 
+    /// Sets whether later calls only log evictions, instead of invalidating the membership record.
+    #[doc(hidden)]
+    fn tolerate_evictions(&self, _is_tolerated: bool) {}
+
     /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in
     /// flight.
     fn allows_overlap(&self) -> bool {

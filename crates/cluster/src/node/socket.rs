@@ -245,13 +245,10 @@ impl RedisConnection {
 
     /// Reads the server's identity, role and settings.
     ///
-    /// Commands that access a key are sent through the transport `wire`, which may rewrite the key.
-    ///
     /// `serves_slot` means that the node is a Redis Cluster hash slot. The result then does not
     /// report cluster mode, which would make the server unusable.
-    pub(super) async fn probe_through(
+    pub(super) async fn read_server_info(
         &self,
-        wire: &impl CommandTransport,
         serves_slot: bool,
     ) -> Result<ServerInfo, ConnectionError> {
         let _call = self.calls.lock().await;
@@ -285,9 +282,6 @@ impl RedisConnection {
         self.info.get_or_init(|| info.clone());
         if probe.unusable_reason().is_none() {
             self.planner.monitor.on_info(&info)?;
-            if self.planner.monitor.needs_eviction_check() {
-                self.planner.check_evictions(wire).await?;
-            }
         }
         Ok(probe)
     }
@@ -319,7 +313,7 @@ impl CommandTransport for RedisConnection {
 
 impl Connection for RedisConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
-        Box::pin(self.probe_through(self, false))
+        Box::pin(self.read_server_info(false))
     }
 
     fn endpoint(&self) -> Option<Arc<str>> {
@@ -332,6 +326,10 @@ impl Connection for RedisConnection {
 
     fn backlog_ttl(&self) -> Option<Duration> {
         *self.backlog_ttl.lock()
+    }
+
+    fn tolerate_evictions(&self, is_tolerated: bool) {
+        self.planner.monitor.tolerate_evictions(is_tolerated);
     }
 
     fn request_data_loss_check(&self) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::MembershipView;
 use crate::membership_record::RecoveryReason;
-use crate::node_identity::DataLossPolicy;
+use crate::node_identity::{DataLossPolicy, IdentityReading};
 use crate::quorum::NodeIndex;
 
 /// The time that the other groups have to show whether the routing table must be restored.
@@ -14,11 +14,30 @@ const TABLE_RESTORE_TIMEOUT_MS: u64 = 2_500;
 /// The age up to which a reading still predicts the clock of a node that is reconnecting.
 const MAX_CLOCK_READING_AGE: Duration = Duration::from_secs(10);
 
+/// Returns whether a server that stores no policy shows that it was used under `wait`.
+pub(super) fn shows_earlier_policy(reading: &IdentityReading) -> bool {
+    // The server may have evicted a stored `resume`. Under `wait`, it would never vote again.
+    if reading.text.is_empty() && reading.evicts_any_key {
+        return false;
+    }
+    let Some(record) = &reading.record else { return false };
+    record.joining.as_ref().is_none_or(|joining| joining.because != RecoveryReason::Missing)
+}
+
 impl MembershipView {
     /// Returns the policy in effect.
     #[doc(hidden)]
     pub fn data_loss_policy(&self) -> DataLossPolicy {
         self.policy.unwrap_or_default().1
+    }
+
+    /// Returns whether a node keeps its vote when it evicts keys.
+    ///
+    /// A full cache evicts faster than a recovery can finish, and `resume` accepts lost locks.
+    #[doc(hidden)]
+    #[inline]
+    pub fn tolerates_evictions(&self) -> bool {
+        matches!(self.policy, Some((_, DataLossPolicy::Resume)))
     }
 
     /// Returns this proxy's `nodes.on_data_loss` if the nodes are known to have another policy.
@@ -61,9 +80,7 @@ impl MembershipView {
             let reading = known.server.reading.as_ref();
             let reading =
                 reading.filter(|it| known.server.accepted.as_ref() == Some(&it.endpoint))?;
-            is_new &= reading.record.as_ref().is_none_or(|record| {
-                record.joining.as_ref().is_some_and(|it| it.because == RecoveryReason::Missing)
-            });
+            is_new &= !shows_earlier_policy(reading);
         }
         match is_new {
             // Nothing is stored for `wait`, so that a restart with `resume` ends a first quarantine.

@@ -5,6 +5,7 @@ mod clock;
 mod counter;
 mod eviction;
 mod failover;
+mod full_cache;
 mod identity;
 mod key_prefixes;
 mod moved_hostname;
@@ -18,6 +19,8 @@ use redlockd::proto;
 use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
 
 use crate::support::*;
+
+const RESUME: [&str; 4] = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap", "wait"];
 
 /// Starts empty servers without persistence or membership records.
 fn fresh_cluster(nodes: usize) -> Cluster {

@@ -2,8 +2,6 @@
 
 use super::*;
 
-const RESUME: [&str; 4] = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap", "wait"];
-
 async fn restart_all(cluster: &mut Cluster, proxy: &Proxy, restart: fn(&mut Redis)) {
     cluster.nodes.iter_mut().for_each(Redis::kill);
     wait_for_voting(proxy, 0).await;

@@ -153,7 +153,7 @@ impl DiscoveredConnection {
         };
         let is_usable = self.placement.get_or_init(|| placement).problem.is_none();
         let serves_slot = is_usable && matches!(*self.kind, NodeKind::Slot(_));
-        let info = self.socket.probe_through(self, serves_slot).await?;
+        let info = self.socket.read_server_info(serves_slot).await?;
         if is_usable {
             self.current.send_replace(Some((self.server.clone(), self.ended.clone())));
         }
@@ -229,6 +229,10 @@ impl Connection for DiscoveredConnection {
 
     fn backlog_ttl(&self) -> Option<Duration> {
         self.socket.backlog_ttl()
+    }
+
+    fn tolerate_evictions(&self, is_tolerated: bool) {
+        self.socket.tolerate_evictions(is_tolerated);
     }
 
     fn request_data_loss_check(&self) {

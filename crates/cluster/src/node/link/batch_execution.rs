@@ -214,6 +214,7 @@ impl NodeLink {
                 self.set_reach(Reachability::Silent);
             }
         };
+        self.apply_data_loss_policy(connection);
         let call = connection.call(ops, BatchRoundTripLimit::OneRoundTrip);
         let (stage, outcome) = tokio::select! {
             biased;
@@ -248,6 +249,7 @@ impl NodeLink {
             self.set_reach(Reachability::Silent);
         };
         let ops: Vec<&Op> = batch.iter().map(|entry| &*entry.op).collect();
+        self.apply_data_loss_policy(connection);
         if self.is_data_loss_check_due(&ops, sent_at) {
             connection.request_data_loss_check();
         }
@@ -257,6 +259,11 @@ impl NodeLink {
             self.record_response(stage);
         }
         outcome
+    }
+
+    fn apply_data_loss_policy(&self, connection: &dyn Connection) {
+        let membership = self.membership.as_ref();
+        connection.tolerate_evictions(membership.is_some_and(|it| it.tolerates_evictions()));
     }
 
     /// Returns whether a call with `ops` must check for data loss. If so, restarts the interval.

@@ -36,6 +36,8 @@ impl NodeLink {
             self.membership.iter().for_each(|it| it.update(|view, node| view.on_slot(node, false)));
         }
         let (connection, probe) = opened?;
+        // The eviction check writes, so it waits until the server's cluster and policy are known.
+        connection.tolerate_evictions(true);
         self.membership
             .iter()
             .for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));

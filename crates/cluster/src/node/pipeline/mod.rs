@@ -137,10 +137,7 @@ impl PipelinePlanner {
     /// Checks whether the Redis server has evicted keys, and if so, excludes it from voting.
     ///
     /// The check invalidates the node's stored membership record.
-    pub(super) async fn check_evictions(
-        &self,
-        wire: &impl CommandTransport,
-    ) -> Result<(), ConnectionError> {
+    async fn check_evictions(&self, wire: &impl CommandTransport) -> Result<(), ConnectionError> {
         let mut answers = wire.exchange(1, |out| self.monitor.write_eviction_check(out)).await?;
         self.monitor.on_eviction_check(answers.pop().unwrap_or(Ok(RespValue::Nil)))
     }

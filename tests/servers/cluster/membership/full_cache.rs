@@ -1,0 +1,80 @@
+//! Tests locking under `resume` on servers that evict keys.
+
+use super::address_reload::wait_for_log;
+use super::*;
+
+/// Starts servers with this eviction policy, each of which has already evicted a key.
+fn caches(nodes: usize, policy: &str) -> Cluster {
+    let cluster = fresh_cluster(nodes);
+    for node in &cluster.nodes {
+        node.cli(&["CONFIG", "SET", "maxmemory-policy", policy]);
+        evict_a_cache_key(node);
+    }
+    cluster
+}
+
+/// Makes the server evict a large key. Under `volatile-ttl`, it keeps every `long_lease`.
+fn evict_a_cache_key(node: &Redis) {
+    node.cli(&["CONFIG", "SET", "maxmemory", "0"]);
+    node.cli(&["CONFIG", "SET", "maxmemory-samples", "64"]);
+    node.cli(&["SETRANGE", "cache", "16000000", "x"]);
+    node.cli(&["EXPIRE", "cache", "100"]);
+    node.cli(&["CONFIG", "SET", "maxmemory", "12mb"]);
+    assert_eq!(node.cli(&["EXISTS", "cache"]), "0");
+}
+
+async fn start_proxy(cluster: &Cluster) -> Proxy {
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+    wait_for_voting(&proxy, cluster.nodes.len() as u32).await;
+    proxy
+}
+
+fn incarnations(cluster: &Cluster) -> Vec<IncarnationId> {
+    cluster.nodes.iter().map(|node| record(node).unwrap().id).collect()
+}
+
+#[tokio::test]
+async fn evictions_start_no_recovery_until_the_policy_is_wait() {
+    for nodes in [1, 3, 5] {
+        let cluster = caches(nodes, "volatile-ttl");
+        let proxy = start_proxy(&cluster).await;
+        let held = hold_on_first(nodes, &cluster, &proxy, "held").await;
+        let before = incarnations(&cluster);
+
+        cluster.nodes.iter().for_each(evict_a_cache_key);
+        granted(&mut proxy.client().await, long_lease("free")).await;
+        wait_for_log(&proxy, "has evicted keys; locking continues").await;
+
+        drop(proxy);
+        let proxy = start_proxy(&cluster).await;
+        assert!(is_held(&mut proxy.client().await, &held.lock_id).await);
+        assert_eq!(incarnations(&cluster), before);
+
+        assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
+        wait_for_quarantine(&proxy, 0).await;
+    }
+}
+
+#[tokio::test]
+async fn one_proxy_with_resume_does_not_hide_an_eviction_under_wait() {
+    let cluster = caches(1, "volatile-ttl");
+    let strict = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
+    cluster.wait_for_id().await;
+    assert_eq!(run(&strict, &["nodes", "on-data-loss", "wait"]).code, 0);
+    drop(strict);
+
+    let lenient = start_proxy(&cluster).await;
+    evict_a_cache_key(&cluster.nodes[0]);
+    wait_for_quarantine(&lenient, 0).await;
+}
+
+#[tokio::test]
+async fn the_policy_returns_after_an_eviction_of_the_identity_while_no_proxy_runs() {
+    let cluster = caches(1, "allkeys-lru");
+    drop(start_proxy(&cluster).await);
+    assert_eq!(cluster.nodes[0].cli(&["DEL", "redlockd:identity"]), "1");
+
+    let proxy = start_proxy(&cluster).await;
+    assert_contains(&run(&proxy, &["nodes"]).stdout, &["on_data_loss in effect: resume"]);
+    assert_contains(&proxy.log(), &["allkeys-lru", "Locking continues under `resume`"]);
+}
