@@ -7,7 +7,8 @@
 -- ARGV   Q: the lease value, the TTL in ms, the bucket
 --        B: the lease value, the bucket, the token
 --        G: the HSCAN cursor (0 to start)
---        V: the recovery ID (empty: unconditional), the base, the numbers in G's format
+--        V: the recovery ID (empty: unconditional), the base (0: unchanged), the numbers in G's
+--           format
 -- Reply  Q: {number} with the bucket's new value if the key was set, otherwise as acquire.lua
 --        B: 1 if the bucket is now at least the token, or 0 if the lease value is gone
 --        G: {base, next cursor (0 at the end), comma-separated `bucket=number` pairs}
@@ -21,8 +22,23 @@
 
 local counters = 'redlockd:fence:buckets'
 
-local function base()
+-- Returns the base, or false if it is missing. Only a recovery creates the counters, so a voting node
+-- without them has lost data. Its record becomes invalid, also in the reply to this call.
+local function stored_base()
   local found = call('HGET', counters, 'base')
+  if found or not string.find(record, ' counter=quorum ', 1, true) then return found end
+
+  local first, last = string.find(record, ' run_id=' .. run_id .. ' ', 1, true)
+  if first and not string.find(record, ' joining=', 1, true) then
+    record = string.sub(record, 1, first) .. 'run_id=evicted' .. string.sub(record, last)
+    call('SET', keys[1], record)
+    reply[3] = record
+  end
+  return false
+end
+
+local function base()
+  local found = stored_base()
   -- Callers read the base before they write, so that a node without counters grants nothing.
   if not found then error('NOCOUNTERS this node has no fencing counters yet', 0) end
   return tonumber(found)
@@ -68,12 +84,14 @@ operations.G = function(_, cursor)
   for i = 1, #fields, 2 do
     if fields[i] ~= 'base' then numbers[#numbers + 1] = fields[i] .. '=' .. fields[i + 1] end
   end
-  return {tonumber(call('HGET', counters, 'base') or 0), scanned[1], table.concat(numbers, ',')}
+  return {tonumber(stored_base() or 0), scanned[1], table.concat(numbers, ',')}
 end
 
 arity.V = 3
 operations.V = function(_, recovery_id, least, numbers)
   if recovery_id ~= '' and not is_joining(recovery_id) then return 0 end
+  -- A new base must not hide that a voting node has lost its counters.
+  stored_base()
   raise_bucket('base', least)
   for bucket, number in string.gmatch(numbers, '(%d+)=(%d+)') do raise_bucket(bucket, number) end
   return 1

@@ -1,4 +1,5 @@
--- Tests the commands that an acquire needs on this server, without changing any data (y).
+-- Tests the commands that an acquire needs on this server (y). It changes no data, unless it finds
+-- that the node has lost its counters (see quorum_counter.lua).
 --
 -- KEYS   an unused key with the reserved prefix
 -- ARGV   an unused key to read and write, 1 to include the quorum counter (otherwise 0)
@@ -15,13 +16,10 @@ operations.y = function(_, key, has_quorum_counter)
   call('SET', key, 1, 'NX', 'PXAT', 1)
   read(key)
   if has_quorum_counter ~= '1' then return 1 end
-  local stored = call('HGET', counters, 'base')
+  local stored = stored_base()
   if stored then
     call('HINCRBY', counters, 'base', 0)
     call('HSET', counters, 'base', stored)
-  elseif record ~= '' and not string.find(record, ' joining=', 1, true) then
-    -- Only a recovery creates the counters.
-    error('NOCOUNTERS this node has no fencing counters', 0)
   end
   return 1
 end

@@ -78,3 +78,50 @@ async fn the_policy_returns_after_an_eviction_of_the_identity_while_no_proxy_run
     assert_contains(&run(&proxy, &["nodes"]).stdout, &["on_data_loss in effect: resume"]);
     assert_contains(&proxy.log(), &["allkeys-lru", "Locking continues under `resume`"]);
 }
+
+/// Acquires and releases a lock as soon as that is possible, and returns its token.
+async fn next_token(proxy: &Proxy) -> u64 {
+    let mut client = proxy.client().await;
+    let request =
+        proto::AcquireRequest { ttl: seconds(2), wait: seconds(50), ..request_for("job") };
+    let grant = granted(&mut client, request).await;
+    release_with_retries(&client, &grant.lock_id).await;
+    token(&grant)
+}
+
+#[tokio::test]
+async fn tokens_increase_after_the_eviction_of_each_internal_key() {
+    for nodes in [1, 3, 5] {
+        let cluster = caches(nodes, "allkeys-lru");
+        let proxy = start_proxy(&cluster).await;
+        let held = hold_on_first(nodes, &cluster, &proxy, "held").await;
+
+        for key in ["redlockd:fence:buckets", "redlockd:member", "redlockd:identity"] {
+            let earlier = next_token(&proxy).await;
+            for node in &cluster.nodes {
+                assert_eq!(node.cli(&["DEL", key]), "1");
+            }
+            assert!(next_token(&proxy).await > earlier, "{key} on {nodes} nodes");
+            wait_for_voting(&proxy, nodes as u32).await;
+        }
+        assert!(is_held(&mut proxy.client().await, &held.lock_id).await);
+    }
+}
+
+#[tokio::test]
+async fn a_node_without_counters_is_no_source_of_a_resync() {
+    let mut cluster = caches(3, "allkeys-lru");
+    let proxy = start_proxy(&cluster).await;
+
+    // The last node refuses the lock, so only the first two store its token.
+    cluster.nodes[2].cli(&["SET", "lock:job", "other"]);
+    let earlier = next_token(&proxy).await;
+    proxy.idle().await;
+    cluster.nodes[2].cli(&["DEL", "lock:job"]);
+
+    cluster.nodes[0].cli(&["DEL", "redlockd:fence:buckets"]);
+    cluster.nodes[1].cli(&["FLUSHALL"]);
+    wait_for_rejoin(&cluster.nodes[1]).await;
+    cluster.nodes[0].kill();
+    assert!(next_token(&proxy).await > earlier);
+}

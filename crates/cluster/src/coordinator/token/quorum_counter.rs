@@ -91,18 +91,14 @@ impl NodeTokenCounters {
             .filter(|_| !left_out)
             .map(|(bucket, number)| format!("{bucket}={number}"));
         let pairs: Vec<String> = pairs.collect();
-        // Every call carries the base. Without any buckets, send one call for the base alone.
+        // Without any buckets, send one call for the base alone.
         let parts = pairs.chunks(BUCKETS_PER_CALL).chain(pairs.is_empty().then_some(&[][..]));
-        for part in parts {
+        for (index, part) in parts.enumerate() {
+            // If Redis evicts the counters between two calls, the missing base reveals that.
+            let base = if index == 0 { self.base } else { 0 };
             let (key, recovery_id, numbers) =
                 (COUNTERS_KEY.into(), recovery_id.clone(), part.join(",").into());
-            match ask(
-                link,
-                Op::LiftCounters { key, mark: recovery_id, base: self.base, numbers },
-                env,
-            )
-            .await
-            .0
+            match ask(link, Op::LiftCounters { key, mark: recovery_id, base, numbers }, env).await.0
             {
                 Reply::Yes => {}
                 Reply::Absent => return Ok(false),
