@@ -158,6 +158,18 @@ pub struct IdentityReading {
     pub evicts_any_key: bool,
 }
 
+impl IdentityReading {
+    /// Returns the name of the node that the server is, or `None` if it has never been named.
+    pub(crate) fn stored_name(&self) -> Option<&Arc<str>> {
+        if !self.identity.node.is_empty() {
+            return Some(&self.identity.node);
+        }
+        // The record of an older proxy shows the name by the position of the server's own ID.
+        let record = self.record.as_ref().filter(|record| record.id != IncarnationId::NONE)?;
+        record.nodes.iter().find(|name| record.incarnation_of(name) == Some(record.id))
+    }
+}
+
 /// The writes that accompany a read of a server's identity. The default writes nothing.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -198,6 +210,11 @@ pub enum IdentityError {
     OtherNode {
         /// The name under which the proxy lists the server.
         node: Arc<str>,
+        /// The name on the server.
+        stored: Arc<str>,
+    },
+    /// The server is the cluster's only node, but was named after another address.
+    NewAddress {
         /// The name on the server.
         stored: Arc<str>,
     },
@@ -245,6 +262,14 @@ impl fmt::Display for IdentityError {
                  replaced, run `redlockd reassign {node} --config FILE`. For a copy of a whole \
                  cluster, run `redlockd reassign --new-cluster --config FILE`",
                 redlock_types::text::visible(stored)
+            ),
+            Self::NewAddress { stored } => write!(
+                f,
+                "the server has the data of the node {}, and may be a copy of a server that still \
+                 grants locks. If this server is that node or has replaced it, pass \
+                 `--nodes-names {}`, or set nodes.names to that name",
+                redlock_types::text::visible(stored),
+                redlock_types::text::shell_quote(stored)
             ),
             Self::Vacated => f.write_str(
                 "the server was another cluster's or node's until it lost its data; the proxy \

@@ -2,6 +2,7 @@
 //! input.
 
 use std::borrow::Cow;
+use std::fmt::Write;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -161,6 +162,34 @@ pub fn without_credentials(text: &str) -> Cow<'_, str> {
     }
 }
 
+/// Quotes a word for a shell command that the user can copy.
+///
+/// Invisible characters become explicit escapes, so that the copied command is exactly what the
+/// user sees.
+#[doc(hidden)]
+pub fn shell_quote(word: &str) -> Cow<'_, str> {
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.into();
+    }
+    if visible(word) == word {
+        return format!("'{}'", word.replace('\'', r"'\''")).into();
+    }
+    let mut quoted = "$'".to_owned();
+    for character in word.chars() {
+        let single = character.to_string();
+        match character {
+            '\'' | '\\' => quoted.extend(['\\', character]),
+            _ if visible(&single) == single => quoted.push(character),
+            // Writing to a `String` cannot fail.
+            _ => drop(write!(quoted, "\\U{:08x}", u32::from(character))),
+        }
+    }
+    quoted.push('\'');
+    quoted.into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,6 +276,21 @@ mod tests {
             let kept: usize = entries(&list).iter().map(|entry| entry.len()).sum();
             prop_assert!(kept <= list.len());
             prop_assert!(visible(&list).chars().all(|character| !character.is_control()));
+        }
+    }
+
+    #[test]
+    fn words_are_quoted_for_the_shell() {
+        for (word, written) in [
+            ("orders/42", "orders/42"),
+            ("", "''"),
+            ("a b", "'a b'"),
+            ("it's", r"'it'\''s'"),
+            ("$(id)", "'$(id)'"),
+            ("größe", "'größe'"),
+            ("a\u{202e}'b", r"$'a\U0000202e\'b'"),
+        ] {
+            assert_eq!(shell_quote(word), written);
         }
     }
 }

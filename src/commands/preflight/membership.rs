@@ -29,6 +29,7 @@ impl StoredMembership {
     /// Evaluates `observed`, which has `None` for each node that could not be read.
     pub(super) fn of(config: &ProxyConfig, observed: &[Option<&ObservedServerState>]) -> Self {
         let mut view = MembershipView::new(config.cluster(), config.nodes.quorum, 0);
+        view.set_only_node_unnamed(config.nodes.is_only_node_unnamed());
         view.configure_identity(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS));
         let servers = || observed.iter().enumerate().filter_map(|(node, it)| Some((node, (*it)?)));
         let mut refusals = vec![None; observed.len()];

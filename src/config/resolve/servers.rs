@@ -13,6 +13,20 @@ use redlockd_engine::validity::DriftFactor;
 use std::sync::Arc;
 use std::time::Duration;
 
+impl Nodes {
+    /// Returns whether there is exactly one node, whose name is its address.
+    pub(crate) fn is_only_node_unnamed(&self) -> bool {
+        let [address] = &self.addresses[..] else { return false };
+        !is_slot_node(address) && self.names == [default_name(address)]
+    }
+}
+
+/// Returns the name of a node that is not in `nodes.names`.
+fn default_name(address: &RedisAddress) -> Arc<str> {
+    // The stored node list is comma-separated, and a socket path can contain a comma.
+    address.label().replace(',', "%2C").into()
+}
+
 impl ConfigValidator<'_> {
     pub(in crate::config) fn nodes(&mut self) -> Option<Nodes> {
         let addresses = self.addresses();
@@ -152,13 +166,7 @@ impl ConfigValidator<'_> {
     fn names(&mut self, addresses: &[RedisAddress]) -> Option<Vec<Arc<str>>> {
         let names: Vec<Arc<str>> = self.list("nodes.names").into_iter().map(Arc::from).collect();
         if names.is_empty() {
-            // The stored node list is comma-separated, and a socket path can contain a comma.
-            return Some(
-                addresses
-                    .iter()
-                    .map(|address| address.label().replace(',', "%2C").into())
-                    .collect(),
-            );
+            return Some(addresses.iter().map(default_name).collect());
         }
         if addresses.iter().any(is_slot_node) {
             return self.invalid(

@@ -157,6 +157,13 @@ impl SharedMembershipState {
         self.members().set_failover_margin(margin);
     }
 
+    /// Records whether the configuration has exactly one node, and gives it no name. Call this
+    /// before [`Self::check_identities`].
+    #[doc(hidden)]
+    pub fn set_only_node_unnamed(&self, is_unnamed: bool) {
+        self.members().set_only_node_unnamed(is_unnamed);
+    }
+
     /// Makes the links check every server's identity. Call this before they run.
     ///
     /// `id` and `policy` are the configured values. `previous` is the state that this one is to

@@ -64,6 +64,7 @@ impl MembershipView {
             return;
         }
         (self.cluster_id, self.policy) = (previous.cluster_id, previous.policy);
+        self.inherit_only_name(previous);
         for (node, name) in self.cluster.nodes.iter().enumerate() {
             let Some(old) = previous.index_of(name) else { continue };
             self.latest[node] = previous.latest[old];
@@ -76,6 +77,9 @@ impl MembershipView {
     /// server as `previous`, or one that has its node's latest incarnation.
     #[doc(hidden)]
     pub fn continues(&self, previous: &Self) -> bool {
+        if self.follows_only_node(previous) {
+            return true;
+        }
         self.members().filter(|node| self.nodes[*node].reachable).any(|node| {
             let accepted = &self.nodes[node].server.accepted;
             let is_known = |record: &MembershipRecord| {
@@ -138,6 +142,7 @@ impl MembershipView {
             self.cluster_id = id;
         }
         let checked = self.check_cluster(node, reading, has_tried_all);
+        let checked = checked.and_then(|()| self.take_stored_name(reading));
         let checked = checked.and_then(|()| self.check_name(node, reading));
         let server = &mut self.nodes[node].server;
         if checked.as_ref().is_err_and(IdentityError::is_wrong_server) {
@@ -263,14 +268,8 @@ impl MembershipView {
 
     fn check_name(&self, node: NodeIndex, reading: &IdentityReading) -> Result<(), IdentityError> {
         let (name, record) = (&self.cluster.nodes[node], reading.record.as_ref());
-        // The record of an older proxy shows the name by the position of the server's own ID.
-        let recorded =
-            record.filter(|record| record.id != IncarnationId::NONE).and_then(|record| {
-                record.nodes.iter().find(|name| record.incarnation_of(name) == Some(record.id))
-            });
-        let stored = Some(&reading.identity.node).filter(|name| !name.is_empty()).or(recorded);
         let listed = record.map_or(&self.cluster.nodes, |record| &record.nodes);
-        match stored.filter(|stored| *stored != name && listed.contains(stored)) {
+        match reading.stored_name().filter(|stored| *stored != name && listed.contains(stored)) {
             Some(stored) if !mutant!("node-name-is-ignored") => {
                 Err(IdentityError::OtherNode { node: name.clone(), stored: stored.clone() })
             }

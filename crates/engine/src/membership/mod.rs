@@ -45,6 +45,7 @@ mod lossless_failover;
 mod next_node_list;
 mod node_groups;
 mod node_list_change;
+mod only_node;
 mod record_updates;
 mod recovery;
 mod redis_failover;
@@ -264,6 +265,8 @@ enum BootstrapState {
 pub struct MembershipView {
     cluster: ClusterConfig,
     lists: NodeLists,
+    /// Whether the configuration has exactly one node, and gives it no name.
+    is_only_node_unnamed: bool,
     /// The cluster ID, which never changes once it is known.
     cluster_id: Option<ClusterId>,
     /// The latest known data loss policy, after its version. `None` means `wait`.
@@ -368,6 +371,7 @@ impl MembershipView {
         Self {
             clocks: ClusterClocks::new(cluster.drift, quorum),
             lists: NodeLists::new(&cluster.nodes, quorum),
+            is_only_node_unnamed: false,
             cluster_id: None,
             policy: None,
             configured_policy: DataLossPolicy::Wait,

@@ -1,7 +1,6 @@
-//! HTML components shared by the status pages: lock and owner links, tables and shell quoting.
+//! HTML components shared by the status pages: lock and owner links, and tables.
 
-use std::borrow::Cow;
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 
 use redlock_types::text;
 use redlockd_engine::lock_summary::owner_without_pid;
@@ -103,33 +102,6 @@ fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
     number_cell(row, format_proto_duration(held.hold_ends_in.or(held.time_left)));
 }
 
-/// Quotes a word for a shell command that the user can copy from the page.
-///
-/// Invisible characters become explicit escapes, so that the copied command is exactly what the
-/// user sees.
-pub(super) fn shell_quote(word: &str) -> Cow<'_, str> {
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.into();
-    }
-    if text::visible(word) == word {
-        return format!("'{}'", word.replace('\'', r"'\''")).into();
-    }
-    let mut quoted = "$'".to_owned();
-    for character in word.chars() {
-        let single = character.to_string();
-        match character {
-            '\'' | '\\' => quoted.extend(['\\', character]),
-            _ if text::visible(&single) == single => quoted.push(character),
-            // Writing to a `String` cannot fail.
-            _ => drop(write!(quoted, "\\U{:08x}", u32::from(character))),
-        }
-    }
-    quoted.push('\'');
-    quoted.into()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,20 +114,5 @@ mod tests {
         let (_, query) = address.split_once('?').unwrap();
         let fields: Vec<_> = url::form_urlencoded::parse(query.as_bytes()).into_owned().collect();
         assert_eq!(fields, [("name".to_owned(), name.to_owned())]);
-    }
-
-    #[test]
-    fn words_are_quoted_for_the_shell() {
-        for (word, written) in [
-            ("orders/42", "orders/42"),
-            ("", "''"),
-            ("a b", "'a b'"),
-            ("it's", r"'it'\''s'"),
-            ("$(id)", "'$(id)'"),
-            ("größe", "'größe'"),
-            ("a\u{202e}'b", r"$'a\U0000202e\'b'"),
-        ] {
-            assert_eq!(shell_quote(word), written);
-        }
     }
 }

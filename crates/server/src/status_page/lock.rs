@@ -8,7 +8,7 @@ use redlockd_format::counts::lock_count_summary;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
 use redlockd_format::holder::{REVOKED_NOTICE, end_time, held_for, lease_state, other_holders};
 
-use super::components::{address, heads, held, number_cell, owner, shell_quote, untrusted_text};
+use super::components::{address, heads, held, number_cell, owner, untrusted_text};
 use super::dashboard::text_with_code;
 use super::{events, wait_queues};
 use crate::html_builder::HtmlBuilder;
@@ -191,7 +191,8 @@ pub(super) fn revoke_command(page: &mut HtmlBuilder, name: &str, holder: &Holder
     } else {
         format!("revoke{now} --lease {}", holder.lease)
     };
-    let text = format!("redlockd {command} --reason 'why' -- {}", shell_quote(name));
+    let text =
+        format!("redlockd {command} --reason 'why' -- {}", redlock_types::text::shell_quote(name));
     page.leaf("code", &[("class", &"copy")], text);
 }
 

@@ -9,6 +9,7 @@ mod full_cache;
 mod identity;
 mod key_prefixes;
 mod moved_hostname;
+mod only_node;
 mod quarantine;
 mod quorum_counter;
 mod reconfiguration;

@@ -1,0 +1,74 @@
+//! Lets a cluster's only node move to a new address (protocol section 6).
+//!
+//! A node that is missing from `nodes.names` is *unnamed*, and its address serves as its name. At a
+//! new address, its server would therefore look like another node.
+
+use std::sync::Arc;
+
+use super::data_loss_policy::shows_earlier_policy;
+use super::stored_list::NodeLists;
+use super::{MembershipRecordState, MembershipView};
+use crate::node_identity::{DataLossPolicy, IdentityError, IdentityReading};
+use crate::quorum::Quorum;
+
+impl MembershipView {
+    /// Records whether the configuration has exactly one node, which is unnamed.
+    #[doc(hidden)]
+    pub fn set_only_node_unnamed(&mut self, is_unnamed: bool) {
+        self.is_only_node_unnamed = is_unnamed;
+    }
+
+    /// Takes the name that the server of the only, unnamed node stores.
+    ///
+    /// Fails under `wait`, because the server may be a copy of one that still grants locks.
+    pub(super) fn take_stored_name(
+        &mut self,
+        reading: &IdentityReading,
+    ) -> Result<(), IdentityError> {
+        let Some(record) = &reading.record else { return Ok(()) };
+        let [stored] = &record.nodes[..] else { return Ok(()) };
+        // A standby or removed server stores the list too, but is not the listed node.
+        let is_listed_node = reading.stored_name() == Some(stored);
+        if !self.is_only_node_unnamed || !is_listed_node || *stored == self.cluster.nodes[0] {
+            return Ok(());
+        }
+
+        let policy = match self.policy.max(reading.identity.policy) {
+            Some((_, policy)) => policy,
+            None if shows_earlier_policy(reading) => DataLossPolicy::Wait,
+            None => self.configured_policy,
+        };
+        if policy == DataLossPolicy::Wait {
+            return Err(IdentityError::NewAddress { stored: stored.clone() });
+        }
+        self.rename_only_node(stored.clone());
+        Ok(())
+    }
+
+    /// Keeps the name of the only, unnamed node across a reload under `resume`.
+    pub(super) fn inherit_only_name(&mut self, previous: &Self) {
+        if self.is_only_node_unnamed
+            && self.resumes()
+            && let [name] = &previous.cluster.nodes[..]
+        {
+            self.rename_only_node(name.clone());
+        }
+    }
+
+    /// Returns whether a reload under `resume` leads from the only node's unusable server to one
+    /// with the same cluster ID, such as its promoted replica.
+    pub(super) fn follows_only_node(&self, previous: &Self) -> bool {
+        let ([new], [old]) = (&self.nodes[..], &previous.nodes[..]) else { return false };
+        self.resumes() && new.reachable && !old.reachable && self.is_cluster_id_stored()
+    }
+
+    fn rename_only_node(&mut self, name: Arc<str>) {
+        self.cluster.nodes = vec![name];
+        let quorum = Quorum::of(1).expect("one node is a valid list");
+        self.lists = NodeLists::new(&self.cluster.nodes, quorum);
+
+        // The record was evaluated under the previous name.
+        self.nodes[0].record_state = MembershipRecordState::Unread;
+        self.review();
+    }
+}
