@@ -58,3 +58,5 @@ mod commit_362faa5;
 mod commit_ad4384d;
 #[rustfmt::skip]
 mod commit_0d6f4e7;
+#[rustfmt::skip]
+mod commit_dbe9e5d;
