@@ -110,8 +110,9 @@ async fn missed_release_and_two_restarts(stage: ScenarioDriver) {
     stage.without(0, &[2], stage.release(0, &id)).await;
     for node in [0, 1] {
         stage.restart_and_rejoin(node).await;
-        stage.require_ended(1, &id).await;
+        stage.require_not_renewed(1, &id).await;
     }
+    stage.require_ended(1, &id).await;
     stage.require("a lock for bob", stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_some());
 }
 
@@ -148,6 +149,10 @@ async fn adoption_after_a_missed_release(stage: ScenarioDriver) {
         stage.wait(20).await;
         stage.restart_and_rejoin(0).await;
     }
+
+    // The rewritten copy is in doubt, so its guard blocks the lock until it expires.
+    stage.wait(LONG_TTL_MS + 1_000).await;
+    stage.require("a lock for bob", stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_some());
 }
 
 /// Repairs node 0 with a short TTL, and checks the lease while that copy expires. Node 2 replies

@@ -23,6 +23,7 @@ mod distant;
 mod faults;
 mod holds;
 mod jobs;
+mod late_tombstones;
 mod leases;
 mod maintenance;
 mod membership;

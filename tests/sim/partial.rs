@@ -107,6 +107,18 @@ impl ScenarioDriver {
 
     /// Records a violation if the lease passes `Check`, or can be renewed or adopted.
     pub async fn require_ended(&self, proxy: usize, id: &LockId) {
+        self.require_not_renewed(proxy, id).await;
+
+        let groups = self.world.proxy(proxy).coordinator.clone();
+        let mut adoption = groups.adoption(id.clone(), ttl(1_000), 100);
+        self.require(
+            "no adoption of an ended lease",
+            !groups.adopt(&mut adoption, groups.now()).await.is_ok_and(|lease| lease.held),
+        );
+    }
+
+    /// Requires that neither Check nor Renew finds the lease.
+    pub async fn require_not_renewed(&self, proxy: usize, id: &LockId) {
         let proxy = self.world.proxy(proxy);
         self.require(
             "no Check of an ended lease",
@@ -115,12 +127,6 @@ impl ScenarioDriver {
         self.require(
             "no renewal of an ended lease",
             !proxy.renew(id, ttl(1_000)).await.is_ok_and(|lease| lease.held),
-        );
-        let groups = &proxy.coordinator;
-        let mut adoption = groups.adoption(id.clone(), ttl(1_000), 100);
-        self.require(
-            "no adoption of an ended lease",
-            !groups.adopt(&mut adoption, groups.now()).await.is_ok_and(|lease| lease.held),
         );
     }
 }

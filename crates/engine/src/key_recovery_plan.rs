@@ -38,12 +38,9 @@ pub(super) struct RecoveryThresholds {
     ///
     /// See [`threshold`].
     pub block: usize,
-    /// The number of healthy nodes that must store a lease before it is copied to the recovering
-    /// node.
-    ///
-    /// This is a quorum if one of them has dropped tombstones (records of ended leases), because a
-    /// lease on fewer nodes might then have been released without a trace.
-    pub copy: usize,
+    /// The number of healthy nodes that must store a lease that may have ended, before it is copied
+    /// to the recovering node.
+    pub quorum: usize,
 }
 
 /// Returns the stored value, unless it is binary or might have been truncated.
@@ -65,6 +62,8 @@ pub(super) struct ObservedLockValue {
     /// The lease's state (active, revoked or minimum hold) is the most advanced one on any healthy
     /// node.
     identity: Option<LeaseIdentity>,
+    /// Whether the tombstones leave open if the lease has ended.
+    is_in_doubt: bool,
     sources: NodeSet,
     /// The longest remaining TTL of the value on any node that stores it, in milliseconds.
     left_ms: u64,
@@ -90,6 +89,7 @@ impl ObservedLockValue {
             value: text.map(Arc::from),
             is_shared: stored.sharers > 0,
             identity: lease.as_ref().map(LockValue::identity),
+            is_in_doubt: false,
             sources: NodeSet::default().with(source),
         })
     }
@@ -98,7 +98,9 @@ impl ObservedLockValue {
     ///
     /// Only the tombstones of the Redis key `key` apply. They can also mark the lease as revoked.
     pub(crate) fn unless_ended(mut self, key: &str, tombstones: &Tombstones) -> Option<Self> {
+        self.is_in_doubt = tombstones.has_overflowed();
         if let Some(identity) = &mut self.identity {
+            self.is_in_doubt |= tombstones.is_in_doubt(key, identity);
             identity.form = tombstones.form_of(key, identity)?;
         }
         Some(self)
@@ -132,6 +134,17 @@ impl ObservedLockValue {
         })
     }
 
+    fn is_copied(&self, thresholds: RecoveryThresholds) -> bool {
+        let sources = self.sources.count();
+        // A foreign value on a single server may be application data, which must not spread.
+        if self.value.is_none() || (self.identity.is_none() && sources < 2) {
+            return false;
+        }
+        // A copy must not give an ended lease a quorum.
+        let needed = if self.is_in_doubt { thresholds.quorum } else { thresholds.block };
+        sources >= needed
+    }
+
     fn merge(&mut self, other: &Self) {
         if let (Some(known), Some(found)) = (self.identity, other.identity) {
             // The previous session can still release an earlier version.
@@ -139,6 +152,7 @@ impl ObservedLockValue {
                 found.is_later_than(&known) != mutant!("resync-copies-the-earlier-version");
             if is_later {
                 self.value.clone_from(&other.value);
+                self.is_in_doubt = other.is_in_doubt;
             }
             let mut merged = if is_later { found } else { known };
             merged.form = known.form.max(found.form);
@@ -199,14 +213,8 @@ impl ObservedLockValues {
                 .and_modify(|all| all.merge(copies))
                 .or_insert_with(|| copies.clone());
         }
-        // A foreign value on a single server may be application data, which must not spread.
-        let is_copied = |copies: &ObservedLockValue| {
-            copies.value.is_some()
-                && copies.sources.count()
-                    >= thresholds.copy.max(if copies.identity.is_none() { 2 } else { 1 })
-        };
         let (leases, rest): (Vec<ObservedLockValue>, Vec<ObservedLockValue>) =
-            by_value.into_values().partition(is_copied);
+            by_value.into_values().partition(|copies| copies.is_copied(thresholds));
         let rest = rest
             .into_iter()
             .filter(|copies| copies.value.is_none() || !mutant!("resync-ignores-mixed-values"));
@@ -280,7 +288,7 @@ mod tests {
             }
         }
         let block = threshold(sources.split(' ').count(), Quorum::of(nodes).unwrap());
-        match key.plan(RecoveryThresholds { block, copy: block }) {
+        match key.plan(RecoveryThresholds { block, quorum: nodes / 2 + 1 }) {
             KeyRecoveryPlan::Empty => "-".to_owned(),
             KeyRecoveryPlan::Exclusive(value, ms) => format!("{}{ms}", &value[..1]),
             KeyRecoveryPlan::Guard(ms) => format!("g{ms}"),

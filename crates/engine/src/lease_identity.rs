@@ -68,7 +68,7 @@ pub struct LeaseIdentity {
     pub form: LeaseForm,
     pub(crate) version: u32,
     /// The client's attempt number, which orders the retries of a lease takeover.
-    attempt: u64,
+    pub(crate) attempt: u64,
 }
 
 impl LeaseIdentity {

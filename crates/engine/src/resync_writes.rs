@@ -59,10 +59,9 @@ impl SourceNodeLocks {
         tombstones: Arc<Tombstones>,
     ) -> Self {
         let block = key_recovery_plan::threshold(sources, quorum);
-        let copy = if tombstones.has_overflowed() { quorum.size() } else { block };
         Self {
             names: HashMap::with_hasher(seed),
-            thresholds: RecoveryThresholds { block, copy },
+            thresholds: RecoveryThresholds { block, quorum: quorum.size() },
             tombstones,
         }
     }

@@ -16,6 +16,9 @@ use crate::lease_identity::{LeaseForm, LeaseIdentity, LeaseSecret, is_later_vers
 /// The marker that a node adds to its tombstone set when it drops entries to limit the set's size.
 const OVERFLOW_MARKER: &str = "overflow";
 
+/// The lowest attempt number that an adoption can have.
+const FIRST_ATTEMPT: u64 = 1;
+
 /// The way in which a lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TombstoneKind {
@@ -55,6 +58,21 @@ impl TombstoneKind {
             Self::Deleted => deletion_member(hash),
         }
     }
+
+    /// Returns a second member that names the released value, or `None` if none is needed.
+    ///
+    /// [`Self::member`] alone stands for the release of the previous version's first attempt. This
+    /// member is `v`, the same hash, and the released version and attempt in hex.
+    #[doc(hidden)]
+    pub fn released_value_member(self, key: &str, value: &LockValue) -> Option<String> {
+        let LeaseIdentity { key: secret, version, attempt, .. } = value.identity();
+        let is_needed = match self {
+            Self::Released => attempt > FIRST_ATTEMPT,
+            Self::ReleasedInSource => true,
+            Self::Closed | Self::Deleted => false,
+        };
+        is_needed.then(|| format!("v{:032x}{version:08x}{attempt:x}", lease_hash(key, secret)))
+    }
 }
 
 /// Returns the tombstone for a lease that an operator deleted, as a sorted set member.
@@ -75,15 +93,68 @@ pub(crate) fn lease_hash(key: &str, lease: LeaseSecret) -> u128 {
     u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
 }
 
+/// The position of a lock value among the values of its lease.
+#[derive(Clone, Copy)]
+struct Revision {
+    /// The [version](crate::lease_identity), which increases with each adoption.
+    version: u32,
+    attempt: u64,
+}
+
+impl Revision {
+    /// Parses the version and attempt of a `v` member.
+    fn parse(text: &str) -> Option<Self> {
+        let (version, attempt) = text.split_at_checked(8)?;
+        Some(Self {
+            version: u32::from_str_radix(version, 16).ok()?,
+            attempt: u64::from_str_radix(attempt, 16).ok()?,
+        })
+    }
+
+    fn is_later_than(self, other: Self) -> bool {
+        if self.version != other.version {
+            return is_later_version(self.version, other.version);
+        }
+        self.attempt > other.attempt && !mutant!("tombstone-ignores-the-attempt")
+    }
+}
+
 /// The tombstones of one lease under one key.
 #[derive(Default)]
 struct LeaseTombstones {
-    /// The highest version of the lease that is known to be released.
-    ///
-    /// The [version](crate::lease_identity) increases each time another proxy adopts the lease.
-    released: Option<u32>,
+    /// The latest value of the lease that a quorum is known to have released.
+    released: Option<Revision>,
+    /// The highest version that a node with these tombstones refuses to renew.
+    refused_version: Option<u32>,
     is_closed: bool,
     is_deleted: bool,
+}
+
+impl LeaseTombstones {
+    fn add_release(&mut self, revision: Revision) {
+        if self.released.is_none_or(|known| revision.is_later_than(known)) {
+            self.released = Some(revision);
+        }
+    }
+
+    fn add_refused_version(&mut self, version: u32) {
+        if self.refused_version.is_none_or(|known| is_later_version(version, known)) {
+            self.refused_version = Some(version);
+        }
+        self.add_release(Revision { version: version.wrapping_sub(1), attempt: FIRST_ATTEMPT });
+    }
+
+    fn refuses(&self, copy: &LeaseIdentity) -> bool {
+        self.refused_version.is_some_and(|version| !is_later_version(copy.version, version))
+    }
+
+    fn has_released(&self, copy: &LeaseIdentity) -> bool {
+        if mutant!("tombstone-ends-a-later-value") {
+            return self.refuses(copy);
+        }
+        let revision = Revision { version: copy.version, attempt: copy.attempt };
+        self.released.is_some_and(|released| !revision.is_later_than(released))
+    }
 }
 
 /// The records of ended leases that a node's recovery has read from the healthy nodes.
@@ -102,14 +173,20 @@ impl Tombstones {
             return;
         };
         let lease = self.leases.entry(hash).or_default();
-        match (&member[..1], u32::from_str_radix(&member[33..], 16)) {
-            ("r", Ok(version))
-                if lease.released.is_none_or(|known| is_later_version(version, known)) =>
-            {
-                lease.released = Some(version);
+        let suffix = &member[33..];
+        match &member[..1] {
+            "r" => {
+                if let Ok(version) = u32::from_str_radix(suffix, 16) {
+                    lease.add_refused_version(version);
+                }
             }
-            ("c", _) => lease.is_closed = true,
-            ("d", _) => lease.is_deleted = true,
+            "v" => {
+                if let Some(revision) = Revision::parse(suffix) {
+                    lease.add_release(revision);
+                }
+            }
+            "c" => lease.is_closed = true,
+            "d" => lease.is_deleted = true,
             _ => {}
         }
     }
@@ -125,22 +202,31 @@ impl Tombstones {
     /// Applies the recorded releases and revocations to the stored `copy`. The state is active,
     /// revoked, or released but still blocking the lock for its minimum hold time.
     pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
-        if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
-            return Some(copy.form);
-        }
-        let Some(lease) = self.leases.get(&lease_hash(key, copy.key)) else {
-            return Some(copy.form);
-        };
-        let is_released =
-            lease.released.is_some_and(|version| !is_later_version(copy.version, version));
+        let Some(lease) = self.of_lease(key, copy) else { return Some(copy.form) };
         match copy.form {
             _ if lease.is_deleted || (lease.is_closed && mutant!("closed-lease-is-dropped")) => {
                 None
             }
-            LeaseForm::Active if is_released => None,
+            LeaseForm::Active if lease.has_released(copy) => None,
             LeaseForm::Active if lease.is_closed => Some(LeaseForm::Revoked),
             form => Some(form),
         }
+    }
+
+    /// Returns whether `copy` may have ended, although [`Self::form_of`] keeps it.
+    ///
+    /// Such a value comes from an adoption that overlapped the release. The adoption has either
+    /// failed, or has reached a quorum before the tombstone did.
+    pub(crate) fn is_in_doubt(&self, key: &str, copy: &LeaseIdentity) -> bool {
+        copy.form == LeaseForm::Active
+            && self.of_lease(key, copy).is_some_and(|lease| lease.refuses(copy))
+    }
+
+    fn of_lease(&self, key: &str, copy: &LeaseIdentity) -> Option<&LeaseTombstones> {
+        if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
+            return None;
+        }
+        self.leases.get(&lease_hash(key, copy.key))
     }
 }
 
@@ -152,6 +238,7 @@ mod tests {
     fn with(kind: TombstoneKind, value: &LockValue) -> Tombstones {
         let mut tombstones = Tombstones::default();
         tombstones.add(&kind.member("lock:a", value));
+        tombstones.add(&kind.released_value_member("lock:a", value).unwrap_or_default());
         tombstones
     }
 
@@ -169,13 +256,29 @@ mod tests {
         let forms = |kind| {
             copies.each_ref().map(|copy| with(kind, &ended).form_of("lock:a", &copy.identity()))
         };
-        assert_eq!(forms(TombstoneKind::Released), [None, None, None, Some(LeaseForm::Revoked)]);
-        assert_eq!(
-            forms(TombstoneKind::ReleasedInSource),
-            [None, None, Some(LeaseForm::Active), Some(LeaseForm::Revoked)]
-        );
+        for kind in [TombstoneKind::Released, TombstoneKind::ReleasedInSource] {
+            assert_eq!(
+                forms(kind),
+                [None, None, Some(LeaseForm::Active), Some(LeaseForm::Revoked)]
+            );
+            let is_next_in_doubt = with(kind, &ended).is_in_doubt("lock:a", &copies[2].identity());
+            assert_eq!(is_next_in_doubt, kind == TombstoneKind::Released);
+        }
         assert_eq!(forms(TombstoneKind::Closed), [Some(LeaseForm::Revoked); 4]);
         assert_eq!(forms(TombstoneKind::Deleted), [None; 4]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_release_ends_no_later_attempt(nonce: u128, released in 1..40_u32, stored in 1..40_u32) {
+            let adopted = |attempt| {
+                let head = AcquireAttemptId { request: 1, attempt, try_number: 1 };
+                LockValue::with_head(nonce, None, None).adopted(head)
+            };
+            let tombstones = with(TombstoneKind::Released, &adopted(released));
+            let form = tombstones.form_of("lock:a", &adopted(stored).identity());
+            assert_eq!(form.is_some(), stored > released);
+        }
     }
 
     #[test]

@@ -147,6 +147,9 @@ impl<'a> LockValuesByNode<'a> {
         let (_, latest, identity) = live
             .clone()
             .reduce(|one, other| if other.2.is_later_than(&one.2) { other } else { one })?;
+        if self.index.tombstones.is_in_doubt(self.key, &identity) && !self.is_confirmed(lease) {
+            return None;
+        }
         // A release or a change sets the time, but never lengthens a key that missed the extension.
         let listing = self.index.nodes_listing(self.key, lease);
         let released = live

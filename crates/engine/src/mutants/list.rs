@@ -368,6 +368,10 @@ pub const ALL: &[(&str, &str)] = &[
      "a failover counts as lossless although the new primary's clock is ahead"),
     ("proof-applies-under-resume",
      "a failover counts as lossless although a third primary could have resumed at once"),
+    ("tombstone-ends-a-later-value",
+     "a resync drops a lease that was adopted before the tombstone of its release arrived"),
+    ("tombstone-ignores-the-attempt",
+     "a resync drops a repeated adoption because its first attempt was released"),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];

@@ -253,11 +253,13 @@ impl Coordinator {
     /// The tombstone lasts twice as long as the longest lease, because an in-flight renewal can
     /// extend a leftover copy of the lease once.
     pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
-        Op::add_tombstones(
-            kind.member(&key, value).into(),
-            2 * ceil_millis(self.longest_lease()),
-            pack([&key]),
-        )
+        let mut members = kind.member(&key, value);
+        let mut keys = pack([&key]);
+        if let Some(second) = kind.released_value_member(&key, value) {
+            members = format!("{members} {second}");
+            keys = pack([&key, &key]);
+        }
+        Op::add_tombstones(members.into(), 2 * ceil_millis(self.longest_lease()), keys)
     }
 }
 
