@@ -94,15 +94,15 @@ pub(super) fn adapt_eviction(
 /// Returns a finding if `min-replicas-to-write` is needed and not set.
 ///
 /// The setting is needed only where nothing else stops an isolated primary: on the only node under
-/// the `wait` policy, unless Sentinel or another shard does so.
+/// the `wait` policy, unless Sentinel does so. Other shards do not help, because a primary that has
+/// hung accepts writes for another `cluster-node-timeout`.
 pub(super) fn min_replicas_finding(
     node: &str,
     server: &ObservedServerState,
     placement: Option<&DiscoveredPrimary>,
     is_only_protection: bool,
 ) -> Option<PreflightFinding> {
-    let is_needed =
-        is_only_protection && placement.is_none_or(|it| it.one_slot_per_primary.len() == 1);
+    let is_needed = is_only_protection && placement.is_none_or(|it| it.is_slot);
     (is_needed && server.info.replication.has_others && !server.requires_replicas).then(|| {
         PreflightFinding {
             name: "replicas",

@@ -46,6 +46,14 @@ async fn one_url_is_the_whole_setup() {
 }
 
 #[test]
+fn check_warns_about_the_old_primary_of_the_only_lock_slot() {
+    let cluster = start_cluster(3, 1);
+    let url = format!("{}?slots=16383", cluster.url());
+    let check = with_url("check", &url, &["--nodes-timeout", "10s"]);
+    assert_contains(&check.stdout, &["Set min-replicas-to-write 1"]);
+}
+
+#[test]
 fn a_cluster_with_two_shards_needs_one_slot() {
     let cluster = start_cluster(2, 0);
     let refused = with_url("bootstrap", &cluster.url(), &[]);
