@@ -278,6 +278,11 @@ impl SharedMembershipState {
         self.members().resumption_time_us(self.since_epoch(now))
     }
 
+    /// Returns the wait before a token block is reserved. See [`MembershipView::token_block_delay`].
+    pub(crate) fn token_block_delay(&self, end: u64, now: Instant) -> Option<Duration> {
+        self.members().token_block_delay(end, self.since_epoch(now))
+    }
+
     /// Starts copying the fencing token counters in preparation for adding or removing a node.
     ///
     /// The highest counter values are copied to a quorum of nodes.

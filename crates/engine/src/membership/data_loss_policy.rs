@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::MembershipView;
+use crate::fencing::BLOCK_SIZE;
 use crate::membership_record::RecoveryReason;
 use crate::node_identity::{DataLossPolicy, IdentityReading};
 use crate::quorum::NodeIndex;
@@ -13,6 +14,10 @@ const TABLE_RESTORE_TIMEOUT_MS: u64 = 2_500;
 
 /// The age up to which a reading still predicts the clock of a node that is reconnecting.
 const MAX_CLOCK_READING_AGE: Duration = Duration::from_secs(10);
+
+/// The longest wait for the clock to reach a token block. A greater lead has another cause than
+/// quick reservations, such as a clock that was set back.
+const MAX_BLOCK_DELAY: Duration = Duration::from_secs(3);
 
 /// Returns whether a server that stores no policy shows that it was used under `wait`.
 pub(super) fn shows_earlier_policy(reading: &IdentityReading) -> bool {
@@ -104,6 +109,21 @@ impl MembershipView {
             |node: &NodeIndex| now < self.nodes[*node].last_reply_at + MAX_CLOCK_READING_AGE;
         let times = self.members().filter(is_recent).map(|node| self.now_ms(node, now));
         times.max().filter(|_| self.resumes()).map_or(0, |ms| ms.saturating_mul(1_000))
+    }
+
+    /// Returns how long to wait before reserving the token block that ends at `end`, or `None` if
+    /// it may be reserved now.
+    ///
+    /// A resumption can restart the tokens from the clock at any time, so no block may start ahead
+    /// of the clock.
+    #[doc(hidden)]
+    pub fn token_block_delay(&self, end: u64, now: Duration) -> Option<Duration> {
+        if !self.resumes() || mutant!("token-blocks-outrun-the-clock") {
+            return None;
+        }
+        let start_us = end.saturating_sub(BLOCK_SIZE);
+        let lead = Duration::from_micros(start_us.checked_sub(self.resumption_time_us(now))?);
+        (lead <= MAX_BLOCK_DELAY).then_some(lead)
     }
 
     /// Returns whether a recovering node may vote now with the keys that it has.

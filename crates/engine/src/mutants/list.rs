@@ -372,6 +372,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a resync drops a lease that was adopted before the tombstone of its release arrived"),
     ("tombstone-ignores-the-attempt",
      "a resync drops a repeated adoption because its first attempt was released"),
+    ("token-blocks-outrun-the-clock",
+     "under `resume`, a crash loop reserves token blocks faster than the clock advances"),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];

@@ -304,7 +304,11 @@ impl CounterServerClient {
         run_id: &Arc<str>,
         count: usize,
     ) -> Result<Option<TokenBatch>, NodeErrorKind> {
-        let Ok(_one) = self.renewal.try_lock() else { return Ok(None) };
+        let Ok(_one) = self.renewal.try_lock() else {
+            // The caller retries with the block that another task is installing.
+            drop(self.renewal.lock().await);
+            return Ok(None);
+        };
         let taken = self.min_block_end.load(Ordering::Relaxed);
         let end = if mutant!("a-block-is-given-again") && taken > 0 {
             taken
@@ -340,6 +344,12 @@ impl CounterServerClient {
         if let Some(why) = self.conflict() {
             return Err(NodeErrorKind::ServerError(why.into()));
         }
+
+        let now = self.env.now();
+        if let Some(delay) = self.membership.token_block_delay(end, now) {
+            self.env.sleep_until(now + delay).await;
+        }
+
         let waits = self.state().allowance.take(self.env.now() - self.began).err();
         if let Some(after) = waits {
             return Err(self.rate_limit_error(run_id, after));
