@@ -1,10 +1,13 @@
 //! The configuration that the proxy and its commands run with.
 
+use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use super::settings::Setting;
-use super::{Config, ConfigError, Layers};
+use redlockd_engine::node_identity::StartOptions;
+
+use super::settings::{ON_DATA_LOSS, Setting};
+use super::{Config, ConfigError, Layers, Origin};
 
 /// A validated [`Config`], with the value of every [`Setting`].
 #[derive(Clone)]
@@ -36,8 +39,23 @@ impl ProxyConfig {
 
     /// Returns the value of `setting` for this node group. It is parsed on each call.
     pub(crate) fn get<T>(&self, setting: Setting<T>) -> T {
-        let own = self.layers.groups.get(&self.group).map(|group| self.layers.for_group(group));
-        setting.read(own.as_ref().unwrap_or(&self.layers)).expect("`resolve` checks every setting")
+        setting.read(&self.group_layers()).expect("`resolve` checks every setting")
+    }
+
+    /// Returns the start options of this node group.
+    pub(crate) fn start_options(&self) -> StartOptions {
+        let (_, policy_origin) = self.group_layers().raw_value(&ON_DATA_LOSS.key);
+        let mut options = StartOptions::default();
+        options.is_only_node_unnamed = self.nodes.is_only_node_unnamed();
+        options.is_policy_explicit = policy_origin != Origin::Default;
+        options
+    }
+
+    fn group_layers(&self) -> Cow<'_, Layers> {
+        match self.layers.groups.get(&self.group) {
+            Some(group) => Cow::Owned(self.layers.for_group(group)),
+            None => Cow::Borrowed(&self.layers),
+        }
     }
 }
 

@@ -107,7 +107,7 @@ fn start_shard(
     let membership =
         SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
     membership.set_failover_margin(config.get(FAILOVER_MARGIN));
-    membership.set_only_node_unnamed(nodes.is_only_node_unnamed());
+    membership.set_start_options(config.start_options());
     let replaced = previous.and_then(|previous| previous.membership.as_deref());
     membership.check_identities(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS), replaced);
     let links: Vec<Arc<NodeLink>> = addresses

@@ -13,6 +13,7 @@ use rand::{Rng, SeedableRng};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_engine::node_identity::DataLossPolicy;
 use tokio::task::JoinSet;
 
 use crate::availability::{Job, require_all_votes, violate};
@@ -105,6 +106,11 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
             world.install_proxy(Proxy::start(&world, number, false));
         }
         require_all_votes(&world, 0..PROXIES, MAX_PAUSE).await;
+        // Without the command, that proxy would store `resume` while the other is cut off.
+        if (1..PROXIES).contains(&first_resuming) {
+            let groups = world.proxy(0).coordinator.clone();
+            groups.weakest().set_data_loss_policy(DataLossPolicy::Wait).await.unwrap();
+        }
         plan.0.iter_mut().for_each(|(at, _)| *at += world.shared.now());
         let mut clients = JoinSet::new();
         (0..4).for_each(|number| _ = clients.spawn(run_client(world.clone(), number)));

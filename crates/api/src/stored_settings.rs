@@ -18,9 +18,18 @@ pub fn differences(settings: &StoredSettings, group: &str) -> Vec<(String, Strin
 /// Returns a description and a remedy if the data loss policy in effect is not the configured one.
 pub fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, String)> {
     let (configured, option) = (view.overridden_policy()?.as_str(), group_option(group));
+    let effect = if view.has_policy_conflict() {
+        "This proxy grants no locks. "
+    } else if view.wants_resume() {
+        "It changes once every running proxy asks for `resume`. "
+    } else {
+        ""
+    };
     Some((
         describe("on_data_loss", false, view.data_loss_policy().as_str(), configured),
-        format!("Correct the file, or run `redlockd nodes on-data-loss {option}{configured}`"),
+        format!(
+            "{effect}Correct the file, or run `redlockd nodes on-data-loss {option}{configured}`"
+        ),
     ))
 }
 

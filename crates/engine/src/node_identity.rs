@@ -62,6 +62,16 @@ impl DataLossPolicy {
     }
 }
 
+/// The facts about a proxy's start that its settings' values do not show.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct StartOptions {
+    /// Whether the configuration has exactly one node, and gives it no name.
+    pub is_only_node_unnamed: bool,
+    /// Whether `nodes.on_data_loss` is set, and not just left at its default.
+    pub is_policy_explicit: bool,
+}
+
 /// The parsed value of `redlockd:identity`. The default stands for a missing key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

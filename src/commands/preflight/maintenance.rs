@@ -29,7 +29,12 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
               no majority of the nodes up, "
             .to_owned(),
     };
-    if members.data_loss_policy() == DataLossPolicy::Resume {
+    // If no stored policy is known, the configured one will apply.
+    let policy = match members.overridden_policy() {
+        Some(_) => members.data_loss_policy(),
+        None => config.get(ON_DATA_LOSS),
+    };
+    if policy == DataLossPolicy::Resume {
         return note
             + "locking resumes once Redis accepts writes again. A job continues if its key survives \
                and its TTL outlasts the pause. A lock that Redis loses can be granted twice";

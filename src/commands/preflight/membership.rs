@@ -29,7 +29,7 @@ impl StoredMembership {
     /// Evaluates `observed`, which has `None` for each node that could not be read.
     pub(super) fn of(config: &ProxyConfig, observed: &[Option<&ObservedServerState>]) -> Self {
         let mut view = MembershipView::new(config.cluster(), config.nodes.quorum, 0);
-        view.set_only_node_unnamed(config.nodes.is_only_node_unnamed());
+        view.set_start_options(config.start_options());
         view.configure_identity(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS));
         let servers = || observed.iter().enumerate().filter_map(|(node, it)| Some((node, (*it)?)));
         let mut refusals = vec![None; observed.len()];
@@ -93,8 +93,8 @@ fn marker(
     observed: Option<&ObservedServerState>,
 ) -> MembershipStatus {
     match view.vote_status(node, NOW) {
-        // The `settings` finding covers standby nodes.
-        _ if view.is_standby(node) => MembershipStatus::Member,
+        // The `settings` finding covers these cases.
+        _ if view.is_standby(node) || view.has_policy_conflict() => MembershipStatus::Member,
         _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
             MembershipStatus::None
         }

@@ -34,8 +34,8 @@ pub(crate) const FAILOVER_MARGIN: Setting<Duration> = setting! {
 pub(crate) const ON_DATA_LOSS: Setting<DataLossPolicy> = setting! {
     "nodes.on_data_loss" = "wait",
     help: "Policy for a node that may have lost locks and cannot be resynced. `wait` stops locking \
-           for limits.max_ttl. `resume` continues at once, and can grant a lost lock twice. A first \
-           start stores it on the nodes",
+           for limits.max_ttl. `resume` continues at once, and can grant a lost lock twice. It \
+           applies after a first start, or once every proxy sets it",
     expected: "`wait` or `resume`",
     parse: DataLossPolicy::parse,
 };

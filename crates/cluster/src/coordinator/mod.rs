@@ -47,6 +47,7 @@ pub(crate) mod long_hold;
 pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
+mod policy_rollout;
 mod readiness;
 mod release_notifications;
 mod replacement;

@@ -18,6 +18,7 @@ use redlockd_engine::membership::{
 use redlockd_engine::mutant;
 use redlockd_engine::node_identity::{
     ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, InUseEntry,
+    StartOptions,
 };
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
@@ -27,6 +28,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::routing::{RoutingTableListener, SharedRoutingTable};
+use super::settings_in_use::{MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY, WAIT_IN_USE_KEY};
 use super::{BatchReplies, NodeTimestamp, Op, ServerInfo};
 
 /// This proxy's knowledge of which Redis nodes in one group may vote.
@@ -157,11 +159,10 @@ impl SharedMembershipState {
         self.members().set_failover_margin(margin);
     }
 
-    /// Records whether the configuration has exactly one node, and gives it no name. Call this
-    /// before [`Self::check_identities`].
+    /// Applies `options`. Call this before [`Self::check_identities`].
     #[doc(hidden)]
-    pub fn set_only_node_unnamed(&self, is_unnamed: bool) {
-        self.members().set_only_node_unnamed(is_unnamed);
+    pub fn set_start_options(&self, options: StartOptions) {
+        self.members().set_start_options(options);
     }
 
     /// Makes the links check every server's identity. Call this before they run.
@@ -536,7 +537,11 @@ impl MembershipHandle {
         reading: &IdentityReading,
         sent: Instant,
     ) -> Result<(), IdentityError> {
-        self.update(|view, node| view.on_identity(node, reading, self.elapsed(sent)))
+        self.update(|view, node| {
+            view.on_identity(node, reading, self.elapsed(sent))?;
+            view.revert_unwanted_rollout();
+            Ok(())
+        })
     }
 
     pub(super) fn due_identity_update(&self, now: Instant) -> IdentityUpdate {
@@ -614,11 +619,20 @@ impl MembershipHandle {
         self.membership.quorum()
     }
 
-    pub(super) fn settings_in_use(&self) -> SettingFlags {
-        match self.membership.is_read_only() {
-            true => SettingFlags::default(),
-            false => self.membership.members().settings_in_use(),
+    /// Returns the keys that announce the stored settings on which this proxy relies.
+    pub(super) fn settings_in_use(&self) -> Vec<&'static str> {
+        if self.membership.is_read_only() {
+            return Vec::new();
         }
+        let view = self.membership.members();
+        let SettingFlags { nodes, max_ttl } = view.settings_in_use();
+        let wait = self.checks_identity() && view.opposes_resume();
+        let keys = [
+            nodes.then_some(NODES_IN_USE_KEY),
+            max_ttl.then_some(MAX_TTL_IN_USE_KEY),
+            wait.then_some(WAIT_IN_USE_KEY),
+        ];
+        keys.into_iter().flatten().collect()
     }
 
     pub(super) fn previous_quorum(&self) -> Option<Quorum> {

@@ -74,8 +74,13 @@ impl MembershipView {
     /// the configured policy, and a cluster that has been used keeps `wait`.
     pub(super) fn learn_policy(&mut self, stored: Option<(u64, DataLossPolicy)>) {
         let policy = self.policy.max(stored).or_else(|| self.initial_policy().map(|it| (0, it)));
+        let had_conflict = self.has_policy_conflict();
         self.needs_broadcast |= policy != self.policy;
         self.policy = policy;
+
+        if had_conflict != self.has_policy_conflict() {
+            self.review();
+        }
     }
 
     /// Returns the policy of a cluster that stores none, or `None` if that is not decided yet.
@@ -95,6 +100,9 @@ impl MembershipView {
     }
 
     pub(super) fn resumes(&self) -> bool {
+        if self.has_policy_conflict() || self.may_have_outdated_policy() {
+            return false;
+        }
         let is_configured = self.configured_policy == DataLossPolicy::Resume;
         self.data_loss_policy() == DataLossPolicy::Resume
             || (mutant!("one-file-sets-resume") && is_configured)

@@ -12,6 +12,7 @@ use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::membership_record::{IncarnationId, MembershipRecord, STANDBY};
 use crate::node_identity::{
     ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, NodeIdentity,
+    StartOptions,
 };
 use crate::quorum::NodeIndex;
 
@@ -56,6 +57,12 @@ impl MembershipView {
         (self.cluster_id, self.configured_policy) = (id, policy);
     }
 
+    /// Applies `options`. Call this before any other method that concerns identities.
+    #[doc(hidden)]
+    pub fn set_start_options(&mut self, options: StartOptions) {
+        self.options = options;
+    }
+
     /// Takes the cluster ID, the policy and the incarnation IDs from the view that this one is to
     /// replace after a reload.
     #[doc(hidden)]
@@ -64,6 +71,7 @@ impl MembershipView {
             return;
         }
         (self.cluster_id, self.policy) = (previous.cluster_id, previous.policy);
+        self.has_read_voter = previous.has_read_voter;
         self.inherit_only_name(previous);
         for (node, name) in self.cluster.nodes.iter().enumerate() {
             let Some(old) = previous.index_of(name) else { continue };
@@ -163,6 +171,7 @@ impl MembershipView {
         server.last_voter = voting_record(reading).map(|record| record.id).or(earlier);
         (server.accepted, server.refused) = (Some(reading.endpoint.clone()), None);
         self.nodes[node].in_use.on_read(&reading.in_use, sent);
+        self.has_read_voter |= voting_record(reading).is_some();
         self.learn_policy(reading.identity.policy);
         Ok(())
     }

@@ -28,7 +28,7 @@ use crate::cluster_clocks::ClusterClocks;
 use crate::fencing::TokenBlockEnd;
 use crate::lease::Ttl;
 use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_identity::{ClusterId, DataLossPolicy};
+use crate::node_identity::{ClusterId, DataLossPolicy, StartOptions};
 use crate::node_incarnation::{KnownIncarnations, NodeSet};
 use crate::operator_overrides::OperatorOverrides;
 use crate::quorum::{NodeIndex, Quorum};
@@ -46,6 +46,7 @@ mod next_node_list;
 mod node_groups;
 mod node_list_change;
 mod only_node;
+mod policy_changes;
 mod record_updates;
 mod recovery;
 mod redis_failover;
@@ -265,8 +266,9 @@ enum BootstrapState {
 pub struct MembershipView {
     cluster: ClusterConfig,
     lists: NodeLists,
-    /// Whether the configuration has exactly one node, and gives it no name.
-    is_only_node_unnamed: bool,
+    options: StartOptions,
+    /// Whether the proxy has read the identity of a server that had kept its data.
+    has_read_voter: bool,
     /// The cluster ID, which never changes once it is known.
     cluster_id: Option<ClusterId>,
     /// The latest known data loss policy, after its version. `None` means `wait`.
@@ -371,7 +373,8 @@ impl MembershipView {
         Self {
             clocks: ClusterClocks::new(cluster.drift, quorum),
             lists: NodeLists::new(&cluster.nodes, quorum),
-            is_only_node_unnamed: false,
+            options: StartOptions::default(),
+            has_read_voter: false,
             cluster_id: None,
             policy: None,
             configured_policy: DataLossPolicy::Wait,

@@ -12,12 +12,6 @@ use crate::node_identity::{DataLossPolicy, IdentityError, IdentityReading};
 use crate::quorum::Quorum;
 
 impl MembershipView {
-    /// Records whether the configuration has exactly one node, which is unnamed.
-    #[doc(hidden)]
-    pub fn set_only_node_unnamed(&mut self, is_unnamed: bool) {
-        self.is_only_node_unnamed = is_unnamed;
-    }
-
     /// Takes the name that the server of the only, unnamed node stores.
     ///
     /// Fails under `wait`, because the server may be a copy of one that still grants locks.
@@ -29,7 +23,8 @@ impl MembershipView {
         let [stored] = &record.nodes[..] else { return Ok(()) };
         // A standby or removed server stores the list too, but is not the listed node.
         let is_listed_node = reading.stored_name() == Some(stored);
-        if !self.is_only_node_unnamed || !is_listed_node || *stored == self.cluster.nodes[0] {
+        if !self.options.is_only_node_unnamed || !is_listed_node || *stored == self.cluster.nodes[0]
+        {
             return Ok(());
         }
 
@@ -47,7 +42,7 @@ impl MembershipView {
 
     /// Keeps the name of the only, unnamed node across a reload under `resume`.
     pub(super) fn inherit_only_name(&mut self, previous: &Self) {
-        if self.is_only_node_unnamed
+        if self.options.is_only_node_unnamed
             && self.resumes()
             && let [name] = &previous.cluster.nodes[..]
         {

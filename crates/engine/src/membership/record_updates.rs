@@ -86,6 +86,9 @@ impl MembershipView {
 
     /// Returns the vote status that the node would have if `list` were the node list in effect.
     pub(super) fn status_in(&self, list: &NodeList, node: NodeIndex) -> VoteStatus {
+        if self.has_policy_conflict() {
+            return VoteStatus::Foreign(self.policy_conflict_message().into());
+        }
         if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
             return VoteStatus::Foreign(
                 format!(
@@ -224,6 +227,7 @@ impl MembershipView {
         let (fit, all) = lists.fold((0, 0), |(fit, all), fits| (fit + usize::from(fits), all + 1));
         self.has_read_all(now)
             && self.has_enough_addresses()
+            && !self.has_policy_conflict()
             && (fit == all || self.list_quorum().reached(fit))
     }
 

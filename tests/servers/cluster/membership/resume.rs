@@ -44,10 +44,11 @@ async fn surviving_leases_and_holds_continue_and_tokens_increase() {
 }
 
 #[tokio::test]
-async fn only_the_command_changes_the_policy_of_a_cluster_in_use() {
+async fn the_command_overrides_the_policy_that_a_proxy_asks_for() {
     let mut cluster = Cluster::start(1);
     let proxy = Proxy::start(&cluster, &RESUME).await;
     cluster.wait_for_id().await;
+    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
     let advice = ["on_data_loss in effect: wait", "redlockd nodes on-data-loss resume"];
     assert_contains(&run(&proxy, &["nodes"]).stdout, &advice);
     for _ in 0..2 {
@@ -116,4 +117,45 @@ async fn a_policy_change_that_missed_a_minority_survives_a_restart() {
         assert_contains(&run(&proxy, &["nodes"]).stdout, &["on_data_loss in effect: wait"]);
         assert_eq!(proxy.metric_sum("redlock_node_resumptions_total", "").await, 0.0);
     }
+}
+
+async fn wait_for_policy(proxy: &Proxy, policy: &str) {
+    let line = format!("on_data_loss in effect: {policy}");
+    until(&line, || async { proxy.http_get("/").await.1.contains(&line).then_some(()) }).await;
+}
+
+#[tokio::test]
+async fn a_rollout_stores_resume_until_another_proxy_starts() {
+    let mut cluster = Cluster::start(3);
+    let proxy = Proxy::start(&cluster, &RESUME).await;
+    cluster.wait_for_id().await;
+
+    restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
+    wait_for_voting(&proxy, 3).await;
+    wait_for_policy(&proxy, "resume").await;
+
+    let _default = Proxy::start(&cluster, &[]).await;
+    wait_for_policy(&proxy, "wait").await;
+}
+
+#[tokio::test]
+async fn a_first_start_resumes_although_one_node_is_down() {
+    let mut cluster = fresh_cluster(3);
+    cluster.nodes[0].kill();
+    Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await.ready().await;
+}
+
+#[tokio::test]
+async fn a_snapshot_from_before_the_change_to_wait_does_not_resume() {
+    let mut cluster = fresh_cluster(1);
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+    cluster.wait_for_id().await;
+    cluster.nodes[0].cli(&["SAVE"]);
+    assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
+
+    drop(proxy);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
+    wait_for_quarantine(&proxy, 0).await;
 }

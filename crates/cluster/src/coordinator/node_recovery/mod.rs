@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join};
+use futures::future::{BoxFuture, join3};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
@@ -25,9 +25,9 @@ use tracing::{info, warn};
 use super::fanout::{ask, latest_time};
 use super::hold_repair::is_denied;
 use super::migration_commit_vote::CommitVoteAction;
-use super::rollout_detection;
 use super::token::counter_sync;
 use super::token::quorum_counter::NodeTokenCounters;
+use super::{policy_rollout, rollout_detection};
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
@@ -124,7 +124,8 @@ impl NodeRecovery {
         // Boxing makes this crate compile the loops, which shortens the build of the last crate.
         Box::pin(async move {
             let rollouts = rollout_detection::run(&self.membership, &self.links, &*self.env);
-            join(self.recover_nodes(), rollouts).await;
+            let policy = policy_rollout::run(&self.membership, &self.links, &*self.env);
+            join3(self.recover_nodes(), rollouts, policy).await;
         })
     }
 

@@ -556,7 +556,7 @@ impl NodeLink {
         }
         membership.review();
         self.queue_identity_check(now);
-        for op in self.announcer.due(now, self.timing.look, || membership.settings_in_use()) {
+        for op in self.announcer.due(now, self.timing.look, membership.settings_in_use()) {
             self.mailbox.post(op, Arc::new(DiscardReplyHandler), now);
         }
         let pause = if membership.has_recovering_nodes() {
