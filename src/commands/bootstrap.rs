@@ -25,7 +25,7 @@ use crate::proxy;
 pub fn run(args: &BootstrapArgs) -> ExitCode {
     let layers = args.layers();
     let config = match ProxyConfig::resolve(&layers) {
-        Ok(config) => config,
+        Ok(config) => config.for_bootstrap_command(),
         Err(errors) => return report_config_errors(&errors),
     };
     match runtime(1).block_on(until_all_vote(&config, args.wait)) {

@@ -14,22 +14,29 @@ use super::{Config, ConfigError, Layers, Origin};
 pub(crate) struct ProxyConfig {
     config: Config,
     layers: Arc<Layers>,
+    is_bootstrap_command: bool,
 }
 
 impl ProxyConfig {
     /// Validates `layers`. Returns all errors at once.
     pub(crate) fn resolve(layers: &Layers) -> Result<Self, Vec<ConfigError>> {
-        Ok(Self { config: layers.resolve()?, layers: Arc::new(layers.clone()) })
+        let config = layers.resolve()?;
+        Ok(Self { config, layers: Arc::new(layers.clone()), is_bootstrap_command: false })
     }
 
     /// Gives every [`Setting`] its default. The public functions that take a `Config` use this.
     pub(crate) fn with_defaults(config: Config) -> Self {
-        Self { config, layers: Arc::default() }
+        Self { config, layers: Arc::default(), is_bootstrap_command: false }
     }
 
     /// Returns the same settings with another `config`.
     pub(crate) fn with(&self, config: Config) -> Self {
-        Self { config, layers: self.layers.clone() }
+        Self { config, layers: self.layers.clone(), ..*self }
+    }
+
+    /// Marks this as the configuration of `redlockd bootstrap`.
+    pub(crate) fn for_bootstrap_command(self) -> Self {
+        Self { is_bootstrap_command: true, ..self }
     }
 
     /// Returns one configuration per node group. The default group comes first.
@@ -48,6 +55,7 @@ impl ProxyConfig {
         let mut options = StartOptions::default();
         options.is_only_node_unnamed = self.nodes.is_only_node_unnamed();
         options.is_policy_explicit = policy_origin != Origin::Default;
+        options.is_bootstrap_command = self.is_bootstrap_command;
         options
     }
 

@@ -55,8 +55,12 @@ pub struct Report {
     placements: BTreeMap<Arc<str>, DiscoveredPrimary>,
     /// The cluster ID that each lock node stores, by node address.
     cluster_ids: BTreeMap<Arc<str>, ClusterId>,
-    /// Whether a group has the `wait` policy, so that its first start needs a bootstrap.
+    /// Whether a group may be new and has the `wait` policy, so that it needs a bootstrap.
     needs_bootstrap: bool,
+    /// Whether `nodes.bootstrap` is set for a group that has been used.
+    bootstraps_used_group: bool,
+    /// Whether a group that has been used has no voting node.
+    has_stopped_group: bool,
     /// The problems found. Empty if all checks passed.
     pub findings: Vec<PreflightFinding>,
 }
@@ -90,6 +94,8 @@ impl Report {
             prefixes: BTreeMap::new(),
             placements: BTreeMap::new(),
             needs_bootstrap: false,
+            bootstraps_used_group: false,
+            has_stopped_group: false,
             cluster_ids: BTreeMap::new(),
             findings: Vec::new(),
         };
@@ -191,7 +197,12 @@ impl Report {
         }
         let standby = (0..markers.len()).filter(|node| members.is_standby(*node));
         self.standby.extend(standby.map(|node| servers[node].address.clone()));
-        self.needs_bootstrap |= config.get(ON_DATA_LOSS) == DataLossPolicy::Wait;
+        if members.shows_earlier_use() {
+            self.bootstraps_used_group |= config.nodes.bootstrap;
+            self.has_stopped_group |= !markers.contains(&MembershipStatus::Member);
+        } else {
+            self.needs_bootstrap |= config.get(ON_DATA_LOSS) == DataLossPolicy::Wait;
+        }
         self.has_spare_servers &= preflight::works_without_unusable_servers(&servers);
         self.servers.extend(servers);
         self.findings.extend(findings);
@@ -355,8 +366,14 @@ pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Err
 pub(super) async fn must_be_safe_to_serve(
     config: &ProxyConfig,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, has_spare_servers, .. } = Report::inspect(config).await?;
-    Ok(refuse_unsafe(config, &findings, has_spare_servers)?)
+    let report = Report::inspect(config).await?;
+    if report.bootstraps_used_group {
+        tracing::warn!(
+            "nodes.bootstrap = now is ignored, because the cluster is not new. Remove it: if every \
+             server lost its data, it could skip the quarantine and let two clients hold a lock"
+        );
+    }
+    Ok(refuse_unsafe(config, &report.findings, report.has_spare_servers)?)
 }
 
 /// Runs the checks of [`must_be_safe`] before bootstrapping a cluster, and also requires every
@@ -364,9 +381,19 @@ pub(super) async fn must_be_safe_to_serve(
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &ProxyConfig,
 ) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, stored, .. } = Report::inspect(config).await?;
+    let Report { findings, stored: mut notes, has_stopped_group, .. } =
+        Report::inspect(config).await?;
     refuse_unsafe(config, &findings, false)?;
-    Ok(stored.into_iter().filter(|line| line.starts_with(SINGLE_NODE)).collect())
+
+    notes.retain(|line| line.starts_with(SINGLE_NODE));
+    if has_stopped_group {
+        notes.push(
+            "warning: this cluster is not new. If the bootstrap ends its quarantine, a lock can be \
+             granted while its earlier holder is still working"
+                .to_owned(),
+        );
+    }
+    Ok(notes)
 }
 
 /// Returns a finding if the proxy might not detect a failover of this Redis server.

@@ -8,6 +8,7 @@ use super::{
     NodeMembership, RecoveringNode, RecoveryAction, SUPERSEDED_REJOIN_DELAY,
 };
 use crate::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
+use crate::node_identity::DataLossPolicy;
 use crate::node_incarnation::{NodeSet, largest_agreeing_set};
 use crate::quorum::{NodeIndex, Quorum};
 
@@ -277,6 +278,20 @@ impl MembershipView {
         self.verify_bootstrap();
     }
 
+    /// Returns whether a node shows, or has shown, that the cluster is not new.
+    #[doc(hidden)]
+    pub fn shows_earlier_use(&self) -> bool {
+        // A new cluster stores no `wait`, and running proxies restore it after a loss of all data.
+        self.has_read_voter || matches!(self.policy, Some((_, DataLossPolicy::Wait)))
+    }
+
+    /// Returns whether `nodes.bootstrap` is left over from the first start of a used cluster.
+    fn is_bootstrap_left_over(&self) -> bool {
+        self.shows_earlier_use()
+            && !self.options.is_bootstrap_command
+            && !mutant!("leftover-flag-ends-a-quarantine")
+    }
+
     /// Verifies the operator's claim that the cluster is new. The claim is accepted once all nodes
     /// have replied, and no node or fencing counter shows earlier use.
     ///
@@ -303,7 +318,10 @@ impl MembershipView {
             in_record || known.has_no_counters == Some(false) || !known.block_text.is_empty()
         };
         let all_checked = self.nodes.iter().all(|known| known.has_no_counters.is_some());
-        if self.counter_is_unused == Some(false) || self.nodes.iter().any(was_used) {
+        if self.is_bootstrap_left_over()
+            || self.counter_is_unused == Some(false)
+            || self.nodes.iter().any(was_used)
+        {
             self.bootstrap = BootstrapState::NotNew;
         } else if let (Some(recovery_ids), Some(true), true) =
             (recovery_ids, self.counter_is_unused, all_checked)

@@ -154,7 +154,7 @@ fn a_node_that_lost_data_gets_a_new_id_and_votes_after_a_resync() {
     assert!(!world.batch(0), "the first batch detects the missing record");
     assert_eq!(
         world.members.vote_status(0, world.now),
-        VoteStatus::Quarantined { because: RecoveryReason::Missing, left: None }
+        VoteStatus::Seating { because: RecoveryReason::Missing, read: 0 }
     );
     assert_eq!(world.settle(), [false, true, true, true, true]);
     let joining = world.record(0);

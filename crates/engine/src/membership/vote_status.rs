@@ -27,7 +27,7 @@ pub enum VoteStatus {
         /// The number of locks read so far from the healthy nodes.
         read: u64,
     },
-    /// The cluster was declared new, and the proxy is verifying that it is empty.
+    /// The node is quarantined, but the cluster may be new, so that a bootstrap can end the wait.
     New {
         /// The longest remaining time until the node can vote, or `None` if it is not known yet.
         left: Option<Duration>,
@@ -93,7 +93,7 @@ impl fmt::Display for RecoveryReason {
         f.write_str(match self {
             Self::Missing => {
                 "the node had no membership record: it restarted without its data, was emptied or \
-                 replaced, or the cluster is new (if so, run `redlockd bootstrap`)"
+                 replaced, or is new"
             }
             Self::Restarted => {
                 "the node restarted, failed over, evicted keys or was replaced, so it may have \
@@ -116,18 +116,15 @@ impl fmt::Display for VoteStatus {
                 write!(f, "recovering ({read} locks read): {because}")
             }
             Self::New { left } => {
+                f.write_str("quarantined")?;
+                if let Some(left) = left {
+                    write!(f, " for another {:.1} s", left.as_secs_f64())?;
+                }
                 f.write_str(
-                    "bootstrapping: the node can vote once all nodes and the fencing counter are \
-                     verified to be empty",
-                )?;
-                left.map_or(Ok(()), |left| {
-                    write!(
-                        f,
-                        "; if the cluster is not new, the node is quarantined for another {:.1} s \
-                         and cannot vote until then",
-                        left.as_secs_f64()
-                    )
-                })
+                    ": the node had no membership record, and nodes.on_data_loss is `wait`. If the \
+                     cluster is new, run `redlockd bootstrap`, which needs all nodes and the fencing \
+                     counter to respond and be empty",
+                )
             }
             Self::Quarantined { because, left: None } => {
                 write!(
@@ -179,12 +176,18 @@ impl MembershipView {
     pub fn vote_status(&self, node: NodeIndex, now: Duration) -> VoteStatus {
         match self.status_by_clock(node, now) {
             status @ VoteStatus::Quarantined { because: RecoveryReason::Missing, .. }
-                if self.seems_new(node) =>
+                if self.seems_new(node)
+                    || (self.may_be_unused(node) && !status.awaits_old_server()) =>
             {
                 VoteStatus::New { left: status.left() }
             }
             status => status,
         }
+    }
+
+    /// Returns whether the proxy has read the node's identity, and has found no sign of earlier use.
+    fn may_be_unused(&self, node: NodeIndex) -> bool {
+        self.reading(node).is_some() && self.policy.is_none() && !self.has_read_voter
     }
 
     fn status_by_clock(&self, node: NodeIndex, now: Duration) -> VoteStatus {
@@ -206,7 +209,7 @@ impl MembershipView {
             if let Some(why) = self.blocked_message(node) {
                 return VoteStatus::Foreign(format!("unfit: {why}").into());
             }
-            if self.resumes() && because != RecoveryReason::Clock {
+            if (self.resumes() || self.can_resync(node)) && because != RecoveryReason::Clock {
                 return VoteStatus::Seating { because, read: known.progress };
             }
         }

@@ -382,6 +382,8 @@ pub const ALL: &[(&str, &str)] = &[
      "`wait` stays in effect although every proxy asks for `resume`"),
     ("rollout-is-final",
      "a stray proxy that ran alone leaves `resume` in effect"),
+    ("leftover-flag-ends-a-quarantine",
+     "a proxy that restarts with `--nodes-bootstrap now` ends the quarantine of a used cluster"),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];

@@ -236,7 +236,7 @@ async fn the_only_node_is_replaced_once_its_old_server_stops_and_is_not_bootstra
     proxy.process.signal(nix::sys::signal::Signal::SIGHUP);
     wait_for_servers(&proxy, &new, 0).await;
     let node = wait_for_quarantine(&proxy, 0).await;
-    assert!(!node.detail.contains("bootstrapping"), "{node:?}");
+    assert!(!node.detail.contains("bootstrap"), "{node:?}");
     assert_not_granted(&proxy, "held").await;
 }
 

@@ -81,7 +81,8 @@ impl NodeRecovery {
     ) -> Result<(), RecoveryError> {
         let stage = if resumes { QuarantineStage::Running } else { QuarantineStage::Over };
         let restored = self.copy_holds(recovering, stage).await?;
-        if restored > 0 {
+        // The only node has just kept its own holds.
+        if restored > 0 && self.membership.quorum().listed() > 1 {
             let link = &self.links[recovering.node];
             link.on_holds_restored(restored);
             warn!(node = %link.address(), holds = restored, "restored long holds without a quorum \
