@@ -11,7 +11,10 @@ use std::time::Duration;
 
 use crate::membership_record::{IncarnationId, MembershipRecord};
 
-/// The random ID that all nodes of one group share. It is written as 16 hex digits.
+/// The bits of a cluster ID that hold its creation time in Unix milliseconds. The others are random.
+const CREATION_TIME_MASK: u64 = (1 << 42) - 1;
+
+/// The unique ID that all nodes of one group share. It is written as 16 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterId(u64);
 
@@ -19,6 +22,18 @@ impl ClusterId {
     /// Creates an ID from random bits.
     pub fn new(random: u64) -> Self {
         Self(random)
+    }
+
+    /// Creates an ID that contains its creation time.
+    pub(crate) fn created_at(unix_ms: u64, random: u64) -> Self {
+        Self(random & !CREATION_TIME_MASK | unix_ms & CREATION_TIME_MASK)
+    }
+
+    /// Returns the time between the ID's creation and `unix_ms`.
+    ///
+    /// For a fully random ID, the result is a random time of up to a century, so it counts as old.
+    pub(crate) fn age_at(self, unix_ms: u64) -> Duration {
+        Duration::from_millis((self.0 & CREATION_TIME_MASK).abs_diff(unix_ms & CREATION_TIME_MASK))
     }
 
     /// Parses 16 hex digits. Returns `None` for any other text.
@@ -168,6 +183,8 @@ pub struct IdentityReading {
     pub endpoint: Arc<str>,
     /// Whether the server has evicted keys under an `allkeys` policy, which can evict the identity.
     pub evicts_any_key: bool,
+    /// The server's clock in Unix milliseconds.
+    pub node_ms: u64,
 }
 
 impl IdentityReading {
@@ -218,6 +235,15 @@ pub enum IdentityError {
         /// The proxy's ID.
         own: Option<ClusterId>,
     },
+    /// A majority of the nodes has another cluster ID than the proxy.
+    OtherMajority {
+        /// The ID on the nodes.
+        stored: ClusterId,
+        /// The proxy's ID.
+        own: ClusterId,
+        /// The way in which the proxy can get the nodes' ID.
+        remedy: NewIdRemedy,
+    },
     /// The server is another node of the same cluster.
     OtherNode {
         /// The name under which the proxy lists the server.
@@ -232,6 +258,18 @@ pub enum IdentityError {
     },
     /// The server was refused, and has just lost its identity.
     Vacated,
+}
+
+/// The way in which a proxy can get the cluster ID that a majority of its nodes has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NewIdRemedy {
+    /// The proxy takes the ID once its own leases have expired.
+    Wait,
+    /// An operator must restart the proxy.
+    Restart,
+    /// An operator must change `nodes.cluster_id`.
+    Reconfigure,
 }
 
 impl IdentityError {
@@ -267,6 +305,27 @@ impl fmt::Display for IdentityError {
                 cluster(stored),
                 cluster(own)
             ),
+            Self::OtherMajority { stored, own, remedy } => {
+                write!(
+                    f,
+                    "the server belongs to cluster {stored}, but this proxy belongs to cluster {own}"
+                )?;
+                match remedy {
+                    NewIdRemedy::Wait => f.write_str(
+                        ", which has lost all its data; the proxy joins the new cluster once the \
+                         leases that it granted have expired, within limits.max_ttl",
+                    ),
+                    NewIdRemedy::Restart => f.write_str(
+                        "; correct nodes.urls or the DNS record. If the servers are the right ones, \
+                         as after restoring a backup, restart this proxy",
+                    ),
+                    NewIdRemedy::Reconfigure => write!(
+                        f,
+                        "; correct nodes.urls or the DNS record. If the servers are the right ones, \
+                         change nodes.cluster_id, or restart with `--nodes-cluster-id {stored}`"
+                    ),
+                }
+            }
             Self::OtherNode { node, stored } => write!(
                 f,
                 "the server is the node {}, but this proxy gives it another name, {node}; correct \
@@ -314,6 +373,12 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn an_id_keeps_its_creation_time(random: u64, ms in 0..4_000_000_000_000_u64, age: u32) {
+            let id = ClusterId::parse(&ClusterId::created_at(ms, random).to_string()).unwrap();
+            prop_assert_eq!(id.age_at(ms + u64::from(age)), Duration::from_millis(age.into()));
+        }
+
         #[test]
         fn an_identity_survives_storage(
             id: Option<u64>,

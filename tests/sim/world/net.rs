@@ -132,6 +132,7 @@ struct Reply {
 }
 
 /// The `Node` implementation through which one proxy connects to one simulated server.
+#[derive(Clone)]
 pub struct SimNode {
     pub shared: Arc<SharedWorld>,
     pub proxy: usize,
@@ -140,6 +141,15 @@ pub struct SimNode {
 }
 
 impl Node for SimNode {
+    fn is_stopped<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let site = endpoint.trim_start_matches("server ").parse().unwrap();
+            let mut is_stopped = false;
+            Self { site, ..self.clone() }.round_trip(|host| is_stopped = !host.up).await;
+            is_stopped
+        })
+    }
+
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
         Box::pin(async move {
             let (shared, server) = (&self.shared, self.server());

@@ -79,6 +79,7 @@ impl ConnectedServer {
         reading.in_use = notes[1..].iter().filter_map(entry).collect();
         (reading.run_id, reading.endpoint) = (self.run_id.clone(), self.endpoint.clone());
         reading.evicts_any_key = self.evicts_any_key;
+        reading.node_ms = replies.time.as_millis();
         Ok(reading)
     }
 }

@@ -73,6 +73,12 @@ pub trait Node: Send + Sync + 'static {
     /// Opens a new connection, authenticated and with its database selected.
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>>;
 
+    /// Returns whether an earlier connection's [`Connection::endpoint`] now refuses connections.
+    #[doc(hidden)]
+    fn is_stopped<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(tcp_connect::is_refused(endpoint))
+    }
+
     /// Opens a connection for pub/sub messages only.
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>>;
 }

@@ -28,6 +28,13 @@ pub async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> 
     }
 }
 
+/// Returns whether `endpoint`, which is `host:port` with an optional `/database`, refuses connections.
+pub(super) async fn is_refused(endpoint: &str) -> bool {
+    let address = endpoint.split('/').next().unwrap_or_default();
+    let result = TcpStream::connect(address).await;
+    result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
 async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut remaining = addresses.into_iter();
     let mut attempts = FuturesUnordered::from_iter(remaining.next().map(TcpStream::connect));

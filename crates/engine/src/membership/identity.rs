@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::new_cluster_id::ClusterIdHistory;
 use super::{MembershipView, VoteStatus};
 use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::membership_record::{IncarnationId, MembershipRecord, STANDBY};
@@ -28,6 +29,8 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct ServerIdentity {
     /// The latest reading, or `None` if the last connection attempt failed.
     pub reading: Option<IdentityReading>,
+    /// The time at which the latest reading was requested.
+    pub read_at: Duration,
     /// Whether a connection attempt has finished.
     was_tried: bool,
     /// The endpoint of the last server that passed the checks.
@@ -55,6 +58,7 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn configure_identity(&mut self, id: Option<ClusterId>, policy: DataLossPolicy) {
         (self.cluster_id, self.configured_policy) = (id, policy);
+        self.id_history = ClusterIdHistory::new(id.is_some());
     }
 
     /// Applies `options`. Call this before any other method that concerns identities.
@@ -142,6 +146,7 @@ impl MembershipView {
     ) -> Result<(), IdentityError> {
         let began = *self.began.get_or_insert(sent);
         self.store_reading(node, Some(reading.clone()));
+        self.nodes[node].server.read_at = sent;
         let has_tried_all = self.nodes.iter().all(|known| known.server.was_tried)
             || sent.saturating_sub(began) >= ALL_NODES_TIMEOUT;
         if self.cluster_id.is_none() || mutant!("cluster-id-follows-the-nodes") {
@@ -149,9 +154,12 @@ impl MembershipView {
             self.needs_broadcast |= id != self.cluster_id;
             self.cluster_id = id;
         }
-        let checked = self.check_cluster(node, reading, has_tried_all);
-        let checked = checked.and_then(|()| self.take_stored_name(reading));
-        let checked = checked.and_then(|()| self.check_name(node, reading));
+
+        let checked = self
+            .review_cluster_id(reading, sent)
+            .and_then(|()| self.check_cluster(node, reading, has_tried_all))
+            .and_then(|()| self.take_stored_name(reading))
+            .and_then(|()| self.check_name(node, reading));
         let server = &mut self.nodes[node].server;
         if checked.as_ref().is_err_and(IdentityError::is_wrong_server) {
             let has_owner = !reading.text.is_empty() || voting_record(reading).is_some();
@@ -181,7 +189,7 @@ impl MembershipView {
     }
 
     /// Returns the latest readings of the servers that store `id`, or no ID for `None`.
-    fn readings_with(
+    pub(super) fn readings_with(
         &self,
         id: Option<ClusterId>,
     ) -> impl Iterator<Item = (NodeIndex, &IdentityReading)> + Clone {
@@ -251,7 +259,9 @@ impl MembershipView {
                 ids => return Err(IdentityError::MixedClusters(ids)),
             }
         }
-        let is_ours = stored == own || (stored.is_none() && !self.votes_elsewhere(node, reading));
+        let is_ours = stored == own
+            || self.has_previous_id(node, reading)
+            || (stored.is_none() && !self.votes_elsewhere(node, reading));
         match is_ours || mutant!("cluster-id-is-ignored") {
             true => Ok(()),
             false if stored.is_none() && !has_tried_all => Err(IdentityError::Starting),
@@ -290,7 +300,8 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn due_identity_update(&self, node: NodeIndex, now: Duration) -> IdentityUpdate {
         let Some(reading) = self.reading(node) else { return IdentityUpdate::default() };
-        let created = || self.may_create_id(node, now).then(|| ClusterId::new(self.jitter_seed));
+        let new_id = ClusterId::created_at(self.now_ms(node, now), self.jitter_seed);
+        let created = || self.may_create_id(node, now).then_some(new_id);
         let new = NodeIdentity {
             cluster: self.cluster_id.or_else(created),
             policy: self.policy,

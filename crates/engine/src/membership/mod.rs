@@ -42,6 +42,7 @@ mod identity;
 mod incarnation_numbers;
 mod key_prefixes;
 mod lossless_failover;
+mod new_cluster_id;
 mod next_node_list;
 mod node_groups;
 mod node_list_change;
@@ -269,8 +270,9 @@ pub struct MembershipView {
     options: StartOptions,
     /// Whether the proxy has read the identity of a server that had kept its data.
     has_read_voter: bool,
-    /// The cluster ID, which never changes once it is known.
+    /// The cluster ID, or `None` until it is known.
     cluster_id: Option<ClusterId>,
+    id_history: new_cluster_id::ClusterIdHistory,
     /// The latest known data loss policy, after its version. `None` means `wait`.
     policy: Option<(u64, DataLossPolicy)>,
     configured_policy: DataLossPolicy,
@@ -326,7 +328,7 @@ pub struct MembershipView {
     /// The pair is the number and its stored text. It is kept even if that node has since lost it.
     latest_block: (u64, Arc<str>),
     /// A random seed that staggers this proxy's recovery delays against those of other proxies.
-    /// It is also the ID that this proxy proposes for a new cluster.
+    /// It is also part of the ID that this proxy proposes for a new cluster.
     jitter_seed: u64,
 }
 
@@ -376,6 +378,7 @@ impl MembershipView {
             options: StartOptions::default(),
             has_read_voter: false,
             cluster_id: None,
+            id_history: Default::default(),
             policy: None,
             configured_policy: DataLossPolicy::Wait,
             counter_in_use: None,

@@ -99,7 +99,12 @@ impl NodeLink {
             match checked {
                 Ok(()) if has_epoch || config_epoch.is_none() => break (reading, replies),
                 Ok(()) => (update.expected, update.config_epoch) = (reading.text, config_epoch),
-                Err(error) => self.wait_for_other_nodes(&error).await?,
+                Err(error) => {
+                    if let IdentityError::OtherMajority { .. } = error {
+                        self.test_last_endpoint(membership).await;
+                    }
+                    self.wait_for_other_nodes(&error).await?;
+                }
             }
         };
         *self.identity.state.lock() =
@@ -112,6 +117,15 @@ impl NodeLink {
         let may_be_stale = record.joining.is_some() || (is_moved && !is_proven);
         self.withholds_renewals.store(may_be_stale, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Finds out whether the node's previous server is stopped, for the next identity check.
+    async fn test_last_endpoint(&self, membership: &MembershipHandle) {
+        let Some(endpoint) = membership.update(|view, node| view.endpoint_to_test(node)) else {
+            return;
+        };
+        let test = self.call_before_use(async { Ok(self.node.is_stopped(&endpoint).await) }).await;
+        membership.update(|view, _| view.on_endpoint_tested(endpoint, test == Ok(true)));
     }
 
     /// Waits until the check is worth repeating. Fails if the server is the wrong one, so that its
