@@ -2,9 +2,9 @@
 --
 -- KEYS   the identity key
 -- ARGV   these words, each preceded by its length and a colon: the expected identity (empty: none),
---        the new identity (empty: keep it), the Sentinel service's config-epoch (empty: none), whether
---        the new identity needs a membership record (empty: no), and the text and TTL in ms of each
---        in-use entry to refresh
+--        the new identity (empty: keep it), the Sentinel service's config-epoch (empty: none), the mode
+--        (1: the new identity needs a membership record, `rename`: it invalidates the record), and
+--        the text and TTL in ms of each in-use entry to refresh
 -- Reply  {identity, 0, entry, ms, entry, ms, ..}
 --
 -- The in-use entries are the lines of one string, each behind its expiry in ms on this node's clock.
@@ -21,15 +21,14 @@ operations.j = function(key, packed)
   local words, stored = unpack_keys(packed), call('MGET', key, in_use_key, epoch_key)
   local identity = stored[1] or ''
   if identity ~= words[1] then words = {identity, '', '', ''} end
-  if words[4] ~= '' and record == '' then words[2] = '' end
+  if words[4] == '1' and record == '' then words[2] = '' end
 
-  if words[3] ~= '' and words[3] ~= stored[3] then
-    if stored[3] and record ~= '' then
-      record = string.gsub(record, ' run_id=%S+', ' run_id=evicted', 1)
-      even_if_full(call, 'SET', keys[1], record)
-    end
-    even_if_full(call, 'SET', epoch_key, words[3])
+  local has_new_epoch = words[3] ~= '' and words[3] ~= stored[3]
+  if record ~= '' and (words[4] == 'rename' or (has_new_epoch and stored[3])) then
+    record = string.gsub(record, ' run_id=%S+', ' run_id=evicted', 1)
+    even_if_full(call, 'SET', keys[1], record)
   end
+  if has_new_epoch then even_if_full(call, 'SET', epoch_key, words[3]) end
   -- A server that refuses writes must still return its identity.
   if words[2] ~= '' and not try('SET', key, words[2]).err then identity = words[2] end
 

@@ -9,6 +9,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sha1_smol::Sha1;
+
 use crate::membership_record::{IncarnationId, MembershipRecord};
 
 /// The bits of a cluster ID that hold its creation time in Unix milliseconds. The others are random.
@@ -89,6 +91,22 @@ pub struct StartOptions {
     pub is_bootstrap_command: bool,
 }
 
+/// A hash of a node's configured address, such as `redis-a:6379`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AddressHash(u64);
+
+impl AddressHash {
+    /// Returns the first 64 bits of the address's SHA-1 hash.
+    pub fn of(address: &str) -> Self {
+        let hash = Sha1::from(address).digest().bytes();
+        Self(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        u64::from_str_radix(text, 16).ok().map(Self)
+    }
+}
+
 /// The parsed value of `redlockd:identity`. The default stands for a missing key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -97,6 +115,8 @@ pub struct NodeIdentity {
     pub cluster: Option<ClusterId>,
     /// The cluster's data loss policy, after its version. The greater pair is in effect.
     pub policy: Option<(u64, DataLossPolicy)>,
+    /// The configured address through which the server got its name, or `None` if it is unknown.
+    pub named_at: Option<AddressHash>,
     /// The name of the node that the server is. Empty if the server has no identity.
     pub node: Arc<str>,
 }
@@ -113,6 +133,7 @@ impl NodeIdentity {
         Self {
             cluster: field("cluster=").and_then(ClusterId::parse),
             policy: field("on_data_loss=").and_then(policy),
+            named_at: field("named_at=").and_then(AddressHash::parse),
             node: node.into(),
         }
     }
@@ -126,6 +147,9 @@ impl fmt::Display for NodeIdentity {
         }
         if let Some((version, policy)) = self.policy {
             write!(f, " on_data_loss={version}:{}", policy.as_str())?;
+        }
+        if let Some(AddressHash(hash)) = self.named_at {
+            write!(f, " named_at={hash:016x}")?;
         }
         // The name comes last, because it may contain spaces.
         write!(f, " node={}", self.node)
@@ -185,6 +209,8 @@ pub struct IdentityReading {
     pub evicts_any_key: bool,
     /// The server's clock in Unix milliseconds.
     pub node_ms: u64,
+    /// The configured address through which the server was reached.
+    pub address: AddressHash,
 }
 
 impl IdentityReading {
@@ -210,6 +236,8 @@ pub struct IdentityUpdate {
     /// Whether `new` is stored only beside a membership record. Without one, a new cluster ID could
     /// not be told from that of another cluster.
     pub needs_record: bool,
+    /// Whether `new` gives the server another name, which invalidates its membership record.
+    pub is_rename: bool,
     /// The in-use entries to refresh.
     pub in_use: Vec<InUseEntry>,
     /// The Sentinel service's `config-epoch`. A change invalidates the membership record.
@@ -251,6 +279,13 @@ pub enum IdentityError {
         /// The name on the server.
         stored: Arc<str>,
     },
+    /// The server got another node's name through a hostname that now leads elsewhere.
+    Misnamed {
+        /// The name under which the proxy lists the server.
+        node: Arc<str>,
+        /// The name on the server.
+        stored: Arc<str>,
+    },
     /// The server is the cluster's only node, but was named after another address.
     NewAddress {
         /// The name on the server.
@@ -273,7 +308,7 @@ pub enum NewIdRemedy {
 }
 
 impl IdentityError {
-    /// Returns whether the server is known to be the wrong one, so that waiting does not help.
+    /// Returns whether the server is the wrong one, so that its address must be resolved again.
     pub fn is_wrong_server(&self) -> bool {
         !matches!(self, Self::Starting | Self::TooFewNodes(_))
     }
@@ -334,6 +369,12 @@ impl fmt::Display for IdentityError {
                  cluster, run `redlockd reassign --new-cluster --config FILE`",
                 redlock_types::text::visible(stored)
             ),
+            Self::Misnamed { node, stored } => write!(
+                f,
+                "the server is the node {stored}, but the hostname of {node} now leads to it; the \
+                 proxy renames it once no proxy has used it for 10 s. If that does not happen, \
+                 correct this proxy's DNS answers"
+            ),
             Self::NewAddress { stored } => write!(
                 f,
                 "the server has the data of the node {}, and may be a copy of a server that still \
@@ -364,6 +405,7 @@ mod tests {
         let identity = NodeIdentity {
             cluster: Some(ClusterId(0xab)),
             policy: Some((7, DataLossPolicy::Resume)),
+            named_at: None,
             node: "a b:1".into(),
         };
         assert_eq!(identity.to_string(), text);
@@ -383,11 +425,13 @@ mod tests {
         fn an_identity_survives_storage(
             id: Option<u64>,
             version: Option<u64>,
+            address: Option<String>,
             node in "(.| node=| cluster=0{16}){0,8}",
         ) {
             let identity = NodeIdentity {
                 cluster: id.map(ClusterId),
                 policy: version.map(|version| (version, DataLossPolicy::Wait)),
+                named_at: address.as_deref().map(AddressHash::of),
                 node: node.into(),
             };
             prop_assert_eq!(NodeIdentity::parse(&identity.to_string()), identity);

@@ -50,6 +50,10 @@ impl StoredMembership {
         }
         view.review();
         let marker = |(node, refusal): (usize, &Option<IdentityError>)| match refusal {
+            // A running proxy renames the server, so this must not prevent a start.
+            Some(error @ IdentityError::Misnamed { .. }) => {
+                MembershipStatus::Joining(error.to_string())
+            }
             Some(error) => MembershipStatus::Foreign(error.to_string()),
             None => marker(&view, node, observed[node]),
         };

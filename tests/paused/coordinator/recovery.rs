@@ -67,7 +67,7 @@ impl Cluster {
                 node_us: self.clocks_ms[node] * 1_000,
             };
             self.members.on_batch(node, &self.records[node], "", sample);
-            if let Some(change) = self.members.due_change(node, self.now, || 1) {
+            if let Some(change) = self.members.due_change(node, self.now, || node as u128 + 1) {
                 self.members.on_change(node, &change);
                 self.records[node] = change.new.to_string();
             }

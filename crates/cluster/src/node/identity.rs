@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership_record::MembershipRecord;
-use redlockd_engine::node_identity::{IdentityReading, IdentityUpdate, InUseEntry, NodeIdentity};
+use redlockd_engine::node_identity::{
+    AddressHash, IdentityReading, IdentityUpdate, InUseEntry, NodeIdentity,
+};
 use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::ceil_millis;
 
@@ -16,11 +18,16 @@ use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op};
 
 /// Builds the operation that applies `update` and reads the identity.
 pub fn operation(update: &IdentityUpdate) -> Op {
+    let mode = match update {
+        IdentityUpdate { is_rename: true, .. } => "rename",
+        IdentityUpdate { needs_record: true, .. } => "1",
+        _ => "",
+    };
     let head = [
         update.expected.to_string(),
         update.new.as_ref().map(ToString::to_string).unwrap_or_default(),
         update.config_epoch.map(|epoch| epoch.to_string()).unwrap_or_default(),
-        if update.needs_record { "1" } else { "" }.to_owned(),
+        mode.to_owned(),
     ];
     let entries =
         update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);
@@ -33,6 +40,7 @@ pub fn operation(update: &IdentityUpdate) -> Op {
 pub struct ConnectedServer {
     run_id: Arc<str>,
     endpoint: Arc<str>,
+    address: AddressHash,
     evicts_any_key: bool,
 }
 
@@ -43,7 +51,7 @@ impl ConnectedServer {
         let policy = connection.info_field("maxmemory_policy").unwrap_or_default();
         let has_evicted = connection.info_field("evicted_keys").is_some_and(|count| count != "0");
         let evicts_any_key = has_evicted && policy.starts_with("allkeys");
-        Self { run_id: run_id.clone(), endpoint, evicts_any_key }
+        Self { run_id: run_id.clone(), endpoint, address: AddressHash::of(address), evicts_any_key }
     }
 
     /// Applies `update` in a call of its own. Returns the identity, and the whole reply.
@@ -80,6 +88,7 @@ impl ConnectedServer {
         (reading.run_id, reading.endpoint) = (self.run_id.clone(), self.endpoint.clone());
         reading.evicts_any_key = self.evicts_any_key;
         reading.node_ms = replies.time.as_millis();
+        reading.address = self.address;
         Ok(reading)
     }
 }

@@ -551,6 +551,13 @@ impl MembershipHandle {
         update
     }
 
+    pub(super) fn due_rename(&self) -> Option<IdentityUpdate> {
+        if self.membership.is_read_only() {
+            return None;
+        }
+        self.membership.members().due_rename(self.node)
+    }
+
     pub(super) fn own_in_use_entries(&self, probe_interval: Duration) -> Vec<InUseEntry> {
         match self.membership.is_read_only() {
             true => Vec::new(),

@@ -31,6 +31,8 @@ pub(super) struct ServerIdentity {
     pub reading: Option<IdentityReading>,
     /// The time at which the latest reading was requested.
     pub read_at: Duration,
+    /// The time since which every reading has shown a misnamed server.
+    pub misnamed_since: Option<Duration>,
     /// Whether a connection attempt has finished.
     was_tried: bool,
     /// The endpoint of the last server that passed the checks.
@@ -125,6 +127,7 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn on_connect_failed(&mut self, node: NodeIndex) {
         self.store_reading(node, None);
+        self.nodes[node].server.misnamed_since = None;
     }
 
     fn store_reading(&mut self, node: NodeIndex, reading: Option<IdentityReading>) {
@@ -161,6 +164,10 @@ impl MembershipView {
             .and_then(|()| self.take_stored_name(reading))
             .and_then(|()| self.check_name(node, reading));
         let server = &mut self.nodes[node].server;
+        server.misnamed_since = match checked {
+            Err(IdentityError::Misnamed { .. }) => server.misnamed_since.or(Some(sent)),
+            _ => None,
+        };
         if checked.as_ref().is_err_and(IdentityError::is_wrong_server) {
             let has_owner = !reading.text.is_empty() || voting_record(reading).is_some();
             server.refused = has_owner.then(|| (reading.endpoint.clone(), None));
@@ -289,10 +296,14 @@ impl MembershipView {
         let (name, record) = (&self.cluster.nodes[node], reading.record.as_ref());
         let listed = record.map_or(&self.cluster.nodes, |record| &record.nodes);
         match reading.stored_name().filter(|stored| *stored != name && listed.contains(stored)) {
-            Some(stored) if !mutant!("node-name-is-ignored") => {
+            None => Ok(()),
+            Some(_) if mutant!("node-name-is-ignored") => Ok(()),
+            Some(stored) if self.is_misnamed(reading) => {
+                Err(IdentityError::Misnamed { node: name.clone(), stored: stored.clone() })
+            }
+            Some(stored) => {
                 Err(IdentityError::OtherNode { node: name.clone(), stored: stored.clone() })
             }
-            _ => Ok(()),
         }
     }
 
@@ -302,17 +313,23 @@ impl MembershipView {
         let Some(reading) = self.reading(node) else { return IdentityUpdate::default() };
         let new_id = ClusterId::created_at(self.now_ms(node, now), self.jitter_seed);
         let created = || self.may_create_id(node, now).then_some(new_id);
+        let name = &self.cluster.nodes[node];
+        let is_named = reading.identity.node == *name;
         let new = NodeIdentity {
             cluster: self.cluster_id.or_else(created),
             policy: self.policy,
-            node: self.cluster.nodes[node].clone(),
+            named_at: if is_named { reading.identity.named_at } else { Some(reading.address) },
+            node: name.clone(),
         };
-        let is_due = new != reading.identity
-            && (new.cluster.is_some()
-                || new.policy.unwrap_or_default() != Default::default()
-                || !reading.text.is_empty())
-            && self.may_write(now)
-            && self.has_claimed(node);
+
+        // A recovery's record names the server, so its hostname is needed before any ID exists.
+        let is_recovering = self.recovery_of(node).is_some() && !self.seems_new(node);
+        let has_content = new.cluster.is_some()
+            || new.policy.unwrap_or_default() != Default::default()
+            || !reading.text.is_empty()
+            || is_recovering;
+        let is_due =
+            new != reading.identity && has_content && self.may_write(now) && self.has_claimed(node);
         IdentityUpdate {
             expected: reading.text.clone(),
             new: is_due.then_some(new),

@@ -42,6 +42,7 @@ mod identity;
 mod incarnation_numbers;
 mod key_prefixes;
 mod lossless_failover;
+mod misnamed_servers;
 mod new_cluster_id;
 mod next_node_list;
 mod node_groups;
@@ -665,11 +666,12 @@ impl MembershipView {
         known.node_ms
             + u64::try_from(now.saturating_sub(known.last_reply_at).as_millis()).unwrap_or_default()
     }
-    /// Returns whether the node has restarted, failed over or evicted keys since `record` was
-    /// written.
+    /// Returns whether the node has restarted, failed over, evicted keys or been renamed since
+    /// `record` was written.
     fn may_have_lost_data(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let known = &self.nodes[node];
         record.run_id != known.run_id
+            || self.is_record_of_other_node(node, record)
             || !(known.replication.includes(&record.replid) || mutant!("replicas-are-trusted"))
     }
 

@@ -392,6 +392,12 @@ pub const ALL: &[(&str, &str)] = &[
      "a wrong DNS answer moves a proxy to a new cluster although its servers still run"),
     ("new-id-is-followed-at-once",
      "a proxy joins a new cluster while the leases that it granted are valid"),
+    ("misnamed-server-stays-refused",
+     "two empty servers that inherit each other's addresses never vote again"),
+    ("any-proxy-renames",
+     "a proxy with a permuted list renames servers while the other proxies are cut off"),
+    ("server-in-use-is-renamed",
+     "a proxy with wrong DNS answers renames a server that the other proxies use"),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];

@@ -11,6 +11,7 @@ use redlockd_engine::node_identity::{IdentityError, IdentityUpdate};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::{NodeLink, RECOVERY_PROBE_INTERVAL};
 use crate::node::identity::{self, ConnectedServer};
@@ -102,6 +103,10 @@ impl NodeLink {
                 Err(error) => {
                     if let IdentityError::OtherMajority { .. } = error {
                         self.test_last_endpoint(membership).await;
+                    }
+                    if let Some(rename) = membership.due_rename() {
+                        warn!(node = %self.address, "renaming a server that got another node's name");
+                        self.call_before_use(server.exchange(connection, &rename)).await?;
                     }
                     self.wait_for_other_nodes(&error).await?;
                 }
