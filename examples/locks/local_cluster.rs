@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redlockd::client::Client;
-use redlockd::config::{Layers, Origin};
+use redlockd::config::{Layers, Origin, ProxyConfig};
 use redlockd::dev::{self, Cluster, Server};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -63,13 +63,13 @@ impl LocalCluster {
         if let Some(fence) = &self.cluster.fence {
             layers.set("fencing.url", fence.url(), Origin::Dev);
         }
-        let config = layers.resolve().map_err(|errors| format!("{errors:?}"))?;
+        let config = ProxyConfig::resolve(&layers).map_err(|errors| format!("{errors:?}"))?;
         let [grpc, http] =
             [TcpListener::bind("127.0.0.1:0").await?, TcpListener::bind("127.0.0.1:0").await?];
         let url = format!("http://{}", grpc.local_addr()?);
         tokio::spawn(async move {
             if let Err(error) =
-                redlockd::run::run(config, grpc, http, CancellationToken::new()).await
+                redlockd::proxy::run_configured(config, grpc, http, CancellationToken::new()).await
             {
                 eprintln!("a proxy failed: {error}");
             }

@@ -33,7 +33,7 @@ pub(crate) use keys::settings;
 pub use keys::{KEYS, Key};
 pub use layers::{ConfigError, Layers, Origin};
 pub(crate) use opentelemetry::OtelSampler;
-pub(crate) use proxy_config::ProxyConfig;
+pub use proxy_config::ProxyConfig;
 pub use redlockd_cluster::tls::nodes::TlsFiles;
 pub use redlockd_cluster::tls::server::ServerTlsFiles;
 

@@ -9,9 +9,13 @@ use redlockd_engine::node_identity::StartOptions;
 use super::settings::{ON_DATA_LOSS, Setting};
 use super::{Config, ConfigError, Layers, Origin};
 
-/// A validated [`Config`], with the value of every [`Setting`].
+/// The complete, validated configuration of a proxy.
+///
+/// It dereferences to a [`Config`], and also has the settings that `Config` lacks, such as
+/// `nodes.cluster_id`, `nodes.on_data_loss`, `nodes.failover_margin` and `limits.max_hold`.
 #[derive(Clone)]
-pub(crate) struct ProxyConfig {
+#[non_exhaustive]
+pub struct ProxyConfig {
     config: Config,
     layers: Arc<Layers>,
     is_bootstrap_command: bool,
@@ -19,7 +23,7 @@ pub(crate) struct ProxyConfig {
 
 impl ProxyConfig {
     /// Validates `layers`. Returns all errors at once.
-    pub(crate) fn resolve(layers: &Layers) -> Result<Self, Vec<ConfigError>> {
+    pub fn resolve(layers: &Layers) -> Result<Self, Vec<ConfigError>> {
         let config = layers.resolve()?;
         Ok(Self { config, layers: Arc::new(layers.clone()), is_bootstrap_command: false })
     }

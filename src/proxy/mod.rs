@@ -59,36 +59,40 @@ const LINGER: Duration = Duration::from_millis(500);
 /// Interval between runs of the proxy's periodic tasks, such as updating its gRPC health status.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 
+#[doc(hidden)]
+pub use crate::compat::aliases::proxy::*;
+
 /// An error that prevents the proxy from starting.
 pub type StartError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Runs a proxy until `shutdown` is cancelled, then waits a limited time for in-flight requests.
-pub async fn run(
-    config: Config,
+pub async fn run_configured(
+    config: ProxyConfig,
     grpc: TcpListener,
     http: TcpListener,
     shutdown: CancellationToken,
 ) -> Result<(), StartError> {
-    serve(config, grpc, http, shutdown, Arc::default(), oneshot::channel().0).await
+    serve_configured(config, grpc, http, shutdown, Arc::default(), oneshot::channel().0).await
 }
 
-/// Runs a proxy like [`run`], with support for reloading certificates on demand and for reporting
-/// readiness.
+/// Runs a proxy like [`run_configured`], with support for reloading certificates on demand and for
+/// reporting readiness.
 ///
 /// Notifying `reload` rereads the certificates and the access file and reopens a rotated audit log.
 /// `ready` fires when the proxy can first grant locks.
-pub async fn serve(
-    config: Config,
+pub async fn serve_configured(
+    config: ProxyConfig,
     grpc: TcpListener,
     http: TcpListener,
     shutdown: CancellationToken,
     reload: Arc<Notify>,
     ready: oneshot::Sender<()>,
 ) -> Result<(), StartError> {
-    serve_with(ProxyConfig::with_defaults(config), grpc, http, shutdown, reload, ready, drop).await
+    serve_with(config, grpc, http, shutdown, reload, ready, drop).await
 }
 
-/// Runs a proxy like [`serve`]. `on_start` receives the handle that changes its Redis addresses.
+/// Runs a proxy like [`serve_configured`]. `on_start` receives the handle that changes its Redis
+/// addresses.
 pub(crate) async fn serve_with(
     config: ProxyConfig,
     grpc: TcpListener,
@@ -226,17 +230,12 @@ fn other_services(
 /// Starts a proxy's lock coordinators and Redis connections, without listening for clients.
 ///
 /// Benchmarks use this to measure the overhead of the front ends.
-pub fn start(
-    config: &Config,
+pub fn start_configured(
+    config: &ProxyConfig,
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
-    start_on(
-        &[Handle::current()],
-        &ProxyConfig::with_defaults(config.clone()),
-        registry,
-        background,
-    )
+    start_on(&[Handle::current()], config, registry, background)
 }
 
 /// Starts the OTLP tracer if a collector endpoint is configured.

@@ -10,4 +10,5 @@ use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::session_granted::Fencing;
 use redlockd::proto::session_request::Message as Say;
 use redlockd::proto::session_response::Message as Told;
+#[expect(deprecated)]
 use redlockd::run::run;

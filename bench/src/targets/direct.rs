@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use redlockd::commands::args::{Cli, Command};
-use redlockd::config::{Config, ConfigError};
+use redlockd::config::{ConfigError, ProxyConfig};
 use redlockd::run;
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
@@ -55,7 +55,7 @@ impl EmbeddedCoordinator {
     async fn start(serve: &[String]) -> Result<Self, Error> {
         let config = config(serve)?;
         let (registry, mut background) = (Arc::new(Registry::new()?), JoinSet::new());
-        let coordinator = run::start(&config, &registry, &mut background)?;
+        let coordinator = run::start_configured(&config, &registry, &mut background)?;
         background.spawn(run_housekeeping(coordinator.clone(), registry));
         let started = Instant::now();
         while let Err(reasons) = coordinator.ready() {
@@ -97,7 +97,7 @@ fn configures_proxy(variable: &str) -> bool {
 }
 
 /// Resolves `redlockd serve` arguments to a configuration.
-fn config(serve: &[String]) -> Result<Config, Error> {
+fn config(serve: &[String]) -> Result<ProxyConfig, Error> {
     let words = ["redlockd", "serve"].into_iter().chain(serve.iter().map(String::as_str));
     let Command::Serve(args) = Cli::try_parse_from(words)?.command else {
         return Err(
@@ -107,7 +107,7 @@ fn config(serve: &[String]) -> Result<Config, Error> {
     let words = |errors: Vec<ConfigError>| {
         errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     };
-    args.layers().resolve().map_err(|errors| words(errors).into())
+    ProxyConfig::resolve(&args.layers()).map_err(|errors| words(errors).into())
 }
 
 async fn run_housekeeping(coordinator: Arc<NodeGroupRouter>, registry: Arc<Registry>) {

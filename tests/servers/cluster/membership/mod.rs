@@ -3,6 +3,7 @@
 mod address_reload;
 mod clock;
 mod counter;
+mod embedded;
 mod eviction;
 mod failover;
 mod full_cache;
