@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::deployments::pick;
 use crate::oracle::Violation;
 use crate::world::World;
 use crate::world::client::{Client, HeldLease, Outcome};
@@ -74,5 +75,20 @@ impl Job {
             self.client.renew(&mut self.held, world.size.max_ttl).await;
             world.shared.sleep(2 * POLL_INTERVAL).await;
         }
+    }
+}
+
+/// Runs short jobs through one proxy, under four lock names that start with `prefix`. Never returns.
+pub async fn run_short_jobs(world: Arc<World>, proxy: usize, prefix: &str) {
+    let shared = &world.shared;
+    loop {
+        shared.sleep(shared.span(100, 2_000)).await;
+        let name = format!("{prefix} {}", pick(&world, 4));
+        let Some(Job { client, held }) = Job::try_start(&world, proxy, &name).await else {
+            continue;
+        };
+        client.write(&held).await;
+        shared.sleep(shared.span(0, 1_500)).await;
+        client.release(&held).await;
     }
 }

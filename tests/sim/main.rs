@@ -21,6 +21,7 @@ mod counters;
 mod deployments;
 mod distant;
 mod faults;
+mod healing;
 mod holds;
 mod jobs;
 mod late_tombstones;

@@ -139,6 +139,8 @@ pub enum RunVariant {
     StrayProxy,
     /// A run with restarts and failovers under either data loss policy.
     Maintenance,
+    /// A run with a total data loss, a wrong address or a wrong flag, from which every proxy must heal.
+    Healing,
 }
 
 /// The run variant with only baseline faults.
@@ -151,6 +153,7 @@ impl RunVariant {
             Self::Migrations => run::random_with_migrations(seed, counter, verbose),
             Self::StrayProxy => crate::stray_proxy::random(seed, counter, verbose),
             Self::Maintenance => crate::maintenance::random(seed, counter, verbose),
+            Self::Healing => crate::healing::random(seed, counter, verbose),
             Self::Deployments => crate::deployments::random(seed, counter, verbose),
         }
     }
@@ -301,12 +304,12 @@ fn every_guarantee_holds_during_prefix_migrations() {
 }
 
 /// Runs seeds of `variant` and requires that all pass, or replays one if `SIM_BREAKS` is `name`.
-fn check_variant(variant: RunVariant, name: &str) -> RunStatistics {
+fn check_variant(variant: RunVariant, name: &str) {
     if let Some(seed) = env_number("SIM_SEED") {
         if std::env::var("SIM_BREAKS").is_ok_and(|breaks| breaks == name) {
             replay(seed, variant);
         }
-        return RunStatistics::default();
+        return;
     }
     let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), variant);
     println!("{}", sum.summary());
@@ -314,12 +317,22 @@ fn check_variant(variant: RunVariant, name: &str) -> RunStatistics {
         println!("FAILED SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS={name}: {violation}");
     }
     assert!(sum.failed.is_empty(), "{} of {} runs failed", sum.failed.len(), sum.runs);
-    sum
+    assert!(
+        sum.runs < 20 || sum.busy * 2 > sum.runs,
+        "only {} of {} runs granted ten leases",
+        sum.busy,
+        sum.runs
+    );
 }
 
 #[test]
 fn a_stray_proxy_harms_only_itself() {
     check_variant(RunVariant::StrayProxy, "stray");
+}
+
+#[test]
+fn every_correct_proxy_heals() {
+    check_variant(RunVariant::Healing, "healing");
 }
 
 #[test]
@@ -341,13 +354,7 @@ fn rare_runs_of_identity_and_maintenance_pass() {
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {
-    let sum = check_variant(RunVariant::Deployments, "deployment");
-    assert!(
-        sum.runs < 20 || sum.busy * 2 > sum.runs,
-        "only {} of {} runs granted ten leases",
-        sum.busy,
-        sum.runs
-    );
+    check_variant(RunVariant::Deployments, "deployment");
 }
 
 /// Mutual exclusion survives data loss and clock steps. Deleting lock keys breaks it, but fencing
@@ -359,7 +366,7 @@ fn every_guarantee_holds_while_the_deployment_changes() {
 fn quarantine_and_tokens_protect_against_severe_faults() {
     if let Some(seed) = env_number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
-        if ["moves", "deployment", "stray", "maintenance"].contains(&breaks.as_str()) {
+        if ["moves", "deployment", "stray", "maintenance", "healing"].contains(&breaks.as_str()) {
             return;
         }
         let wanted =

@@ -14,7 +14,7 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{FencingCounterKind, MembershipView};
 use tokio::task::JoinSet;
 
-use crate::availability::{Job, require_all_votes, violate};
+use crate::availability::{Job, require_all_votes, run_short_jobs, violate};
 use crate::deployments::{keep_safety_violations, pick};
 use crate::faults::{Fault, FaultPlan, SurvivingData};
 use crate::oracle::Assumptions;
@@ -77,6 +77,10 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
                         violate(&world, "isolation", format!("the job at proxy {proxy} has ended"));
                     }
                 });
+            }
+            for proxy in 0..=FOREIGN {
+                let prefix = if proxy == FOREIGN { "foreign task" } else { "task" };
+                tasks.spawn(run_short_jobs(world.clone(), proxy, prefix));
             }
             tasks.spawn(compete(world.clone()));
             tasks.spawn(watch_incarnations(world.clone(), servers.foreign.clone()));

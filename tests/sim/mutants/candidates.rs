@@ -46,6 +46,19 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("proof-applies-under-resume", RunVariant::Maintenance, Some("tokens")),
     ("proof-ignores-evictions", RunVariant::Maintenance, None),
     ("proof-needs-no-recent-vote", RunVariant::Maintenance, None),
+    ("token-blocks-outrun-the-clock", RunVariant::Healing, None),
+    ("explicit-wait-is-ignored", RunVariant::Healing, None),
+    ("wait-is-not-announced", RunVariant::Healing, None),
+    ("resume-is-not-rolled-out", RunVariant::Healing, None),
+    ("rollout-is-final", RunVariant::Healing, None),
+    ("leftover-flag-ends-a-quarantine", RunVariant::Healing, None),
+    ("new-id-is-refused", RunVariant::Healing, None),
+    ("older-id-is-followed", RunVariant::Healing, None),
+    ("new-id-is-followed-anywhere", RunVariant::Healing, None),
+    ("new-id-is-followed-at-once", RunVariant::Healing, None),
+    ("misnamed-server-stays-refused", RunVariant::Healing, None),
+    ("any-proxy-renames", RunVariant::Healing, None),
+    ("server-in-use-is-renamed", RunVariant::StrayProxy, None),
 ];
 
 /// The number of seeds after which one of those mutants has survived, unless `SIM_SEEDS` is set.

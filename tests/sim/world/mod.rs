@@ -166,6 +166,8 @@ pub struct WorldState {
     pub topology: topology::Topology,
     /// The proxies whose file has `on_data_loss = "resume"`.
     pub resuming_proxies: BTreeSet<usize>,
+    /// The proxies whose file has an explicit `on_data_loss = "wait"`.
+    pub strict_proxies: BTreeSet<usize>,
     /// The `nodes.cluster_id` of the proxies that have one.
     pub configured_ids: BTreeMap<usize, ClusterId>,
     /// The violations that the run itself has found.
@@ -274,6 +276,7 @@ impl World {
             has_changed_list: false,
             topology: Default::default(),
             resuming_proxies: BTreeSet::new(),
+            strict_proxies: BTreeSet::new(),
             configured_ids: BTreeMap::new(),
             violations: Vec::new(),
             record_writers: None,

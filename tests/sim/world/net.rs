@@ -156,6 +156,16 @@ impl Node for SimNode {
             shared.sleep(server.delay()).await;
             server.requests_pass().await;
             let end = server.accept();
+            if let Some(end) = &end
+                && server.site != self.server().site
+            {
+                // A real proxy's next lookup shows that the hostname has moved meanwhile.
+                let (node, wire) = (self.clone(), end.wire.clone());
+                tokio::spawn(async move {
+                    node.shared.sleep(Duration::from_secs(2)).await;
+                    wire.cut(&node.shared, &node.gate, "its name leads elsewhere");
+                });
+            }
             shared.sleep(server.delay()).await;
             server.replies_pass().await;
             self.gate.wait_until_running(shared.time).await;

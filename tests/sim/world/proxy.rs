@@ -26,7 +26,7 @@ use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::multi_key::{self, KeyToLock};
-use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::node_identity::{DataLossPolicy, StartOptions};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use redlockd_engine::validity::{DriftFactor, Validity};
@@ -254,6 +254,9 @@ impl GroupBuilder<'_> {
         let id = world.shared.state().configured_ids.get(&self.number).copied();
         let resumes = world.shared.state().resuming_proxies.contains(&self.number);
         let policy = if resumes { DataLossPolicy::Resume } else { DataLossPolicy::Wait };
+        let mut options = StartOptions::default();
+        options.is_policy_explicit = world.shared.state().strict_proxies.contains(&self.number);
+        membership.set_start_options(options);
         membership.check_identities(
             id,
             policy,
