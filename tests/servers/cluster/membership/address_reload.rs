@@ -11,7 +11,7 @@ use super::*;
 
 /// A configuration file that several proxies share.
 pub(super) struct ConfigFile {
-    path: PathBuf,
+    pub path: PathBuf,
     _directory: tempfile::TempDir,
 }
 

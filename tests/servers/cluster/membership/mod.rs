@@ -14,6 +14,7 @@ mod only_node;
 mod quarantine;
 mod quorum_counter;
 mod reconfiguration;
+mod remedies;
 mod resume;
 mod resync;
 

@@ -1,0 +1,167 @@
+//! Tests each refusal that needs an operator: the remedy in its message must lead to a grant.
+//!
+//! `only_node.rs` has the test for a new address.
+
+use super::address_reload::{ConfigFile, wait_for_log};
+use super::*;
+use crate::support::fault_gate::{FaultGate, in_front_of_all};
+
+/// Waits until the node's status quotes code that starts with `start`, and returns its words.
+async fn quoted_remedy(proxy: &Proxy, node: usize, start: &str) -> Vec<String> {
+    until(start, || async {
+        let detail = proxy.node(node).await.detail;
+        let code = detail.split('`').find(|code| code.starts_with(start))?;
+        Some(code.split(' ').map(str::to_owned).collect())
+    })
+    .await
+}
+
+/// Runs a quoted command. `file` stands in for the placeholder `FILE`.
+fn run_remedy(words: &[String], proxy: &Proxy, file: &ConfigFile) -> CommandOutput {
+    let path = file.path.to_str().unwrap();
+    let arguments = words[1..].iter().map(|word| word.replace("FILE", path));
+    redlockd().args(arguments).env("REDLOCKD_SERVER", proxy.url()).output().unwrap().into()
+}
+
+/// Writes the file that corresponds to the flags of [`start`].
+fn file_for(urls: &[String]) -> ConfigFile {
+    let file = ConfigFile::new(urls);
+    file.write(urls, &Vec::from_iter(node_names(urls.len()).split(',').map(str::to_owned)));
+    file
+}
+
+async fn start(urls: &[String], flags: &[&str]) -> Proxy {
+    Proxy::start_without_counter_server(urls, flags).await
+}
+
+async fn assert_grants(proxy: &Proxy) {
+    let request = proto::AcquireRequest { ttl: seconds(2), wait: seconds(50), ..request_for("a") };
+    granted(&mut proxy.client().await, request).await;
+}
+
+#[tokio::test]
+async fn an_explicit_wait_under_a_stored_resume() {
+    let cluster = fresh_cluster(1);
+    let urls = cluster.urls();
+    start(&urls, &RESUME).await.ready().await;
+
+    let strict = start(&urls, &["--nodes-on-data-loss", "wait"]).await;
+    let flag = quoted_remedy(&strict, 0, "--nodes").await;
+    let error = acquire_error(&mut strict.client().await, request_for("b")).await;
+    assert_unavailable(&error, &["nodes store `resume`"]);
+    assert_grants(&start(&urls, &[&flag[0], &flag[1]]).await).await;
+
+    let command = quoted_remedy(&strict, 0, "redlockd").await;
+    assert_eq!(run_remedy(&command, &strict, &file_for(&urls)).code, 0);
+    assert_grants(&strict).await;
+}
+
+#[tokio::test]
+async fn a_restored_backup_with_an_older_id() {
+    let mut cluster = fresh_cluster(1);
+    let urls = cluster.urls();
+    let first = start(&urls, &RESUME).await;
+    cluster.wait_for_id().await;
+    cluster.nodes[0].cli(&["SAVE"]);
+    drop(first);
+
+    // Unlike FLUSHALL, this never overwrites the snapshot.
+    cluster.nodes[0].cli(&["FLUSHDB"]);
+    let mut proxy = start(&urls, &RESUME).await;
+    let id = cluster.wait_for_id().await;
+    let pinned = start(&urls, &["--nodes-cluster-id", &id]).await;
+    assert_grants(&proxy).await;
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+
+    wait_for_log(&proxy, "restart this proxy").await;
+    proxy.process.kill();
+    proxy.restart().await;
+    assert_grants(&proxy).await;
+
+    let flag = quoted_remedy(&pinned, 0, "--nodes").await;
+    assert_grants(&start(&urls, &[&flag[0], &flag[1]]).await).await;
+}
+
+/// Leads the first node to `server`, and requires that the quoted command makes it vote.
+async fn reassign(server: &Redis, gate: &FaultGate, proxy: &Proxy, file: &ConfigFile) {
+    gate.redirect_to(server.port);
+    gate.cut();
+    let command = quoted_remedy(proxy, 0, "redlockd reassign").await;
+    until("the reassignment", || async {
+        (run_remedy(&command, proxy, file).code == 0).then_some(())
+    })
+    .await;
+    wait_for_voting(proxy, 3).await;
+    assert_grants(proxy).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_of_another_cluster_or_node() {
+    let cluster = fresh_cluster(3);
+    let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
+    let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
+    let proxy = start(&urls, &[]).await;
+    let id = cluster.wait_for_id().await;
+
+    for identity in ["cluster=00000000000000ab node=n1".to_owned(), format!("cluster={id} node=n2")]
+    {
+        let server = Redis::start(&[]);
+        server.cli(&["SET", "redlockd:identity", &format!("redlockd/1 {identity}")]);
+        reassign(&server, &gates[0], &proxy, &file_for(&urls)).await;
+    }
+}
+
+#[tokio::test]
+async fn blocked_servers_whose_rivals_have_stopped() {
+    let mut cluster = fresh_cluster(3);
+    let _proxy = start(&cluster.urls(), &max_ttl_flags("2s")).await;
+    until("the servers to be in use", || async {
+        let entries = cluster.nodes[2].cli(&["GET", "redlockd:in-use:servers"]);
+        (entries.lines().count() == 3).then_some(())
+    })
+    .await;
+
+    let empty = fresh_cluster(2);
+    let urls = [empty.urls(), vec![cluster.nodes[2].url()]].concat();
+    let blocked = start(&urls, &max_ttl_flags("2s")).await;
+    for node in &empty.nodes {
+        until("the block", || async { record(node).filter(|it| &*it.run_id == "blocked") }).await;
+    }
+    cluster.nodes.iter_mut().for_each(Redis::kill);
+
+    let mut commands = Vec::new();
+    for node in 0..2 {
+        commands.push(quoted_remedy(&blocked, node, "redlockd nodes confirm-stopped").await);
+    }
+    for command in commands {
+        // A blocked server is briefly unreachable whenever the proxy resolves its hostname again.
+        until("the confirmation", || async {
+            (run_remedy(&command, &blocked, &file_for(&urls)).code == 0).then_some(())
+        })
+        .await;
+    }
+    assert_grants(&blocked).await;
+}
+
+#[tokio::test]
+async fn only_the_bootstrap_command_ends_the_quarantine_of_a_used_cluster() {
+    let cluster = fresh_cluster(1);
+    let urls = cluster.urls();
+    let running = start(&urls, &[]).await;
+    cluster.wait_for_id().await;
+    cluster.nodes[0].cli(&["FLUSHALL"]);
+    cluster.wait_for_id().await;
+
+    let leftover = start(&urls, &["--nodes-bootstrap", "now"]).await;
+    wait_for_log(&leftover, "nodes.bootstrap = now is ignored").await;
+    for proxy in [&running, &leftover] {
+        wait_for_quarantine(proxy, 0).await;
+        let error = acquire_error(&mut proxy.client().await, request_for("b")).await;
+        assert!(!error.message().contains("bootstrap"), "{error:?}");
+    }
+
+    let command = ["redlockd", "bootstrap", "--config", "FILE"].map(str::to_owned);
+    assert_contains(&run_remedy(&command, &running, &file_for(&urls)).stderr, &["is not new"]);
+    assert_grants(&leftover).await;
+}
