@@ -164,8 +164,12 @@ async fn handle_signals(
 }
 
 fn filter(config: &Config) -> Targets {
-    // fred logs every lost connection. Our own messages already name the node and the consequence.
-    config.log.filter().with_target("fred", tracing::Level::ERROR)
+    // Below `ERROR`, fred logs server errors unmasked, and every lost connection. Our own messages
+    // already name the node and the consequence.
+    let configured = config.log.filter();
+    let modules = configured.iter().map(|(target, _)| target).filter(|it| it.starts_with("fred"));
+    let limits = modules.chain(["fred"]).map(|target| (target, tracing::Level::ERROR));
+    configured.clone().with_targets(limits)
 }
 
 /// Raises the soft limit on open files towards the hard limit. Shells and service managers usually

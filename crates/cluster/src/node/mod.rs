@@ -38,6 +38,7 @@ pub(crate) mod reserved_keys;
 pub mod resp;
 pub mod routing;
 pub mod script_replies;
+mod secret_mask;
 mod server_info;
 pub(crate) mod settings_in_use;
 pub mod socket;

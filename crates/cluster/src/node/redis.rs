@@ -23,10 +23,12 @@ use tokio::task::{AbortHandle, JoinError};
 
 use crate::tls::nodes::NodeTls;
 
-use super::address::{Password, RedisAddress, Transport};
+use super::address::{RedisAddress, Transport};
 use super::data_loss_detection::SharedDataLossState;
 use super::discovery::{Dialer, Discovery, SharedMemberList};
 use super::lua_scripts::Scripts;
+use super::resp::format_error;
+use super::secret_mask::SecretMask;
 use super::socket::RedisConnection;
 use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
 use super::{accepted_passwords, tcp_connect};
@@ -119,9 +121,9 @@ impl RedisNode {
         MIN_TCP_USER_TIMEOUT.max(self.connect_timeout)
     }
 
-    /// Builds the configuration for the `fred` Redis client. It selects RESP3, which allows
-    /// commands on a subscribed connection.
-    async fn config(&self) -> Result<Config, ConnectionError> {
+    /// Builds the configuration for the `fred` Redis client. It selects no database, because all
+    /// databases share their channels.
+    async fn config(&self, password: Option<Arc<str>>) -> Result<Config, ConnectionError> {
         let broken = |why: String| ConnectionError::Closed(why.into());
         let (server, encrypted) = match &self.address.transport {
             Transport::Tcp { host, port, tls } => {
@@ -139,17 +141,17 @@ impl RedisNode {
             }
             Transport::Unix { path } => (ServerConfig::Unix { path: path.clone() }, false),
         };
-        let password = accepted_passwords::get(&self.address).map(Ok);
-        let password = password.or_else(|| self.address.password.as_ref().map(Password::read));
-        let password = password.transpose().map_err(broken)?;
+
+        // A named user must authenticate even without a password.
         let password = password.or_else(|| self.address.username.is_some().then(Arc::default));
         Ok(Config {
-            version: RespVersion::RESP3,
+            // RESP3 needs `HELLO`, which some servers lack, and in which fred splits a password at
+            // its spaces.
+            version: RespVersion::RESP2,
             fail_fast: true,
             server,
             username: self.address.username.clone(),
             password: password.map(|password| password.as_ref().to_owned()),
-            database: Some(self.address.database).filter(|number| *number > 0),
             tls: self
                 .tls
                 .as_ref()
@@ -160,6 +162,16 @@ impl RedisNode {
     }
 
     async fn open_listener(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
+        Ok(Box::new(
+            accepted_passwords::log_in(&self.address, |password| self.open_listener_with(password))
+                .await?,
+        ))
+    }
+
+    async fn open_listener_with(
+        &self,
+        password: Option<Arc<str>>,
+    ) -> Result<RedisPubSubConnection, ConnectionError> {
         let mut connection = ConnectionConfig {
             connection_timeout: self.connect_timeout,
             internal_command_timeout: self.connect_timeout,
@@ -171,7 +183,9 @@ impl RedisNode {
         };
         connection.tcp.nodelay = Some(true);
         connection.tcp.user_timeout = Some(self.tcp_user_timeout());
-        let client = Builder::from_config(self.config().await?)
+
+        let secrets = SecretMask::new(password.clone());
+        let client = Builder::from_config(self.config(password).await?)
             .set_connection_config(connection)
             .set_performance_config(PerformanceConfig {
                 default_command_timeout: Duration::ZERO,
@@ -179,13 +193,14 @@ impl RedisNode {
                 ..Default::default()
             })
             .build()
-            .map_err(|error| closed(&error))?;
+            .map_err(|error| closed(&error, &secrets))?;
+
         let task = client.connect();
         // If this future is dropped, the task must not go on to open an unused connection.
         let end = AbortOnDrop(task.abort_handle());
-        client.wait_for_connect().await.map_err(|error| closed(&error))?;
+        client.wait_for_connect().await.map_err(|error| closed(&error, &secrets))?;
         let messages = client.message_rx();
-        Ok(Box::new(RedisPubSubConnection { client, messages, task, _end: end }))
+        Ok(RedisPubSubConnection { client, secrets, messages, task, _end: end })
     }
 
     async fn open_connection(&self) -> Result<Box<dyn Connection>, ConnectionError> {
@@ -229,9 +244,9 @@ impl Drop for AbortOnDrop {
 }
 
 /// Returns the reason why the pub/sub connection closed, given the result of its background task.
-fn close_reason(task: Result<Result<(), Error>, JoinError>) -> Arc<str> {
+fn close_reason(task: Result<Result<(), Error>, JoinError>, secrets: &SecretMask) -> Arc<str> {
     match task {
-        Ok(Err(error)) => error_message(&error),
+        Ok(Err(error)) => error_message(&error, secrets),
         Ok(Ok(())) => "connection closed by the Redis server".into(),
         Err(error) => error.to_string().into(),
     }
@@ -239,6 +254,7 @@ fn close_reason(task: Result<Result<(), Error>, JoinError>) -> Arc<str> {
 
 struct RedisPubSubConnection {
     client: Client,
+    secrets: SecretMask,
     messages: broadcast::Receiver<Message>,
     task: ConnectHandle,
     _end: AbortOnDrop,
@@ -260,7 +276,7 @@ impl PubSubConnection for RedisPubSubConnection {
                 self.client.subscribe(channel_names(channels)),
                 self.client.ping::<Value>(None)
             );
-            sent.and(answered.map(drop)).map_err(|error| classify_error(&error))
+            sent.and(answered.map(drop)).map_err(|error| classify_error(&error, &self.secrets))
         })
     }
 
@@ -273,7 +289,7 @@ impl PubSubConnection for RedisPubSubConnection {
                 self.client.unsubscribe(channel_names(channels)),
                 self.client.ping::<Value>(None)
             );
-            sent.and(answered.map(drop)).map_err(|error| classify_error(&error))
+            sent.and(answered.map(drop)).map_err(|error| classify_error(&error, &self.secrets))
         })
     }
 
@@ -286,7 +302,7 @@ impl PubSubConnection for RedisPubSubConnection {
                     Ok(message) => Ok(message.value.as_string().unwrap_or_default().into()),
                     Err(lost) => Err(ConnectionError::Closed(lost.to_string().into())),
                 },
-                ended = &mut self.task => Err(ConnectionError::Closed(close_reason(ended))),
+                ended = &mut self.task => Err(ConnectionError::Closed(close_reason(ended, &self.secrets))),
             }
         })
     }
@@ -294,26 +310,22 @@ impl PubSubConnection for RedisPubSubConnection {
 
 /// Converts an error from the `fred` Redis client to a `ConnectionError`, which shows whether the
 /// connection is still usable.
-fn classify_error(error: &Error) -> ConnectionError {
+fn classify_error(error: &Error, secrets: &SecretMask) -> ConnectionError {
     match error.kind() {
         ErrorKind::IO
         | ErrorKind::Canceled
         | ErrorKind::Timeout
         | ErrorKind::Protocol
         | ErrorKind::Tls
-        | ErrorKind::Parse => closed(error),
-        _ => ConnectionError::Server(error_message(error)),
+        | ErrorKind::Parse => closed(error, secrets),
+        _ => ConnectionError::Server(error_message(error, secrets)),
     }
 }
 
-fn closed(error: &Error) -> ConnectionError {
-    ConnectionError::Closed(error_message(error))
+fn closed(error: &Error, secrets: &SecretMask) -> ConnectionError {
+    ConnectionError::Closed(error_message(error, secrets))
 }
 
-/// Returns the error's message, prefixed with `auth:` for authentication failures.
-fn error_message(error: &Error) -> Arc<str> {
-    match error.kind() {
-        ErrorKind::Auth => format!("auth: {}", error.details()).into(),
-        _ => error.details().into(),
-    }
+fn error_message(error: &Error, secrets: &SecretMask) -> Arc<str> {
+    format_error(&secrets.apply(error.details()))
 }

@@ -24,13 +24,13 @@ use rustls::ClientConfig;
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::warn;
 
-use super::address::{Password, RedisAddress, Transport};
+use super::address::{RedisAddress, Transport};
 use super::data_loss_detection::{DataLossDetector, SharedDataLossState};
 use super::lua_scripts::{RespValue, Scripts};
 use super::pipeline::{CommandTransport, PipelinePlanner};
 use super::resp::{self, RespReply, format_error};
+use super::secret_mask::SecretMask;
 use super::server_info::{SETTINGS, field, parse_info, settings};
 use super::stream::{self, AsyncStream};
 use super::{
@@ -66,6 +66,7 @@ pub struct RedisConnection {
 
 struct SocketState {
     socket: Box<dyn AsyncStream>,
+    secrets: SecretMask,
     outgoing: Vec<u8>,
     sent: usize,
     incoming: BytesMut,
@@ -135,6 +136,7 @@ impl RedisConnection {
     ) -> Result<Self, ConnectionError> {
         let state = SocketState {
             socket,
+            secrets: SecretMask::default(),
             outgoing: Vec::new(),
             sent: 0,
             incoming: BytesMut::new(),
@@ -154,7 +156,10 @@ impl RedisConnection {
             info: Arc::default(),
             dns_watch: None,
         };
-        socket.log_in(address).await?;
+
+        accepted_passwords::log_in(address, |password| socket.send_login(address, password))
+            .await?;
+        socket.state().secrets.on_logged_in();
         Ok(socket)
     }
 
@@ -165,12 +170,13 @@ impl RedisConnection {
         self
     }
 
-    /// Returns the underlying stream. The connection must have sent nothing but its login commands.
-    pub(super) fn into_stream(self) -> Box<dyn AsyncStream> {
-        Arc::into_inner(self.state)
-            .expect("nothing waits for a new connection to close")
-            .into_inner()
-            .socket
+    /// Returns the underlying stream, and the mask for its errors. The connection must be new and
+    /// have no call in flight.
+    pub(super) fn into_stream(self) -> (Box<dyn AsyncStream>, SecretMask) {
+        let state =
+            Arc::into_inner(self.state).expect("nothing waits for a new connection to close");
+        let SocketState { socket, secrets, .. } = state.into_inner();
+        (socket, secrets)
     }
 
     /// Fails all current and later round trips.
@@ -182,37 +188,15 @@ impl RedisConnection {
         lock(&self.state)
     }
 
-    /// Logs in with the configured password. If a password file fails, tries the content that the
-    /// server last accepted.
-    async fn log_in(&self, address: &RedisAddress) -> Result<(), ConnectionError> {
-        let password = address.password.as_ref().map(Password::read).transpose();
-        let error = match &password {
-            Err(why) => ConnectionError::Closed(why.as_str().into()),
-            Ok(password) => match self.send_login(address, password.as_deref()).await {
-                Err(error) => error,
-                Ok(()) => {
-                    accepted_passwords::remember(address, password.clone());
-                    return Ok(());
-                }
-            },
-        };
-        let previous = accepted_passwords::get(address);
-        if previous.is_none()
-            || password.as_ref() == Ok(&previous)
-            || self.send_login(address, previous.as_deref()).await.is_err()
-        {
-            return Err(error);
-        }
-        warn!(node = address.label(), %error, "the password file fails; using its previous content");
-        Ok(())
-    }
-
     /// Sends `AUTH` and `SELECT`, if the address requires them.
     async fn send_login(
         &self,
         address: &RedisAddress,
-        password: Option<&str>,
+        password: Option<Arc<str>>,
     ) -> Result<(), ConnectionError> {
+        self.state().secrets = SecretMask::new(password.clone());
+
+        let password = password.as_deref();
         let database = address.database.to_string();
         let mut commands: Vec<Vec<&str>> = Vec::new();
         // A named user must authenticate even without a password.
@@ -230,10 +214,8 @@ impl RedisConnection {
         let answers = self.exchange(commands.len(), write).await?;
         match answers.into_iter().find_map(Result::err) {
             Some(error) => {
-                // Some servers echo the arguments, which include the password.
-                let error = error.split(", with args").next().unwrap_or_default();
                 let hint = address.login_hint().filter(|_| error.starts_with("WRONGPASS"));
-                let error = format_error(error);
+                let error = format_error(&error);
                 Err(ConnectionError::Closed(match hint {
                     Some(hint) => format!("{error} ({hint})").into(),
                     None => error,
@@ -454,7 +436,7 @@ impl SocketState {
             match resp::read(&self.incoming)? {
                 Some((answer, length)) => {
                     self.incoming.advance(length);
-                    answers.push(answer);
+                    answers.push(answer.map_err(|error| self.secrets.apply(&error).into()));
                 }
                 None => match (self.poll_receive(context), &sent) {
                     (Poll::Ready(received), _) => received?,
@@ -524,7 +506,7 @@ impl SocketState {
         let data = &self.incoming[..self.incoming.len().min(MAX_QUOTED_BYTES)];
         format!(
             "the Redis server sent unexpected data: {}",
-            String::from_utf8_lossy(data).trim_end().escape_debug()
+            self.secrets.apply(String::from_utf8_lossy(data).trim_end()).escape_debug()
         )
         .into()
     }

@@ -122,12 +122,12 @@ impl Discovery {
             .ok()
             .and_then(|open| open.ok()?.clone())
             .ok_or_else(|| ConnectionError::Closed("the node has no usable primary".into()))?;
-        let stream = self.dialer.open(&server, &self.login).await?.into_stream();
+        let (stream, secrets) = self.dialer.open(&server, &self.login).await?.into_stream();
         let slot_prefix = match &*self.kind {
             NodeKind::Slot(slot) => slot.channel_prefix(),
             NodeKind::Sentinel(_) => None,
         };
-        Ok(Box::new(Subscriber::new(stream, slot_prefix, ended)))
+        Ok(Box::new(Subscriber::new(stream, secrets, slot_prefix, ended)))
     }
 }
 

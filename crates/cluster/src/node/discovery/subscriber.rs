@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::lua_scripts::RespValue;
 use crate::node::resp;
+use crate::node::secret_mask::SecretMask;
 use crate::node::stream::AsyncStream;
 use crate::node::{ConnectionError, PubSubChannel, PubSubConnection};
 use crate::tls::nodes::describe_io_error;
@@ -29,6 +30,7 @@ pub(super) struct Subscriber {
 
 struct PushReader {
     stream: Box<dyn AsyncStream>,
+    secrets: SecretMask,
     received: BytesMut,
     /// The messages that arrived while a command was waiting for its confirmation.
     messages: VecDeque<Arc<str>>,
@@ -50,6 +52,7 @@ impl Subscriber {
     /// ends.
     pub(super) fn new(
         stream: Box<dyn AsyncStream>,
+        secrets: SecretMask,
         slot_prefix: Option<String>,
         ended: CancellationToken,
     ) -> Self {
@@ -58,8 +61,13 @@ impl Subscriber {
         } else {
             ended
         };
-        let reader =
-            PushReader { stream, received: BytesMut::new(), messages: VecDeque::new(), ended };
+        let reader = PushReader {
+            stream,
+            secrets,
+            received: BytesMut::new(),
+            messages: VecDeque::new(),
+            ended,
+        };
         Self { slot_prefix, reader: Mutex::new(reader) }
     }
 
@@ -104,8 +112,9 @@ impl PushReader {
                 resp::read(&self.received).map_err(ConnectionError::Closed)?
             {
                 self.received.advance(length);
-                let reply =
-                    reply.map_err(|error| ConnectionError::Closed(resp::format_error(&error)))?;
+                let reply = reply.map_err(|error| {
+                    ConnectionError::Closed(resp::format_error(&self.secrets.apply(&error)))
+                })?;
                 return PubSubPush::parse(reply).ok_or_else(|| {
                     ConnectionError::Closed(
                         "the Redis server sent a malformed pub/sub message".into(),
