@@ -221,7 +221,7 @@ async fn check_notifications(
 ) -> Result<Option<&'static str>, ConnectionError> {
     let (prefix, nonce) = (&*config.nodes.key_prefix, SystemEnv.secret());
     let (name, value) = (format!("redlockd:check:{nonce:032x}"), LockValue::new(nonce, None, None));
-    let mut listener = node.listen().await?;
+    let mut listener = node.listen_on_current_server().await?;
     let watch = PubSubChannel::Watch(channel_number(prefix, &name));
     let channels = [PubSubChannel::Wake(0), PubSubChannel::Waiters, watch, PubSubChannel::Watchers];
     listener.subscribe(&channels).await?;

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 mod accepted_passwords;
 mod acquire_transaction;
 pub mod address;
+mod current_server;
 mod data_loss_detection;
 mod discovered_primary;
 #[doc(hidden)]
@@ -82,6 +83,15 @@ pub trait Node: Send + Sync + 'static {
 
     /// Opens a connection for pub/sub messages only.
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>>;
+
+    /// Opens a pub/sub connection to the server of the command connection that was probed last. It
+    /// fails once that connection is dropped. Not offered to users.
+    #[doc(hidden)]
+    fn listen_on_current_server(
+        &self,
+    ) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
+        self.listen()
+    }
 }
 
 /// A command connection to a Redis server. Commands arrive in order or not at all. Dropping the

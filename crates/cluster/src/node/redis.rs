@@ -6,6 +6,7 @@
 //! Reconnects and retries in `fred` are disabled, because a subscriber must know when it might have
 //! missed messages. Each client therefore lives only as long as its one connection.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use fred::types::config::{
     Config, ConnectionConfig, PerformanceConfig, Server, ServerConfig, TlsConnector,
     UnresponsiveConfig,
 };
-use fred::types::{Builder, ConnectHandle, Message, RespVersion, Value};
+use fred::types::{Builder, ConnectHandle, InfoKind, Message, RespVersion, Value};
 use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 use tokio::task::{AbortHandle, JoinError};
@@ -24,6 +25,7 @@ use tokio::task::{AbortHandle, JoinError};
 use crate::tls::nodes::NodeTls;
 
 use super::address::{RedisAddress, Transport};
+use super::current_server::CurrentServer;
 use super::data_loss_detection::SharedDataLossState;
 use super::discovery::{Dialer, Discovery, SharedMemberList};
 use super::lua_scripts::Scripts;
@@ -61,6 +63,8 @@ pub struct RedisNode {
     endpoint: Arc<SharedDataLossState>,
     /// The connection factory for a Redis Cluster or Sentinel node. `None` for a fixed address.
     discovery: Option<Discovery>,
+    /// The server behind a fixed address. Its own address is `None` for a Unix socket.
+    current_server: CurrentServer<Option<SocketAddr>>,
 }
 
 impl RedisNode {
@@ -88,6 +92,7 @@ impl RedisNode {
         });
         Self {
             discovery,
+            current_server: CurrentServer::new(),
             endpoint,
             address: address.clone(),
             tls,
@@ -123,14 +128,20 @@ impl RedisNode {
 
     /// Builds the configuration for the `fred` Redis client. It selects no database, because all
     /// databases share their channels.
-    async fn config(&self, password: Option<Arc<str>>) -> Result<Config, ConnectionError> {
-        let broken = |why: String| ConnectionError::Closed(why.into());
+    async fn config(
+        &self,
+        peer: Option<SocketAddr>,
+        password: Option<Arc<str>>,
+    ) -> Result<Config, ConnectionError> {
         let (server, encrypted) = match &self.address.transport {
             Transport::Tcp { host, port, tls } => {
-                // Resolve here, because fred would spend the whole timeout on the first address.
-                let address = tcp_connect::resolve_reachable(host, *port)
-                    .await
-                    .map_err(|error| broken(error.to_string()))?;
+                let address = match peer {
+                    Some(peer) => peer,
+                    // Resolve here, because fred would spend the whole timeout on the first address.
+                    None => tcp_connect::resolve_reachable(host, *port)
+                        .await
+                        .map_err(|error| ConnectionError::Closed(error.to_string().into()))?,
+                };
                 let name = tls.then(|| host.as_str().into());
                 let server = Server {
                     host: address.ip().to_string().into(),
@@ -161,15 +172,20 @@ impl RedisNode {
         })
     }
 
-    async fn open_listener(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
-        Ok(Box::new(
-            accepted_passwords::log_in(&self.address, |password| self.open_listener_with(password))
-                .await?,
-        ))
+    /// Opens a pub/sub connection to `peer`, or to the configured address if that is `None`.
+    async fn open_listener(
+        &self,
+        peer: Option<SocketAddr>,
+    ) -> Result<RedisPubSubConnection, ConnectionError> {
+        accepted_passwords::log_in(&self.address, |password| {
+            self.open_listener_with(peer, password)
+        })
+        .await
     }
 
     async fn open_listener_with(
         &self,
+        peer: Option<SocketAddr>,
         password: Option<Arc<str>>,
     ) -> Result<RedisPubSubConnection, ConnectionError> {
         let mut connection = ConnectionConfig {
@@ -185,7 +201,7 @@ impl RedisNode {
         connection.tcp.user_timeout = Some(self.tcp_user_timeout());
 
         let secrets = SecretMask::new(password.clone());
-        let client = Builder::from_config(self.config(password).await?)
+        let client = Builder::from_config(self.config(peer, password).await?)
             .set_connection_config(connection)
             .set_performance_config(PerformanceConfig {
                 default_command_timeout: Duration::ZERO,
@@ -212,6 +228,7 @@ impl RedisNode {
             async move { RedisConnection::open(&address, tls, timeout, scripts, is_lock_node).await }
         };
         let mut connection = open().await?.with_endpoint(self.endpoint.clone());
+        connection.current_server = Some(self.current_server.clone());
         connection.watch_hostname(&self.address, open);
         Ok(Box::new(connection))
     }
@@ -228,8 +245,24 @@ impl Node for RedisNode {
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
         match &self.discovery {
             Some(discovery) => Box::pin(discovery.listen()),
-            None => Box::pin(self.open_listener()),
+            None => Box::pin(async {
+                Ok(Box::new(self.open_listener(None).await?) as Box<dyn PubSubConnection>)
+            }),
         }
+    }
+
+    fn listen_on_current_server(
+        &self,
+    ) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
+        if let Some(discovery) = &self.discovery {
+            return Box::pin(discovery.listen());
+        }
+
+        Box::pin(self.current_server.listen(self.connect_timeout, move |peer| async move {
+            let listener = self.open_listener(peer).await?;
+            let info = listener.server_info().await?;
+            Ok((listener, info))
+        }))
     }
 }
 
@@ -258,6 +291,15 @@ struct RedisPubSubConnection {
     messages: broadcast::Receiver<Message>,
     task: ConnectHandle,
     _end: AbortOnDrop,
+}
+
+impl RedisPubSubConnection {
+    /// Returns the reply to `INFO server`, which RESP2 allows only before the first subscription.
+    async fn server_info(&self) -> Result<String, ConnectionError> {
+        let reply = self.client.info::<Value>(Some(InfoKind::Server)).await;
+        let reply = reply.map_err(|error| closed(&error, &self.secrets))?;
+        Ok(String::from_utf8_lossy(reply.as_bytes().unwrap_or_default()).into_owned())
+    }
 }
 
 fn channel_names(channels: &[PubSubChannel]) -> Vec<String> {

@@ -23,9 +23,11 @@ use redlock_types::text;
 use rustls::ClientConfig;
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::address::{RedisAddress, Transport};
+use super::current_server::{CommandServer, CurrentServer};
 use super::data_loss_detection::{DataLossDetector, SharedDataLossState};
 use super::lua_scripts::{RespValue, Scripts};
 use super::pipeline::{CommandTransport, PipelinePlanner};
@@ -62,6 +64,10 @@ pub struct RedisConnection {
     /// The server's first reply to `INFO`.
     info: Arc<OnceLock<String>>,
     dns_watch: Option<AbortOnDropHandle<()>>,
+    /// The record that a successful probe updates, for a node with a fixed address.
+    pub(super) current_server: Option<CurrentServer<Option<SocketAddr>>>,
+    ended: CancellationToken,
+    _end_on_drop: DropGuard,
 }
 
 struct SocketState {
@@ -146,6 +152,7 @@ impl RedisConnection {
             close_waker: None,
         };
         let (state, calls) = (Arc::new(Mutex::new(state)), tokio::sync::Mutex::new(()));
+        let ended = CancellationToken::new();
         let socket = Self {
             state,
             calls,
@@ -155,6 +162,9 @@ impl RedisConnection {
             endpoint: None,
             info: Arc::default(),
             dns_watch: None,
+            current_server: None,
+            ended: ended.clone(),
+            _end_on_drop: ended.drop_guard(),
         };
 
         accepted_passwords::log_in(address, |password| socket.send_login(address, password))
@@ -168,6 +178,12 @@ impl RedisConnection {
     pub(super) fn with_endpoint(mut self, endpoint: Arc<SharedDataLossState>) -> Self {
         self.planner.monitor = DataLossDetector::new(endpoint);
         self
+    }
+
+    /// Describes this connection's server, which is at `address` and must have been probed.
+    pub(super) fn server<Address>(&self, address: Address) -> CommandServer<Address> {
+        let run_id = self.info_field("run_id").map(Arc::from);
+        CommandServer { address, run_id, ended: self.ended.clone() }
     }
 
     /// Returns the underlying stream, and the mask for its errors. The connection must be new and
@@ -295,7 +311,15 @@ impl CommandTransport for RedisConnection {
 
 impl Connection for RedisConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
-        Box::pin(self.read_server_info(false))
+        Box::pin(async {
+            let info = self.read_server_info(false).await?;
+            if info.unusable_reason().is_none()
+                && let Some(current) = &self.current_server
+            {
+                current.set(self.server(self.peer));
+            }
+            Ok(info)
+        })
     }
 
     fn endpoint(&self) -> Option<Arc<str>> {

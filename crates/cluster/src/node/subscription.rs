@@ -135,7 +135,8 @@ impl Subscription {
         handler: &dyn MessageHandler,
         failures: &mut u32,
     ) -> Result<(), ConnectionError> {
-        let mut listener = with_timeout(timeouts.connect, env, node.listen()).await?;
+        let mut listener =
+            with_timeout(timeouts.connect, env, node.listen_on_current_server()).await?;
         loop {
             self.sync_channels(&*listener, env, timeouts, handler).await?;
             if self.state().subscribed.is_empty() {

@@ -9,12 +9,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::sync::watch;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::address::RedisAddress;
 use super::address::topology::Topology;
+use super::current_server::CurrentServer;
 use super::data_loss_detection::SharedDataLossState;
 use super::lua_scripts::RespValue;
 use super::pipeline::CommandTransport;
@@ -46,9 +44,7 @@ pub(super) struct Discovery {
     login: RedisAddress,
     dialer: Arc<Dialer>,
     kind: Arc<NodeKind>,
-    /// The server of the latest command connection, and a token cancelled when that connection
-    /// ends.
-    current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
+    current: CurrentServer<ServerEndpoint>,
 }
 
 enum NodeKind {
@@ -69,12 +65,7 @@ impl Discovery {
                 NodeKind::Sentinel(SentinelNode::new(service, sentinels, login, dialer.clone()))
             }
         };
-        Self {
-            login: login.clone(),
-            dialer,
-            kind: Arc::new(kind),
-            current: watch::Sender::new(None),
-        }
+        Self { login: login.clone(), dialer, kind: Arc::new(kind), current: CurrentServer::new() }
     }
 
     /// Replaces a slot node's own member list. Has no effect once a connection exists.
@@ -105,29 +96,35 @@ impl Discovery {
             server,
             placement: OnceLock::new(),
             current: self.current.clone(),
-            ended: CancellationToken::new(),
         }))
     }
 
     /// Opens a pub/sub connection to the same server as the command connection.
-    ///
-    /// Waits for a command connection if there is none yet. The pub/sub connection closes with it,
-    /// because a former primary receives no further events.
     pub(super) async fn listen(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
-        let mut current = self.current.subscribe();
-        let open = current
-            .wait_for(|current| current.as_ref().is_some_and(|(_, ended)| !ended.is_cancelled()));
-        let open = timeout(self.dialer.discovery_timeout(), open).await;
-        let (server, ended) = open
-            .ok()
-            .and_then(|open| open.ok()?.clone())
-            .ok_or_else(|| ConnectionError::Closed("the node has no usable primary".into()))?;
-        let (stream, secrets) = self.dialer.open(&server, &self.login).await?.into_stream();
+        self.current
+            .listen(self.dialer.discovery_timeout(), |server| self.open_subscriber(server))
+            .await
+    }
+
+    /// Opens a pub/sub connection to `server`, and also returns its reply to `INFO server`.
+    async fn open_subscriber(
+        &self,
+        server: ServerEndpoint,
+    ) -> Result<(Subscriber, String), ConnectionError> {
+        let socket = self.dialer.open(&server, &self.login).await?;
+        let replies = socket.exchange(1, |out| resp::write_command(out, &["INFO", "server"]));
+        let info = match replies.await?.pop() {
+            Some(Ok(RespValue::Bytes(info))) => String::from_utf8_lossy(&info).into_owned(),
+            Some(Err(error)) => return Err(ConnectionError::Closed(resp::format_error(&error))),
+            _ => String::new(),
+        };
+
+        let (stream, secrets) = socket.into_stream();
         let slot_prefix = match &*self.kind {
             NodeKind::Slot(slot) => slot.channel_prefix(),
             NodeKind::Sentinel(_) => None,
         };
-        Ok(Box::new(Subscriber::new(stream, secrets, slot_prefix, ended)))
+        Ok((Subscriber::new(stream, secrets, slot_prefix), info))
     }
 }
 
@@ -141,8 +138,7 @@ struct DiscoveredConnection {
     /// The Sentinel service's `config-epoch` under which `server` is the primary.
     config_epoch: Option<u64>,
     placement: OnceLock<DiscoveredPrimary>,
-    current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
-    ended: CancellationToken,
+    current: CurrentServer<ServerEndpoint>,
 }
 
 impl DiscoveredConnection {
@@ -154,16 +150,10 @@ impl DiscoveredConnection {
         let is_usable = self.placement.get_or_init(|| placement).problem.is_none();
         let serves_slot = is_usable && matches!(*self.kind, NodeKind::Slot(_));
         let info = self.socket.read_server_info(serves_slot).await?;
-        if is_usable {
-            self.current.send_replace(Some((self.server.clone(), self.ended.clone())));
+        if is_usable && info.unusable_reason().is_none() {
+            self.current.set(self.socket.server(self.server.clone()));
         }
         Ok(info)
-    }
-}
-
-impl Drop for DiscoveredConnection {
-    fn drop(&mut self) {
-        self.ended.cancel();
     }
 }
 

@@ -8,10 +8,8 @@ use std::sync::Arc;
 
 use bytes::{Buf, BytesMut};
 use futures::future::BoxFuture;
-use redlockd_engine::mutant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
-use tokio_util::sync::CancellationToken;
 
 use crate::node::lua_scripts::RespValue;
 use crate::node::resp;
@@ -20,7 +18,7 @@ use crate::node::stream::AsyncStream;
 use crate::node::{ConnectionError, PubSubChannel, PubSubConnection};
 use crate::tls::nodes::describe_io_error;
 
-/// A pub/sub connection that closes when the node's command connection does.
+/// A pub/sub connection that reads the server's messages directly from the socket.
 pub(super) struct Subscriber {
     /// The channel prefix for sharded pub/sub on a Redis Cluster hash slot. `None` for ordinary
     /// pub/sub.
@@ -34,7 +32,6 @@ struct PushReader {
     received: BytesMut,
     /// The messages that arrived while a command was waiting for its confirmation.
     messages: VecDeque<Arc<str>>,
-    ended: CancellationToken,
 }
 
 /// A message or confirmation that a server sends on a pub/sub connection.
@@ -48,26 +45,14 @@ enum PubSubPush {
 }
 
 impl Subscriber {
-    /// Wraps a stream that has already logged in. `ended` is cancelled when the command connection
-    /// ends.
+    /// Wraps a stream that has already logged in.
     pub(super) fn new(
         stream: Box<dyn AsyncStream>,
         secrets: SecretMask,
         slot_prefix: Option<String>,
-        ended: CancellationToken,
     ) -> Self {
-        let ended = if mutant!("subscription-outlives-connection") {
-            CancellationToken::new()
-        } else {
-            ended
-        };
-        let reader = PushReader {
-            stream,
-            secrets,
-            received: BytesMut::new(),
-            messages: VecDeque::new(),
-            ended,
-        };
+        let reader =
+            PushReader { stream, secrets, received: BytesMut::new(), messages: VecDeque::new() };
         Self { slot_prefix, reader: Mutex::new(reader) }
     }
 
@@ -122,23 +107,14 @@ impl PushReader {
                 });
             }
             self.received.reserve(4 * 1024);
-            let read =
-                self.ended.run_until_cancelled(self.stream.read_buf(&mut self.received)).await;
-            match read {
-                None => {
-                    return Err(ConnectionError::Closed(
-                        "the subscription was closed because the main connection to the Redis \
-                         node has ended"
-                            .into(),
-                    ));
-                }
-                Some(Ok(0)) => {
+            match self.stream.read_buf(&mut self.received).await {
+                Ok(0) => {
                     return Err(ConnectionError::Closed(
                         "connection closed by the Redis server".into(),
                     ));
                 }
-                Some(Ok(_)) => {}
-                Some(Err(error)) => return Err(broken(&error)),
+                Ok(_) => {}
+                Err(error) => return Err(broken(&error)),
             }
         }
     }
