@@ -281,8 +281,9 @@ impl NodeLink {
     ///
     /// The proxy is subscribed only while clients are waiting for or watching locks.
     pub async fn run_subscription(&self, handler: &dyn MessageHandler) {
+        // Opening takes five round trips, where a command connection can take two.
         let timing =
-            SubscriptionTimeouts { connect: self.timing.connect, answer: self.timing.replace };
+            SubscriptionTimeouts { connect: 3 * self.timing.connect, answer: self.timing.replace };
         self.subscription.run(&*self.node, &*self.env, timing, handler).await;
     }
 
