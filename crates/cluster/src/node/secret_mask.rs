@@ -42,8 +42,7 @@ impl SecretMask {
     /// Returns `error` without quoted arguments and without the password.
     pub(super) fn apply(&self, error: &str) -> String {
         let mut rest = error.split(ARGUMENTS_MARKER).next().unwrap_or_default();
-        // A redirect has only a slot and an address, which must stay intact.
-        if self.password.is_empty() || rest.starts_with("MOVED ") {
+        if self.password.is_empty() {
             return rest.to_owned();
         }
 
@@ -121,7 +120,6 @@ mod tests {
         for (password, error) in [
             ("password", "WRONGPASS invalid username-password pair or user is disabled."),
             ("cluster", "ERR This instance has cluster support disabled"),
-            ("redis-cluster", "MOVED 5000 node-0.redis-cluster:6379"),
         ] {
             let mut mask = mask(password);
             mask.on_logged_in();
