@@ -65,6 +65,14 @@ fn flags_override_variables_and_variables_override_the_file() {
     assert!(printed.contains("# default"), "{printed}");
 }
 
+/// A unary client renews after a third of the TTL. The port is closed for less than the second
+/// third, which leaves the last one for the next process to start.
+#[test]
+fn the_default_drain_leaves_time_to_renew_a_default_lease() {
+    let config = layers(&MINIMAL).resolve().unwrap();
+    assert!(config.drain_timeout < config.limits.ttl.default.as_duration() / 3);
+}
+
 #[test]
 fn every_error_names_key_value_source_and_expectation() {
     let found = errors(&[

@@ -305,7 +305,11 @@ async fn drain(
         api.drained().await;
     };
     if tokio::time::timeout(timeout, work).await.is_err() {
-        warn!("graceful shutdown timed out; the remaining leases will expire with their TTL");
+        warn!(
+            drain_timeout = ?timeout,
+            "graceful shutdown timed out with open sessions or requests; their leases stay valid, \
+             and clients can renew them at another proxy or after a restart"
+        );
     } else {
         info!("shutdown complete: all requests drained");
     }

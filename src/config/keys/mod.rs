@@ -131,9 +131,10 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "drain_timeout",
-        "10s",
+        "2s",
         ConfigValueKind::Text,
-        "How long to wait for in-flight requests at shutdown, after drain_delay",
+        "How long to wait for in-flight requests and sessions at shutdown, after drain_delay. The port \
+         is closed meanwhile, so with only one proxy, keep this below a third of the shortest TTL",
     ),
     key(
         "allow_unsafe",

@@ -427,8 +427,16 @@ async fn unavailable_collector_only_drops_spans() {
     let hangs = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for address in [hangs.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", free_port())] {
         let url = format!("http://{address}");
-        let flags =
-            ["--tracing-otlp-endpoint", &url, "--tracing-sample-ratio", "1", "--drain-delay", "0s"];
+        let flags = [
+            "--tracing-otlp-endpoint",
+            &url,
+            "--tracing-sample-ratio",
+            "1",
+            "--drain-delay",
+            "0s",
+            "--drain-timeout",
+            "10s",
+        ];
         let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
         let mut client = proxy.client().await;
         let before = proxy.resident_kib();

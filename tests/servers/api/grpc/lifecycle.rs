@@ -155,7 +155,8 @@ async fn shutdown_does_not_wait_past_the_drain_timeout() {
 async fn shutdown_waits_for_pending_releases() {
     let mut cluster = Cluster::start(3);
     for round in 0..5 {
-        let mut proxy = Proxy::start_all_voting(&cluster, &["--threads", "4"]).await;
+        let flags = ["--threads", "4", "--drain-timeout", "60s"];
+        let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
         // Without a token there is no grant: every key that an acquire sets has to be deleted
         // again.
         cluster.fence.kill();

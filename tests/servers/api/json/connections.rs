@@ -148,7 +148,8 @@ async fn pipelined_requests_with_unread_responses_use_bounded_memory() {
 #[tokio::test]
 async fn drain_closes_idle_connections_and_completes_in_flight_requests() {
     let cluster = Cluster::start(3);
-    let mut proxy = Proxy::start_all_voting(&cluster, &["--nodes-timeout", "30s"]).await;
+    let flags = ["--nodes-timeout", "30s", "--drain-timeout", "60s"];
+    let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
     let (mut idle, mut busy) = (
         TcpStream::connect(proxy.grpc).await.unwrap(),
         TcpStream::connect(proxy.grpc).await.unwrap(),

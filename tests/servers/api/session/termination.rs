@@ -226,3 +226,27 @@ async fn draining_proxy_notifies_the_session_and_renews_until_adoption() {
     assert!(proxy.process.wait_for_exit().await.success());
     assert!(is_held(&mut other.client().await, &adopted.lock_id).await);
 }
+
+/// The session cannot move, so the shutdown takes the whole `drain_timeout`. The TTLs are long, so
+/// that a slow restart cannot fail the test. A test of the configuration bounds that timeout.
+#[tokio::test]
+async fn leases_survive_a_graceful_restart_of_the_only_proxy() {
+    let cluster = Cluster::start(1);
+    let mut proxy = Proxy::start_all_voting(&cluster, &["--threads", "2"]).await;
+    let mut session = RawSession::open(&proxy).await;
+    let (in_session, _) = session.take("session", 240_000).await;
+    let mut client = proxy.client().await;
+    let request = AcquireRequest { ttl: seconds(240), ..request_for("unary") };
+    let unary = granted(&mut client, request).await;
+
+    proxy.process.signal(nix::sys::signal::Signal::SIGTERM);
+    assert!(proxy.process.wait_for_exit().await.success());
+    assert_contains(&proxy.log(), &["drain_timeout", "their leases stay valid"]);
+    proxy.restart().await;
+    proxy.ready().await;
+
+    assert!(is_held(&mut proxy.client().await, &unary.lock_id).await);
+    let mut successor = RawSession::open(&proxy).await;
+    let adoption = successor.adopt(&in_session.lock_id, 1);
+    successor.granted(adoption).await;
+}
