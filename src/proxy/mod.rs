@@ -155,6 +155,7 @@ pub(crate) async fn serve_with(
     });
     let (health, health_service) = tonic_health::server::health_reporter();
     background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()).boxed());
+    background.spawn(api.clone().run_lease_checks().boxed());
     background.spawn(notify_when_ready(coordinator.clone(), ready).boxed());
 
     let service = GrpcService::new(api.clone());

@@ -18,6 +18,9 @@ const SHARED_TICK_DIVISOR: u32 = 12;
 /// A failed renewal is retried after `ttl / RETRY_DIVISOR`.
 const RETRY_DIVISOR: u32 = 12;
 
+/// The longest delay before a failed [check](RenewalSchedule::request_check) is retried.
+const MAX_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// After a long wait for the lock, the first renewal is due after `ttl / EARLY_RENEWAL_DIVISOR`.
 ///
 /// A wait is long if it exceeds the TTL. The drift for such a wait can use up much of the validity,
@@ -90,6 +93,38 @@ impl CompactInstant {
     }
 }
 
+/// Whether a renewal is in flight, and whether it or the next one is a
+/// [check](RenewalSchedule::request_check).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RenewalState {
+    Idle,
+    Renewing,
+    CheckPending,
+    Checking,
+}
+
+impl RenewalState {
+    fn is_in_flight(self) -> bool {
+        matches!(self, Self::Renewing | Self::Checking)
+    }
+
+    fn needs_check(self) -> bool {
+        matches!(self, Self::CheckPending | Self::Checking)
+    }
+
+    fn start(&mut self) {
+        *self = if self.needs_check() { Self::Checking } else { Self::Renewing };
+    }
+
+    fn abort(&mut self) {
+        *self = if self.needs_check() { Self::CheckPending } else { Self::Idle };
+    }
+
+    fn request_check(&mut self) {
+        *self = if self.is_in_flight() { Self::Checking } else { Self::CheckPending };
+    }
+}
+
 /// The renewal timing of one lease in a session.
 ///
 /// Invariants:
@@ -115,7 +150,7 @@ pub struct RenewalSchedule {
     /// A renewal then extends the validity even if it does not extend the keys.
     is_shortened_by_wait: bool,
     blocker: RenewalBlocker,
-    is_being_renewed: bool,
+    state: RenewalState,
     risk_reported: bool,
     next_try: CompactInstant,
 }
@@ -145,7 +180,7 @@ impl RenewalSchedule {
             drift_ms: drift_ms(ttl, waited, drift),
             is_shortened_by_wait,
             blocker: RenewalBlocker::NoQuorum,
-            is_being_renewed: false,
+            state: RenewalState::Idle,
             risk_reported: false,
             next_try: CompactInstant::at(started + ttl.as_duration() / first_after),
         }
@@ -176,10 +211,15 @@ impl RenewalSchedule {
         if now >= self.loss_time() {
             return Some(RenewalAction::Lost(self.blocker));
         }
-        if !self.is_being_renewed && now >= self.next_try.since_beginning() {
-            match self.useful_ttl(now, last_message) {
+        if !self.state.is_in_flight() && now >= self.next_try.since_beginning() {
+            let ttl = if self.state.needs_check() {
+                self.max_renewal_ttl(now, last_message)
+            } else {
+                self.useful_ttl(now, last_message)
+            };
+            match ttl {
                 Ok(ttl) => {
-                    self.is_being_renewed = true;
+                    self.state.start();
                     return Some(RenewalAction::Renew(ttl));
                 }
                 Err(blocker) => self.not_renewed(now, blocker),
@@ -195,7 +235,7 @@ impl RenewalSchedule {
     /// Returns the earliest time at which another action might be due.
     pub fn next(&self) -> Duration {
         let mut next = self.loss_time();
-        if !self.is_being_renewed {
+        if !self.state.is_in_flight() {
             next = next.min(self.next_try.since_beginning());
         }
         if self.risk_reported { next } else { next.min(self.risk_time()) }
@@ -208,8 +248,10 @@ impl RenewalSchedule {
             current_ttl,
             drift_ms(current_ttl, Duration::ZERO, drift),
         );
-        (self.is_shortened_by_wait, self.is_being_renewed, self.risk_reported, self.blocker) =
-            (false, false, false, RenewalBlocker::NoQuorum);
+        self.is_shortened_by_wait = false;
+        self.state = RenewalState::Idle;
+        self.risk_reported = false;
+        self.blocker = RenewalBlocker::NoQuorum;
         self.next_try = self.regular_renewal();
     }
 
@@ -233,7 +275,7 @@ impl RenewalSchedule {
     ///
     /// The renewal then shares the Redis calls of another lease's renewal. Retries are not moved.
     pub fn join_tick(&mut self, now: Duration, last_message: Duration) -> bool {
-        let joins = !self.is_being_renewed
+        let joins = !self.state.is_in_flight()
             && self.next_try == self.regular_renewal()
             && self.next_try.since_beginning() <= now + Self::shared_tick_window(self.ttl)
             && self.useful_ttl(now, last_message).is_ok();
@@ -245,10 +287,25 @@ impl RenewalSchedule {
 
     /// Records a failed or skipped renewal, and schedules a retry.
     pub fn not_renewed(&mut self, now: Duration, blocker: RenewalBlocker) {
-        (self.is_being_renewed, self.blocker) = (false, blocker);
+        self.state.abort();
+        self.blocker = blocker;
+
         let part = if self.is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RETRY_DIVISOR };
-        self.next_try =
-            CompactInstant::at(now + (self.period() / part).max(Duration::from_millis(1)));
+        let mut delay = (self.period() / part).max(Duration::from_millis(1));
+        if self.state.needs_check() {
+            delay = delay.min(MAX_CHECK_RETRY_INTERVAL);
+        }
+        self.next_try = CompactInstant::at(now + delay);
+    }
+
+    /// Schedules a check no later than `at`. Not offered to users.
+    ///
+    /// A check is a renewal that is sent even if it cannot extend the lease, because the nodes may
+    /// have lost the key. A renewal that is already in flight counts as the check.
+    #[doc(hidden)]
+    pub fn request_check(&mut self, at: Duration) {
+        self.state.request_check();
+        self.next_try = self.next_try.min(CompactInstant::at(at));
     }
 
     /// Returns whether the lease has been reported as at risk since its last renewal.
@@ -259,7 +316,8 @@ impl RenewalSchedule {
     /// Schedules an immediate renewal and discards any in flight. Used when another session takes
     /// over the lease.
     pub fn renew_now(&mut self, now: Duration) {
-        (self.is_being_renewed, self.next_try) = (false, CompactInstant::at(now));
+        self.state.abort();
+        self.next_try = CompactInstant::at(now);
     }
 
     /// Starts a renewal that the client requested.
@@ -276,7 +334,7 @@ impl RenewalSchedule {
         self.ttl = ttl.unwrap_or(before);
         let longest = self.max_renewal_ttl(now, last_message);
         match longest {
-            Ok(_) => self.is_being_renewed = true,
+            Ok(_) => self.state.start(),
             Err(_) => self.ttl = before,
         }
         longest
@@ -390,6 +448,40 @@ mod tests {
         assert_eq!(lease.due(ms(4_001), ms(4_001)), None, "a renewal is in flight");
         lease.renewed(ms(4_000), ttl(9_000), DriftFactor::DEFAULT);
         assert_eq!(lease.next(), ms(7_000));
+    }
+
+    #[test]
+    fn a_check_is_sent_although_it_cannot_extend_the_lease() {
+        for (max_hold, last_message) in [(None, ms(1_000)), (Some(ms(9_000)), ms(2_000))] {
+            let mut lease = schedule(max_hold);
+            lease.request_check(ms(2_000));
+            assert_eq!(lease.next(), ms(2_000));
+            assert_eq!(lease.due(ms(2_000), last_message), Some(RenewalAction::Renew(ttl(8_000))));
+
+            lease.renewed(ms(2_000), ttl(8_000), DriftFactor::DEFAULT);
+            assert_eq!(lease.due(lease.next(), last_message), None, "one check is enough");
+        }
+    }
+
+    #[test]
+    fn a_check_neither_delays_nor_duplicates_a_renewal() {
+        let mut lease = schedule(None);
+        lease.request_check(ms(5_000));
+        assert_eq!(lease.due(ms(4_000), ms(4_000)), Some(RenewalAction::Renew(ttl(9_000))));
+        lease.request_check(ms(4_001));
+        assert_eq!(lease.due(ms(4_001), ms(4_001)), None);
+    }
+
+    #[test]
+    fn a_failed_check_of_a_long_lease_is_retried_after_a_second() {
+        let mut lease =
+            RenewalSchedule::new(ttl(300_000), ms(0), ms(0), None, DriftFactor::DEFAULT);
+        lease.request_check(ms(1_000));
+        for now in [1_000, 2_000, 3_000] {
+            assert_eq!(lease.next(), ms(now));
+            assert_eq!(lease.due(ms(now), ms(0)), Some(RenewalAction::Renew(ttl(300_000 - now))));
+            lease.not_renewed(ms(now), RenewalBlocker::NoQuorum);
+        }
     }
 
     #[test]

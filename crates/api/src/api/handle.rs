@@ -20,7 +20,7 @@ use crate::access::authorization::{AccessRules, CallerAuthorizer, Credentials};
 use crate::admission::{
     AdmissionControl, CallerResourceUsage, LimitExceeded, LimitedResource, Peer, Permit,
 };
-use crate::session::SessionManager;
+use crate::session::{SessionManager, lease_checks};
 use crate::telemetry::otlp::Tracer;
 
 /// A handle to the proxy's request handlers, bound to one caller. Cheap to clone.
@@ -146,6 +146,13 @@ impl Api {
             authorizer: CallerAuthorizer::new(&self.rules, credentials),
             trace,
         }
+    }
+
+    /// Renews the session leases whenever a node resumes after a data loss. Never returns. Not
+    /// offered to users.
+    #[doc(hidden)]
+    pub async fn run_lease_checks(self) {
+        lease_checks::run(self.sessions).await;
     }
 
     /// Waits until the proxy has finished all work during a graceful shutdown. Call this after the

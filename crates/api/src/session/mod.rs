@@ -35,6 +35,7 @@ use crate::admission::{
 };
 
 mod at_risk_leases;
+pub(crate) mod lease_checks;
 mod operation_results;
 mod renewal;
 mod requests;

@@ -19,6 +19,7 @@ use redlockd_engine::renewal_schedule::{
 use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
+use super::lease_checks::CHECK_INTERVAL;
 use super::state::{PendingEvent, SessionLease};
 use super::{LeaseNumber, RequestError, Seq, Session, SessionPhase};
 
@@ -193,6 +194,22 @@ impl Session {
         revoked
             .into_iter()
             .for_each(|(lease, why)| self.lose_with_detail(lease, RenewalBlocker::Revoked, why));
+    }
+
+    /// Schedules a [check](super::lease_checks) of each lease, if that has been requested.
+    pub(super) fn schedule_checks(&mut self) {
+        let leases: Vec<LeaseNumber> = {
+            let state = &mut *self.shared.state();
+            let Some(mut at) = state.checks_from.take() else { return };
+            for entry in state.leases.values_mut() {
+                entry.schedule.request_check(self.sessions.since_epoch(at));
+                at += CHECK_INTERVAL;
+            }
+            state.leases.keys().copied().collect()
+        };
+        for lease in leases {
+            self.reschedule(lease);
+        }
     }
 
     pub(super) fn lose(&mut self, lease: LeaseNumber, blocker: RenewalBlocker) {

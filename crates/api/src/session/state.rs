@@ -189,8 +189,8 @@ pub(super) enum PendingEvent {
 pub(super) struct SharedSessionState {
     sessions: Arc<SessionManager>,
     state: Mutex<LeasesAndEvents>,
-    /// Notified when the response stream is dropped, the event queue has space again, or a lease is
-    /// revoked.
+    /// Notified when the response stream is dropped, the event queue has space again, a lease is
+    /// revoked, or the leases must be checked.
     changed: Notify,
 }
 
@@ -209,6 +209,8 @@ pub(super) struct LeasesAndEvents {
     ///
     /// Only revocations through this proxy appear here.
     pub revoked: Vec<(LeaseNumber, String)>,
+    /// The start of the [checks](super::lease_checks) that the session's task has yet to schedule.
+    pub checks_from: Option<Instant>,
     reader: Option<Waker>,
     end: Option<SessionEndReason>,
 }
@@ -225,6 +227,7 @@ impl SharedSessionState {
             acked: (0, now),
             reader_is_gone: false,
             revoked: Vec::new(),
+            checks_from: None,
             reader: None,
             end: None,
         };
@@ -239,8 +242,8 @@ impl SharedSessionState {
         self.state.lock()
     }
 
-    /// Waits until the response stream is dropped, the event queue has space again, or a lease is
-    /// revoked.
+    /// Waits until the response stream is dropped, the event queue has space again, a lease is
+    /// revoked, or the leases must be checked.
     pub(super) async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -265,6 +268,17 @@ impl SharedSessionState {
             state.revoked.push((lease, why.to_owned()));
             self.changed.notify_one();
         }
+    }
+
+    /// Makes the session's task check its leases, starting at `from`. Returns their number.
+    pub(super) fn request_checks(&self, from: Instant) -> u32 {
+        let state = &mut *self.state();
+        if !state.leases.is_empty() {
+            state.checks_from = Some(from);
+            self.changed.notify_one();
+        }
+        // The cast is lossless: a session has at most `MAX_LEASES` leases.
+        state.leases.len() as u32
     }
 
     /// Queues an event and wakes the response stream.

@@ -82,7 +82,10 @@ impl Session {
                 SessionTaskEvent::ReaderChanged if self.shared.state().reader_is_gone => {
                     self.on_broken()
                 }
-                SessionTaskEvent::ReaderChanged => self.process_revocations(),
+                SessionTaskEvent::ReaderChanged => {
+                    self.process_revocations();
+                    self.schedule_checks();
+                }
                 SessionTaskEvent::Drain => self.on_drain(),
                 SessionTaskEvent::Time => {
                     (self.alarm, events_since_check) =

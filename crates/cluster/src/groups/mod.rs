@@ -264,6 +264,23 @@ impl NodeGroupRouter {
         self.coordinators().for_each(Coordinator::run_maintenance);
     }
 
+    /// Returns whether any thread has found, since the last call, that a node may have resumed
+    /// without its locks. Not offered to users.
+    ///
+    /// A thread reports that only once it has a quorum, which a renewal needs.
+    #[doc(hidden)]
+    pub fn take_resumption(&self) -> bool {
+        let mut has_resumed = false;
+        for shard in self.iter().flat_map(|group| &group.shards) {
+            if let Some(membership) = &shard.membership
+                && shard.coordinator.quorum().reached(shard.coordinator.voting())
+            {
+                has_resumed |= membership.take_resumption();
+            }
+        }
+        has_resumed
+    }
+
     /// Fails the readiness check ahead of a shutdown. Requests are still served.
     pub fn announce_shutdown(&self) {
         self.coordinators().for_each(|coordinator| coordinator.announce_shutdown());

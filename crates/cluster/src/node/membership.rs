@@ -35,6 +35,8 @@ use super::{BatchReplies, NodeTimestamp, Op, ServerInfo};
 pub struct SharedMembershipState {
     members: Mutex<MembershipView>,
     identities: Mutex<BTreeMap<NodeIndex, ServerIdentity>>,
+    /// The number of the incarnation in which [`Self::take_resumption`] last saw each node vote.
+    seen_incarnations: Mutex<BTreeMap<NodeIndex, u32>>,
     epoch: Instant,
     /// The number of system suspends (such as a paused VM) that the proxy has detected on its own
     /// machine.
@@ -86,6 +88,7 @@ impl SharedMembershipState {
         Arc::new(Self {
             members,
             identities: Mutex::default(),
+            seen_incarnations: Mutex::default(),
             epoch: now,
             suspend_count: AtomicU32::new(0),
             quorum: AtomicU64::new(quorum.to_bits()),
@@ -282,6 +285,23 @@ impl SharedMembershipState {
     /// Returns the wait before a token block is reserved. See [`MembershipView::token_block_delay`].
     pub(crate) fn token_block_delay(&self, end: u64, now: Instant) -> Option<Duration> {
         self.members().token_block_delay(end, self.since_epoch(now))
+    }
+
+    /// Returns whether the policy is `resume`, and a node has begun to vote in a new incarnation
+    /// since the last call.
+    ///
+    /// This includes a resync, because a record does not show how its node has recovered.
+    pub(crate) fn take_resumption(&self) -> bool {
+        let members = self.members();
+        let mut seen = self.seen_incarnations.lock();
+        let mut has_changed = false;
+        for node in members.quorum().members() {
+            if let Some(vote) = members.vote(node) {
+                let incarnation = vote.names.get(node);
+                has_changed |= seen.insert(node, incarnation) != Some(incarnation);
+            }
+        }
+        has_changed && members.data_loss_policy() == DataLossPolicy::Resume
     }
 
     /// Starts copying the fencing token counters in preparation for adding or removing a node.

@@ -5,4 +5,5 @@ pub mod client;
 mod losses;
 mod mass_loss;
 mod requests;
+mod resumption;
 mod termination;
