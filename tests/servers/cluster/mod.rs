@@ -4,3 +4,5 @@ pub mod groups;
 mod membership;
 pub mod node_connections;
 mod node_failures;
+mod secret_masking;
+mod subscriptions;

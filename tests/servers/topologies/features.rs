@@ -96,14 +96,14 @@ async fn wait_for_subscriber(
 }
 
 /// Starts a watch of all names, and waits until it is complete.
-async fn watch_all(proxy: &Proxy) -> Streaming<WatchResponse> {
+pub async fn watch_all(proxy: &Proxy) -> Streaming<WatchResponse> {
     let request = WatchRequest { scope: Some(Scope::Prefix(String::new())) };
     let mut events = proxy.client().await.watch(request).await.unwrap().into_inner();
     next_of_kind(&mut events, WatchEventKind::Complete).await;
     events
 }
 
-async fn next_of_kind(
+pub async fn next_of_kind(
     events: &mut Streaming<WatchResponse>,
     kind: WatchEventKind,
 ) -> WatchResponse {
@@ -147,6 +147,19 @@ async fn watch_reports_a_gap_and_follows_its_slot() {
     // The former primary would keep the subscription, but the new one would not publish to it.
     let promoted = cluster.fail_over(5_000).unwrap();
     wait_for_subscriber(&cluster, promoted, &watchers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_on_a_slot_recovers_from_a_killed_connection() {
+    let cluster = start_cluster(3, 0);
+    let proxy = start_proxy(&format!("{}?slots=5000", cluster.url()), &[]).await;
+    let mut events = watch_all(&proxy).await;
+
+    for kind in ["pubsub", "normal"] {
+        cluster.command(0, &["CLIENT", "KILL", "TYPE", kind]).unwrap();
+        next_of_kind(&mut events, WatchEventKind::Gap).await;
+        next_of_kind(&mut events, WatchEventKind::Complete).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,8 +3,9 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use redlockd::proto::{AcquireRequest, NodeState};
+use redlockd::proto::{AcquireRequest, NodeState, WatchEventKind};
 
+use crate::features::{next_of_kind, watch_all};
 use crate::fixture::*;
 use crate::support::certificates::Certificates;
 use crate::support::fault_gate::{FaultGate, in_front_of_all};
@@ -209,4 +210,18 @@ async fn a_new_epoch_with_the_same_primary_is_a_failover() {
     let later = three_sentinels(&primary, "sentinel config-epoch main 2").await;
     let proxy = start_unready(&url(ports(&later)), &[]).await;
     wait_for_node(&proxy, 0, "a quarantine", |node| node.quarantine_left.is_some()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_behind_sentinel_recovers_from_a_killed_connection() {
+    let primary = start_redis(&[]);
+    let sentinels = three_sentinels(&primary, "").await;
+    let proxy = start_proxy(&url(ports(&sentinels)), &[]).await;
+    let mut events = watch_all(&proxy).await;
+
+    for kind in ["pubsub", "normal"] {
+        primary.cli(&["CLIENT", "KILL", "TYPE", kind]);
+        next_of_kind(&mut events, WatchEventKind::Gap).await;
+        next_of_kind(&mut events, WatchEventKind::Complete).await;
+    }
 }
