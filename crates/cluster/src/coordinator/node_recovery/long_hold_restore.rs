@@ -79,6 +79,9 @@ impl NodeRecovery {
         recovering: &RecoveringNode,
         resumes: bool,
     ) -> Result<(), RecoveryError> {
+        if mutant!("quarantine-drops-holds") {
+            return Ok(());
+        }
         let stage = if resumes { QuarantineStage::Running } else { QuarantineStage::Over };
         let restored = self.copy_holds(recovering, stage).await?;
         // The only node has just kept its own holds.

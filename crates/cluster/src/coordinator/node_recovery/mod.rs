@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join3};
+use futures::future::{BoxFuture, join3, try_join3};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
@@ -210,21 +210,24 @@ impl NodeRecovery {
                 locks
             }
             RecoveryAction::Nothing => {
-                self.reseed_counters(recovering).await?;
+                self.reseed_counters(recovering, false).await?;
                 0
             }
             RecoveryAction::Counters => {
                 // A ballot from a snapshot may lack rounds, so the node must abstain.
-                self.write_ballot(recovering, CommitVoteAction::Resync(&recovering.mark), None)
-                    .await?;
-                self.reseed_counters(recovering).await?;
-                if !mutant!("quarantine-drops-holds") {
-                    self.restore_holds(recovering, resumes).await?;
-                }
+                let abstain = CommitVoteAction::Resync(&recovering.mark);
+                // The steps share their round trips, because no lease is renewed meanwhile.
+                try_join3(
+                    self.write_ballot(recovering, abstain, None),
+                    self.reseed_counters(recovering, resumes),
+                    self.restore_holds(recovering, resumes),
+                )
+                .await?;
                 0
             }
         };
-        let now_us = if recovering.care == RecoveryAction::Counters {
+        let has_blocks = self.counter == FencingCounterKind::Designated;
+        let now_us = if has_blocks && recovering.care == RecoveryAction::Counters {
             let read_us = latest_time(&self.links, &*self.env).await;
             read_us.max(self.membership.resumption_time_us(self.env.now()))
         } else {
@@ -410,20 +413,31 @@ impl NodeRecovery {
     ///
     /// If a majority of the nodes lost data, the highest counters might be gone from every node.
     /// The current time exceeds every token issued so far.
-    async fn reseed_counters(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
+    async fn reseed_counters(
+        &self,
+        recovering: &RecoveringNode,
+        resumes: bool,
+    ) -> Result<(), RecoveryError> {
         if self.counter != FencingCounterKind::Quorum {
             return Ok(());
         }
-        let mut counters = NodeTokenCounters::default();
-        counters.base = self.membership.resumption_time_us(self.env.now());
+
         // The cluster may have used the designated counter, whose blocks can be ahead of the
         // clocks.
         let block_end =
             TokenBlockEnd::parse(&self.membership.latest_block()).map_or(0, |end| end.number);
+        let resumption_us = self.membership.resumption_time_us(self.env.now());
+        let mut counters = NodeTokenCounters::default();
+        counters.base = resumption_us.max(block_end);
+
         for link in &self.links {
+            // The node keeps its own counters, and a resumption already knows its clock.
+            if resumes && resumption_us > 0 && link.index() == recovering.node {
+                continue;
+            }
             // Skip nodes that do not reply.
             if let Ok(metadata) = counters.read(link, &*self.env).await {
-                counters.base = counters.base.max(metadata.time.micros).max(block_end);
+                counters.base = counters.base.max(metadata.time.micros);
             }
         }
         self.write_counters(recovering, &counters).await

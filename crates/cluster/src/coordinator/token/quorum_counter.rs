@@ -88,7 +88,8 @@ impl NodeTokenCounters {
         let pairs = self
             .numbers
             .iter()
-            .filter(|_| !left_out)
+            // The base stands for every bucket that is not above it.
+            .filter(|(_, number)| **number > self.base && !left_out)
             .map(|(bucket, number)| format!("{bucket}={number}"));
         let pairs: Vec<String> = pairs.collect();
         // Without any buckets, send one call for the base alone.
