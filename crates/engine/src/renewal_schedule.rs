@@ -15,7 +15,8 @@ const RENEWAL_DIVISOR: u32 = 3;
 /// A renewal may run up to `ttl / SHARED_TICK_DIVISOR` early, to be batched with another one.
 const SHARED_TICK_DIVISOR: u32 = 12;
 
-/// A failed renewal is retried after `ttl / RETRY_DIVISOR`.
+/// A failed renewal is retried after `ttl / RETRY_DIVISOR`, or after `ttl / EARLY_RENEWAL_DIVISOR`
+/// if the lease is at risk for lack of a quorum.
 const RETRY_DIVISOR: u32 = 12;
 
 /// The longest delay before a failed [check](RenewalSchedule::request_check) is retried.
@@ -290,7 +291,13 @@ impl RenewalSchedule {
         self.state.abort();
         self.blocker = blocker;
 
-        let part = if self.is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RETRY_DIVISOR };
+        // A job must stop soon after the risk is reported, so notice a returning quorum quickly.
+        let is_urgent = self.risk_reported && blocker == RenewalBlocker::NoQuorum;
+        let part = if is_urgent || self.is_shortened_by_wait {
+            EARLY_RENEWAL_DIVISOR
+        } else {
+            RETRY_DIVISOR
+        };
         let mut delay = (self.period() / part).max(Duration::from_millis(1));
         if self.state.needs_check() {
             delay = delay.min(MAX_CHECK_RETRY_INTERVAL);
@@ -451,6 +458,16 @@ mod tests {
     }
 
     #[test]
+    fn a_lease_at_risk_is_retried_sooner() {
+        let mut lease = schedule(None);
+        let now = ms(6_000);
+        assert!(matches!(lease.due(now, now), Some(RenewalAction::Renew(_))));
+        assert!(matches!(lease.due(now, now), Some(RenewalAction::AtRisk(_))));
+        lease.not_renewed(now, RenewalBlocker::NoQuorum);
+        assert_eq!(lease.next(), now + ms(180));
+    }
+
+    #[test]
     fn a_check_is_sent_although_it_cannot_extend_the_lease() {
         for (max_hold, last_message) in [(None, ms(1_000)), (Some(ms(9_000)), ms(2_000))] {
             let mut lease = schedule(max_hold);
@@ -542,7 +559,8 @@ mod tests {
         let (started, validity) = (1_000, 8_954);
         let renewals =
             actions.iter().filter(|(_, due)| matches!(due, RenewalAction::Renew(_))).count();
-        assert_eq!(renewals, 7, "{actions:?}");
+        // Three attempts are 750 ms apart. Those of the lease at risk are 180 ms apart.
+        assert_eq!(renewals, 3 + 18, "{actions:?}");
         let others: Vec<_> = actions
             .into_iter()
             .filter(|(_, due)| !matches!(due, RenewalAction::Renew(_)))
