@@ -1,0 +1,128 @@
+"""The course of one row, which has a process to itself."""
+
+import json
+import logging
+import random
+import shutil
+import signal
+import sys
+import threading
+import time
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+
+from .deployment import Deployment, Needs
+from .event import Condition, Incident
+from .history import TTL, History, Interval
+from .report import Result
+from .rows import Row
+from .sandbox import HarnessError, Sandbox, start_thread
+from .side_redis_py import RedisPySide
+from .side_redlockd import RedlockdSide
+from .verdict import find_misses
+from .workload import Workload
+
+ROW_TIMEOUT = 150
+MAX_INCIDENT_GAP = 1.5
+
+
+@dataclass(frozen=True)
+class Options:
+    binary: Path
+    logs: Path
+    seed: int
+    is_timed: bool
+
+    def directory_of(self, row_name: str) -> Path:
+        return self.logs / row_name.replace("/", "-")
+
+
+def run_row(options: Options, row: Row) -> Result:
+    """Runs and judges a row. Keeps its directory only after a miss."""
+    directory = options.directory_of(row.name)
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(parents=True)
+    logging.basicConfig(filename=directory / "harness.log", level=logging.INFO, format="%(asctime)s %(message)s")
+
+    # After Ctrl-C, the parent sends SIGTERM, which must unwind the sandbox.
+    signal.signal(signal.SIGINT, lambda *_: None)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    signal.signal(signal.SIGALRM, _raise_timeout)
+    signal.alarm(ROW_TIMEOUT)
+
+    history = History(row.setup.node_count)
+    try:
+        with Sandbox(directory) as sandbox:
+            _record(sandbox, options, row, history)
+    except Exception as error:
+        logging.exception("the row was aborted")
+        history.errors.append(f"aborted: {error!r}")
+    signal.alarm(0)
+
+    misses = find_misses(history, is_timed=options.is_timed)
+    if misses:
+        (directory / "history.json").write_text(json.dumps(asdict(history), indent=1, default=sorted))
+    else:
+        shutil.rmtree(directory)
+    return Result(row.name, history, misses)
+
+
+def _raise_timeout(*_: object) -> None:
+    raise HarnessError(f"expected that the row ends within {ROW_TIMEOUT} s")
+
+
+def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> None:
+    needs = Needs()
+    for event in row.events:
+        event.declare(needs)
+    deployment = Deployment(sandbox, options.binary, row.setup, needs, history)
+    for event in row.events:
+        event.prepare(deployment)
+
+    stop = threading.Event()
+    sandbox.callback(stop.set)
+    conditions = [
+        start_thread(partial(event.sustain, deployment, stop)) for event in row.events if isinstance(event, Condition)
+    ]
+
+    try:
+        deployment.proxy.start()
+        deployment.proxy.wait_until_ready()
+    except HarnessError as error:
+        # The jobs still run, to show what redis-py grants.
+        history.errors.append(str(error))
+
+    workload = Workload([(RedisPySide(deployment), history.redis_py), (RedlockdSide(deployment), history.redlockd)])
+    try:
+        workload.wait_for_long_jobs()
+        _cause_incidents(deployment, row, random.Random(f"{options.seed} {row.name}"))
+        # A lease that is no longer renewed must have time to end.
+        time.sleep(TTL + 1)
+    except Exception as error:
+        logging.exception("an incident failed")
+        history.errors.append(f"an incident failed: {error!r}")
+    workload.finish()
+
+    stop.set()
+    for condition in conditions:
+        condition.result()
+    if not history.errors:
+        deployment.proxy.require_running()
+
+
+def _cause_incidents(deployment: Deployment, row: Row, gaps: random.Random) -> None:
+    incidents = [event for event in row.events if isinstance(event, Incident)]
+    has_pause = any(incident.is_pause for incident in incidents)
+
+    for index, incident in enumerate(incidents):
+        time.sleep(gaps.uniform(0, MAX_INCIDENT_GAP))
+        if index > 0 and has_pause:
+            # Otherwise the incidents could merge into a pause of more than a third of the TTL.
+            time.sleep(TTL / 3)
+
+        start = time.monotonic()
+        logging.info("%s starts at %.3f on the monotonic clock", incident.name, start)
+        incident.cause(deployment)
+        deployment.history.incidents[incident.name] = Interval(start, time.monotonic())
+        logging.info("%s has ended", incident.name)

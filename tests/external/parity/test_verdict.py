@@ -1,0 +1,118 @@
+"""Checks that each rule of the verdict can fail, and that its exceptions are narrow."""
+
+import unittest
+
+from .history import DataLoss, Eviction, History, Interval, Job, Kind
+from .report import Result, format_table
+from .verdict import find_misses
+
+
+def job(name: str, start: float, end: float, kind: Kind, token: int | None = None, error: str | None = None) -> Job:
+    return Job(kind, name, start - 0.01, start, end, end + 0.01, token, error)
+
+
+def short_jobs() -> list[Job]:
+    """Returns ten jobs per second for 20 seconds."""
+    return [job(f"short/{number}", number / 10, number / 10 + 0.2, Kind.SHORT) for number in range(200)]
+
+
+class VerdictTest(unittest.TestCase):
+    def setUp(self) -> None:
+        self.history = History(redis_py=short_jobs(), redlockd=short_jobs())
+
+    def refuse(self, numbers: range) -> None:
+        for number in numbers:
+            self.history.redlockd[number].granted_at = None
+            self.history.redlockd[number].error = "no quorum"
+
+    def end_long_job(self) -> None:
+        self.history.redlockd.append(job("long", 2, 8, Kind.LONG, error="lost"))
+
+    def add_holder(self, start: float, end: float, token: int) -> None:
+        self.history.redlockd.append(job("contended", start, end, Kind.CONTENDED, token))
+
+    def assert_passes(self) -> None:
+        self.assertEqual(find_misses(self.history), [])
+
+    def assert_misses(self, text: str) -> None:
+        [miss] = find_misses(self.history)
+        self.assertIn(text, miss)
+
+    def test_99_percent_is_the_minimum(self) -> None:
+        self.refuse(range(2))
+        self.assert_passes()
+        self.refuse(range(3))
+        self.assert_misses("granted 197 free locks in time, and redis-py 200")
+
+    def test_locks_that_redis_py_refuses_are_not_expected(self) -> None:
+        self.refuse(range(50))
+        self.history.redis_py = self.history.redlockd
+        self.assert_passes()
+
+    def test_an_outage_exempts_three_more_seconds(self) -> None:
+        self.history.outages.append(Interval(5, 6))
+        self.refuse(range(51, 90))
+        self.assert_passes()
+        self.refuse(range(90, 94))
+        self.assert_misses("free locks")
+
+    def test_late_grants_count_only_in_the_short_form(self) -> None:
+        for late in self.history.redlockd[:40]:
+            late.granted_at = 4
+        self.assert_misses("free locks")
+        self.assertEqual(find_misses(self.history, is_timed=False), [])
+
+    def test_an_empty_comparison_misses(self) -> None:
+        self.history = History()
+        self.assert_misses("no free lock to compare")
+
+    def test_an_event_that_did_not_happen_misses(self) -> None:
+        self.history.errors.append("expected that every node evicts")
+        self.assert_misses("every node evicts")
+
+    def test_a_long_job_must_start(self) -> None:
+        self.history.redlockd.append(Job(Kind.COMMAND, "command", 1, error="no quorum"))
+        self.assert_misses("did not start command")
+
+    def test_only_the_loss_of_its_key_may_end_a_job(self) -> None:
+        self.end_long_job()
+        self.history.outages.append(Interval(5, 6))
+        self.history.losses += [DataLoss(Interval(0, 1)), DataLoss(Interval(5, 6), frozenset({"long"}))]
+        self.assert_misses("keys survived")
+        self.history.losses.append(DataLoss(Interval(5, 6)))
+        self.assert_passes()
+
+    def test_only_a_majority_of_evictions_of_its_key_may_end_a_job(self) -> None:
+        self.end_long_job()
+        self.history.node_count = 3
+        self.history.evictions += [Eviction(5, 0, "long"), Eviction(5, 1, "other"), Eviction(1, 1, "long")]
+        self.assert_misses("keys survived")
+        self.history.evictions.append(Eviction(5, 2, "long"))
+        self.assert_passes()
+
+    def test_an_overlap_needs_a_lost_key(self) -> None:
+        self.add_holder(1, 4, token=1)
+        self.add_holder(3, 5, token=2)
+        self.assert_misses("twice")
+        self.history.losses.append(DataLoss(Interval(2, 2.1)))
+        self.assert_passes()
+
+    def test_tokens_must_increase_even_after_a_data_loss(self) -> None:
+        self.history.losses.append(DataLoss(Interval(0, 10)))
+        self.add_holder(1, 2, token=5)
+        self.add_holder(3, 4, token=5)
+        self.add_holder(5, 6, token=4)
+        self.assert_misses("2 tokens did not increase")
+
+    def test_the_contended_lock_must_be_granted_after_the_incidents(self) -> None:
+        self.history.incidents["restart"] = Interval(5, 6)
+        self.history.redis_py.append(job("contended", 7, 8, Kind.CONTENDED))
+        self.add_holder(1, 2, token=1)
+        self.assert_misses("stopped granting")
+        self.add_holder(7, 8, token=2)
+        self.assert_passes()
+
+    def test_the_table_shows_a_pause_that_never_ends(self) -> None:
+        self.refuse(range(100, 200))
+        table = format_table([Result("row", self.history, find_misses(self.history))])
+        self.assertIn("| `row` | 200 / 100 | 200 / 100 | 0.1 / 10.0 | 0 / 0 | 0 | **miss** |", table)
