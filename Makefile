@@ -59,9 +59,10 @@ Test one part
   test-connect     Call a proxy with the official Connect libraries
   test-packages    Install the Debian package and run one cron job on two hosts
   test-production  Run docs/production.md as written, on real servers
+  test-parity      Run a few rows of prove-parity, and the tests of its verdict
 
 Develop
-  lint-tools       Lint and type-check the Python code in tools/
+  lint-tools       Lint and type-check the Python code in tools/ and tests/external/parity
   record-api       Record the public Rust API of COMMIT=.. in tests/compatibility/api
   mutants          Check that the simulation detects each deliberate protocol bug
   mutants-renew    Also store the run that detects each bug, which is then tried first
@@ -93,6 +94,7 @@ Long checks
   prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
   prove-conformance Run the whole fault table on every client (CASES=Work/Outage ARGS=go)
   prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
+  prove-parity     Compare the default settings with redis-py's Lock during everyday events (ARGS=--help)
   soak             Inject faults into real servers (DURATION=30m); report in target/faults
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
 
@@ -206,6 +208,22 @@ prove-frameworks: $(VENV)/ready
 	  echo "$$run"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(BUILT))/redlockd $$run || exit 1; \
 	done
 
+PARITY_PYTHON := PYTHONPATH=tests/external:clients/python $(VENV)/bin/python -B
+# BINARY=.. tests that proxy instead of building one.
+PARITY = $(PARITY_PYTHON) -m parity $(or $(BINARY),$(BUILT)/redlockd)
+
+.PHONY: parity-programs prove-parity test-parity
+parity-programs: $(VENV)/ready
+	@PATH="$$PATH:/usr/sbin" tools/need cc=gcc haproxy=haproxy redis-server=redis-server
+	$(if $(BINARY),,$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd)
+
+prove-parity: parity-programs
+	$(PARITY) $(ARGS)
+
+test-parity: parity-programs
+	$(PARITY_PYTHON) -m unittest discover --start-directory tests/external/parity --top-level-directory tests/external
+	$(PARITY) --short $(ARGS)
+
 test-alerts:
 	@tools/need promtool=prometheus
 	promtool check rules deploy/prometheus/alerts.yml
@@ -300,9 +318,10 @@ record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
 
 lint-tools: $(VENV)/ready
-	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run
-	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run
+	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run tests/external/parity
+	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run tests/external/parity
 	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py
+	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tests/external/parity
 
 lint: lint-tools clippy doc
 	$(CARGO) fmt --all --check
