@@ -62,6 +62,15 @@ class VerdictTest(unittest.TestCase):
         self.assert_misses("free locks")
         self.assertEqual(find_misses(self.history, is_timed=False), [])
 
+    def test_an_incident_may_delay_only_the_requests_in_flight(self) -> None:
+        self.history.incidents["pause"] = Interval(5, 8)
+        for late in self.history.redlockd[47:50]:
+            late.granted_at = 9
+        self.assert_passes()
+        for late in self.history.redlockd[40:43]:
+            late.granted_at = 9
+        self.assert_misses("free locks")
+
     def test_an_empty_comparison_misses(self) -> None:
         self.history = History()
         self.assert_misses("no free lock to compare")

@@ -11,6 +11,8 @@ RECOVERY_TIME = 3.0
 #: The seconds by which a grant may follow redis-py's. Without this limit, the clients' retries
 #: would hide any refusal that lasts less than 10 s.
 MAX_GRANT_LAG = 3.0
+#: The seconds that an undisturbed acquire may take at the greatest distance.
+MAX_ACQUIRE_TIME = 0.5
 #: The seconds by which the notification of an eviction may follow the release of its lock.
 MAX_NOTIFICATION_LAG = 1.0
 
@@ -63,7 +65,7 @@ def compare_grants(history: History, *, is_timed: bool) -> tuple[int, int]:
 
         expected += 1
         at = grant_times.get(job.name)
-        if at is not None and (not is_timed or at <= reference_time + MAX_GRANT_LAG):
+        if at is not None and (not is_timed or at <= _grant_deadline(request, history)):
             granted += 1
     return granted, expected
 
@@ -108,6 +110,17 @@ def falling_tokens(jobs: list[Job]) -> list[Job]:
 
 def _pairs_on_one_lock(jobs: list[Job]) -> Iterator[tuple[tuple[float, Job], tuple[float, Job]]]:
     return (pair for pair in combinations(grants(jobs), 2) if pair[0][1].name == pair[1][1].name)
+
+
+def _grant_deadline(reference: Interval, history: History) -> float:
+    """Returns the latest time for a grant that redis-py made during `reference`."""
+    # An incident can start after redis-py's grant, while redlockd's request is still in flight.
+    interruptions = [
+        incident.end
+        for incident in history.incidents.values()
+        if abs(incident.start - reference.start) < MAX_ACQUIRE_TIME
+    ]
+    return max([reference.end, *interruptions]) + MAX_GRANT_LAG
 
 
 def _last_contended_grant(jobs: list[Job]) -> float:
