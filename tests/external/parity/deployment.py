@@ -11,9 +11,8 @@ from redis.crc import key_slot
 
 from .history import Eviction, History
 from .proxy import Proxy
-from .relay import Address, Relay
-from .routing import Dns, start_haproxy
-from .sandbox import LOCALHOST, Sandbox, wait_until
+from .routing import Dns, start_haproxy, start_relay
+from .sandbox import LOCALHOST, Address, Sandbox, wait_until
 from .server import Server, lock_name
 
 REPLICA_HOST = "127.0.0.2"
@@ -105,7 +104,7 @@ class Deployment:
 
         if needs.round_trip:
             for host in hosts:
-                Relay((host, public_port), (host, port), needs.round_trip)
+                start_relay(self.sandbox, (host, public_port), port, needs.round_trip)
         if needs.routing is Routing.HAPROXY:
             return start_haproxy(self.sandbox, (LOCALHOST, public_port), (REPLICA_HOST, public_port))
         return (LOCALHOST, public_port)

@@ -1,51 +1,55 @@
-"""A TCP relay that adds network distance."""
+"""A TCP relay that adds network distance: `relay.py HOST PORT TARGET_PORT ROUND_TRIP_SECONDS`.
 
-import socket
+It has its own process, so that the threads of the jobs cannot add to the delay.
+"""
+
+import asyncio
+import sys
 import time
-from contextlib import suppress
-from functools import partial
-from queue import SimpleQueue
+from asyncio import StreamReader, StreamWriter
+from contextlib import closing, suppress
+from dataclasses import dataclass
 
-from .sandbox import start_thread
+#: Chunks with their times of delivery. `None` marks the end of the stream.
+InFlight = asyncio.Queue[tuple[float, bytes] | None]
 
-Address = tuple[str, int]
 
-
+@dataclass(frozen=True)
 class Relay:
-    """A relay that runs until its process exits. It delays data without limiting throughput."""
+    host: str
+    port: int
+    target_port: int
+    round_trip: float
 
-    def __init__(self, address: Address, target: Address, round_trip: float) -> None:
-        self._listener = socket.create_server(address)
-        self._target = target
-        self._round_trip = round_trip
-        start_thread(self._accept)
+    async def run(self) -> None:
+        listener = await asyncio.start_server(self._serve, self.host, self.port)
+        await listener.serve_forever()
 
-    def _accept(self) -> None:
-        while True:
-            client, _ = self._listener.accept()
-            start_thread(partial(self._serve, client))
-
-    def _serve(self, client: socket.socket) -> None:
+    async def _serve(self, from_client: StreamReader, to_client: StreamWriter) -> None:
         # The TCP handshake also takes a round trip.
-        time.sleep(self._round_trip)
-        with suppress(OSError), client, socket.create_connection(self._target) as server:
-            replies = start_thread(partial(self._forward, server, client))
-            self._forward(client, server)
-            replies.result()
+        await asyncio.sleep(self.round_trip)
+        with suppress(OSError), closing(to_client):
+            from_server, to_server = await asyncio.open_connection(self.host, self.target_port)
+            await asyncio.gather(self._forward(from_client, to_server), self._forward(from_server, to_client))
 
-    def _forward(self, source: socket.socket, destination: socket.socket) -> None:
-        in_flight: SimpleQueue[tuple[float, bytes] | None] = SimpleQueue()
-        start_thread(partial(self._receive, source, in_flight))
+    async def _forward(self, source: StreamReader, destination: StreamWriter) -> None:
+        in_flight = InFlight()
+        receiver = asyncio.create_task(self._receive(source, in_flight))
 
+        with closing(destination):
+            while chunk := await in_flight.get():
+                due, data = chunk
+                await asyncio.sleep(due - time.monotonic())
+                destination.write(data)
+        await receiver
+
+    async def _receive(self, source: StreamReader, in_flight: InFlight) -> None:
         with suppress(OSError):
-            destination.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            for due, data in iter(in_flight.get, None):
-                time.sleep(max(0, due - time.monotonic()))
-                destination.sendall(data)
-            destination.shutdown(socket.SHUT_WR)
+            while data := await source.read(1 << 16):
+                in_flight.put_nowait((time.monotonic() + self.round_trip / 2, data))
+        in_flight.put_nowait(None)
 
-    def _receive(self, source: socket.socket, in_flight: SimpleQueue[tuple[float, bytes] | None]) -> None:
-        with suppress(OSError):
-            while data := source.recv(1 << 16):
-                in_flight.put((time.monotonic() + self._round_trip / 2, data))
-        in_flight.put(None)
+
+if __name__ == "__main__":
+    host, port, target_port, round_trip = sys.argv[1:]
+    asyncio.run(Relay(host, int(port), int(target_port), float(round_trip)).run())

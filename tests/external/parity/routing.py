@@ -1,12 +1,13 @@
-"""The ways in which clients find the primary after a failover."""
+"""The parts between the clients and Redis: a distant network, HAProxy and DNS."""
 
 import os
 import shutil
+import sys
 from pathlib import Path
 
-from .relay import Address
-from .sandbox import LOCALHOST, Sandbox, require
-from .server import ADMIN
+from . import relay
+from .sandbox import LOCALHOST, Address, Sandbox, require, wait_until
+from .server import ADMIN, connect_as_admin
 
 RESOLVER_SOURCE = Path(__file__).parents[2] / "support" / "resolver.c"
 
@@ -28,6 +29,13 @@ listen redis
     server primary {primary[0]}:{primary[1]}
     server replica {replica[0]}:{replica[1]} backup
 """
+
+
+def start_relay(sandbox: Sandbox, address: Address, target_port: int, round_trip: float) -> None:
+    """Forwards `address` to a Redis on the same host, `round_trip` seconds away."""
+    sandbox.spawn("relay", [sys.executable, "-I", relay.__file__, *map(str, (*address, target_port, round_trip))])
+    with connect_as_admin(address) as client:
+        wait_until(client.ping, "the relay starts")
 
 
 def start_haproxy(sandbox: Sandbox, primary: Address, replica: Address) -> Address:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import redis
 
+Address = tuple[str, int]
+
 LOCALHOST = "127.0.0.1"
 
 

@@ -9,8 +9,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from .relay import Address
-from .sandbox import Sandbox, start_thread, wait_until
+from .sandbox import Address, Sandbox, start_thread, wait_until
 
 #: The harness's user name and password. The events affect only the user `default`.
 ADMIN = "harness"
@@ -18,7 +17,16 @@ ADMIN = "harness"
 
 def connect_as_admin(address: Address) -> Any:
     """Returns a client without retries. It is untyped, because each reply has a different type."""
-    return redis.Redis(*address, username=ADMIN, password=ADMIN, decode_responses=True, retry=Retry(NoBackoff(), 0))
+    # Omitting the library's name and version saves two round trips, which would lengthen an outage.
+    return redis.Redis(
+        *address,
+        username=ADMIN,
+        password=ADMIN,
+        decode_responses=True,
+        retry=Retry(NoBackoff(), 0),
+        lib_name=None,
+        lib_version=None,
+    )
 
 
 def lock_name(key: str) -> str:

@@ -17,7 +17,7 @@ from redlockd.proxy import CALL_TIMEOUT
 
 from .deployment import Deployment
 from .history import TTL, Kind
-from .relay import Address
+from .sandbox import Address
 from .side import Lease, LockFailure
 
 T = TypeVar("T")
