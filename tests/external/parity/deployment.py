@@ -1,5 +1,6 @@
 """The README's setups, with whatever else the events of a row need."""
 
+import logging
 import math
 import time
 from dataclasses import dataclass, field
@@ -138,5 +139,7 @@ class Deployment:
         return flags
 
     def _record_eviction(self, node: int, key: str) -> None:
+        if not key.startswith("cache:"):
+            logging.info("node %d evicted %s", node, key)
         if name := lock_name(key):
             self.history.evictions.append(Eviction(time.monotonic(), node, name))
