@@ -22,7 +22,7 @@ def create_parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=1, help="select the pairs and the incidents' times (default 1)")
     parser.add_argument("--pairs", type=int, default=24, help="run this many pairs of events (default 24)")
     parser.add_argument("--parallel", type=int, default=6, help="run this many rows at once (default 6)")
-    parser.add_argument("--short", action="store_true", help="run a few rows, and accept late grants")
+    parser.add_argument("--short", action="store_true", help="run a few rows with a longer TTL, and accept late grants")
     parser.add_argument("--list", action="store_true", help="print the names of the selected rows and exit")
     parser.add_argument("--logs", type=Path, default=Path("target/parity"), help="keep the logs of failed rows here")
     return parser

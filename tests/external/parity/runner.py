@@ -25,6 +25,8 @@ from .workload import Workload
 
 ROW_TIMEOUT = 150
 MAX_INCIDENT_GAP = 1.5
+#: The TTL of the short form. Long jobs still renew, but a busy machine cannot make them expire.
+UNTIMED_TTL = 30.0
 
 
 @dataclass(frozen=True)
@@ -93,7 +95,10 @@ def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> N
         # The jobs still run, to show what redis-py grants.
         history.errors.append(str(error))
 
-    workload = Workload([(RedisPySide(deployment), history.redis_py), (RedlockdSide(deployment), history.redlockd)])
+    ttl = TTL if options.is_timed else UNTIMED_TTL
+    workload = Workload(
+        [(RedisPySide(deployment, ttl), history.redis_py), (RedlockdSide(deployment, ttl), history.redlockd)]
+    )
     try:
         workload.wait_for_long_jobs()
         _cause_incidents(deployment, row, random.Random(f"{options.seed} {row.name}"))

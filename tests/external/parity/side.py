@@ -21,5 +21,8 @@ class Lease(Protocol):
 
 
 class Side(Protocol):
+    #: The TTL of each lock, in seconds.
+    ttl: float
+
     def acquire(self, name: str, kind: Kind, wait: float) -> Lease:
         """Waits up to `wait` seconds for another holder. Raises `LockFailure` without a grant."""

@@ -16,7 +16,7 @@ from redlockd.manager import RETRY_TIMEOUT
 from redlockd.proxy import CALL_TIMEOUT
 
 from .deployment import Deployment
-from .history import TTL, Kind
+from .history import Kind
 from .sandbox import Address
 from .side import Lease, LockFailure
 
@@ -34,7 +34,8 @@ class RedisPySide:
     `Lock` supports only one server, so it uses the first of several independent ones.
     """
 
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, deployment: Deployment, ttl: float) -> None:
+        self.ttl = ttl
         self._deployment = deployment
 
     def client_for(self, key: str) -> redis.Redis:
@@ -54,7 +55,7 @@ class RedisPyLease:
         self._side = side
         self._key = f"redis-py:{name}"
         self._value = uuid.uuid4().hex
-        self._lock = Lock(side.client_for(self._key), self._key, timeout=TTL, blocking_timeout=wait)
+        self._lock = Lock(side.client_for(self._key), self._key, timeout=side.ttl, blocking_timeout=wait)
         #: Whether a failed attempt of the current operation may have taken effect.
         self._is_in_doubt = False
 
@@ -67,10 +68,10 @@ class RedisPyLease:
         self._renewed_at = time.monotonic()
 
     def keep(self) -> None:
-        if time.monotonic() < self._renewed_at + TTL / 3:
+        if time.monotonic() < self._renewed_at + self._side.ttl / 3:
             return
         try:
-            self._retry(self._lock.reacquire, self._renewed_at + TTL)
+            self._retry(self._lock.reacquire, self._renewed_at + self._side.ttl)
         except redis.RedisError as error:
             raise LockFailure(error) from error
         self._renewed_at = time.monotonic()

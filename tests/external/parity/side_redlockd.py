@@ -1,4 +1,4 @@
-"""Locks through the Python client and `redlockd run`, both with their defaults."""
+"""Locks through the Python client and `redlockd run`."""
 
 import redlockd
 
@@ -8,16 +8,17 @@ from .side import Lease, LockFailure
 
 
 class RedlockdSide:
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, deployment: Deployment, ttl: float) -> None:
+        self.ttl = ttl
         self._deployment = deployment
         self._client = redlockd.Client([deployment.proxy.address])
         deployment.sandbox.callback(self._client.close)
 
     def acquire(self, name: str, kind: Kind, wait: float) -> Lease:
         if kind is Kind.COMMAND:
-            return CommandLease(self._deployment, name)
+            return CommandLease(self._deployment, name, self.ttl)
         try:
-            return ClientLease(self._client.lock(name, wait=wait).acquire())
+            return ClientLease(self._client.lock(name, ttl=self.ttl, wait=wait).acquire())
         except redlockd.Error as error:
             raise LockFailure(error) from error
 
@@ -43,11 +44,12 @@ class ClientLease:
 class CommandLease:
     """A `redlockd run` whose command prints its token and then runs until its input ends."""
 
-    def __init__(self, deployment: Deployment, name: str) -> None:
+    def __init__(self, deployment: Deployment, name: str, ttl: float) -> None:
         proxy = deployment.proxy
+        script = 'echo "$REDLOCK_FENCING_TOKEN"; exec cat'
         self._process = deployment.sandbox.spawn(
             "run",
-            [proxy.binary, "run", "-n", name, "--", "sh", "-c", 'echo "$REDLOCK_FENCING_TOKEN"; exec cat'],
+            [proxy.binary, "run", "-n", f"--ttl={ttl:.0f}s", name, "--", "sh", "-c", script],
             {"REDLOCKD_SERVER": f"http://{proxy.address}"},
             has_pipes=True,
         )

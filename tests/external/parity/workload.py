@@ -6,7 +6,7 @@ import time
 from concurrent.futures import Future, wait
 from functools import partial
 
-from .history import TTL, Job, Kind
+from .history import Job, Kind
 from .sandbox import start_thread
 from .side import LockFailure, Side
 
@@ -15,8 +15,8 @@ SHORT_JOB_DURATION = 0.2
 #: The long jobs by request number. Their renewals are spread over the renewal interval.
 LONG_JOBS = {0: Kind.LONG, 1: Kind.COMMAND, 11: Kind.LONG, 22: Kind.LONG}
 CONTENDERS = 2
-#: A contender's wait in seconds, which outlasts a key that a failover has brought back.
-CONTENDED_WAIT = TTL + 5
+#: A contender's wait in TTLs, which outlasts a key that a failover has brought back.
+CONTENDED_WAIT = 1.5
 
 
 class Workload:
@@ -62,7 +62,7 @@ class Workload:
         jobs.append(job)
 
         try:
-            lease = side.acquire(name, kind, CONTENDED_WAIT if kind is Kind.CONTENDED else 0)
+            lease = side.acquire(name, kind, CONTENDED_WAIT * side.ttl if kind is Kind.CONTENDED else 0)
         except LockFailure as failure:
             job.error = str(failure)
             return
