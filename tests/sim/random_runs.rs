@@ -351,6 +351,13 @@ fn rare_runs_of_identity_and_maintenance_pass() {
     }
 }
 
+/// One of two swapped servers is renamed while the other node is still known by its `run_id`.
+#[test]
+fn a_renamed_server_is_no_duplicate_of_its_previous_node() {
+    let run = crate::healing::random(5_100_007, FencingCounterKind::Quorum, false);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {

@@ -557,6 +557,11 @@ impl MembershipHandle {
         reading: &IdentityReading,
         sent: Instant,
     ) -> Result<(), IdentityError> {
+        // Even if this server is refused, the node has left its previous one.
+        let mut identities = self.membership.identities.lock();
+        identities.retain(|node, known| *node != self.node || known.run_id == reading.run_id);
+        drop(identities);
+
         self.update(|view, node| {
             view.on_identity(node, reading, self.elapsed(sent))?;
             view.revert_unwanted_rollout();
