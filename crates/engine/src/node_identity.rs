@@ -293,6 +293,8 @@ pub enum IdentityError {
     },
     /// The server was refused, and has just lost its identity.
     Vacated,
+    /// Another proxy has taken the server for a new one under `resume`, although `wait` applied.
+    SkippedQuarantine,
 }
 
 /// The way in which a proxy can get the cluster ID that a majority of its nodes has.
@@ -382,6 +384,11 @@ impl fmt::Display for IdentityError {
                  `--nodes-names {}`, or set nodes.names to that name",
                 redlock_types::text::visible(stored),
                 redlock_types::text::shell_quote(stored)
+            ),
+            Self::SkippedQuarantine => f.write_str(
+                "the server has lost its data, and a proxy with `resume` has skipped the quarantine; \
+                 this proxy uses it once the leases that it granted have expired, within \
+                 limits.max_ttl",
             ),
             Self::Vacated => f.write_str(
                 "the server was another cluster's or node's until it lost its data; the proxy \

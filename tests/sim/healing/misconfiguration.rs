@@ -7,6 +7,7 @@ use redlockd_engine::node_identity::DataLossPolicy;
 
 use super::{HEAL_TIMEOUT, LAST_PROXY, LOCAL_LOCK, PROXIES, Run};
 use crate::availability::{Job, require_all_votes};
+use crate::deployments::pick;
 use crate::faults::SurvivingData;
 use crate::world::proxy::Proxy;
 
@@ -37,16 +38,23 @@ pub(super) async fn bootstrap_late(run: &Run) {
     Job::start(&run.world, LAST_PROXY, "job").await;
 }
 
-/// Nothing can stop this bootstrap. The other proxies must still protect their own leases.
-pub(super) async fn bootstrap_early(run: &Run) {
+/// Nothing can stop this first start. The other proxies must still protect their own leases.
+pub(super) async fn start_afresh(run: &Run) {
+    let resumes = pick(&run.world, 2) == 0;
+    if resumes {
+        run.world.shared.state().resuming_proxies.insert(LAST_PROXY);
+    }
+
     Job::start(&run.world, 0, LOCAL_LOCK).await;
+    // Under `resume`, the others may return before the new cluster ID exists.
+    let (from, to) = if resumes { (1_500, 3_500) } else { (3_000, 10_000) };
     for proxy in 0..LAST_PROXY {
-        run.cut_off(proxy, run.world.shared.span(3_000, 10_000)).await;
+        run.cut_off(proxy, run.world.shared.span(from, to)).await;
     }
     run.world.proxy(LAST_PROXY).kill();
     run.restart_servers(SurvivingData::Nothing).await;
 
-    run.restart_proxy(LAST_PROXY, true);
+    run.restart_proxy(LAST_PROXY, !resumes);
     Job::start(&run.world, 0, LOCAL_LOCK).await;
 }
 

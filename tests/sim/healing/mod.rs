@@ -53,8 +53,8 @@ enum Incident {
     RestoredBackup,
     /// A proxy with a leftover bootstrap flag restarts during the quarantine.
     LateBootstrapFlag,
-    /// A proxy with a leftover bootstrap flag is the first to reach the empty servers.
-    EarlyBootstrapFlag,
+    /// A proxy with a leftover bootstrap flag or `resume` is the first to reach the empty servers.
+    FalseFirstStart,
     ExplicitWait,
     /// One proxy asks for `resume`, first beside the others and then alone.
     StrayResume,
@@ -78,7 +78,7 @@ impl Incident {
             // Several nodes have different clocks, from which tokens may restart lower.
             possible.extend((nodes == 1).then_some(CrashLoop));
         } else {
-            possible.extend([LateBootstrapFlag, EarlyBootstrapFlag, StrayResume, ResumeEverywhere]);
+            possible.extend([LateBootstrapFlag, FalseFirstStart, StrayResume, ResumeEverywhere]);
         }
         *possible.choose(rng).unwrap()
     }
@@ -93,7 +93,7 @@ impl Incident {
         use Incident::*;
         let skips_quarantine = match self {
             TotalLoss | NewAddresses | SwappedAddresses | CrashLoop | RestoredBackup => resumes,
-            EarlyBootstrapFlag => !violation.what.starts_with(LOCAL_LOCK),
+            FalseFirstStart => !violation.what.starts_with(LOCAL_LOCK),
             _ => false,
         };
         skips_quarantine && ["exclusion", "finality", "register"].contains(&violation.invariant)
@@ -167,7 +167,7 @@ impl Run {
             Incident::CrashLoop => data_loss::crash_repeatedly(self).await,
             Incident::RestoredBackup => data_loss::restore_backup(self).await,
             Incident::LateBootstrapFlag => misconfiguration::bootstrap_late(self).await,
-            Incident::EarlyBootstrapFlag => misconfiguration::bootstrap_early(self).await,
+            Incident::FalseFirstStart => misconfiguration::start_afresh(self).await,
             Incident::ExplicitWait => misconfiguration::ask_for_wait(self).await,
             Incident::StrayResume => misconfiguration::resume_at_one_proxy(self).await,
             Incident::ResumeEverywhere => misconfiguration::resume_at_every_proxy(self).await,

@@ -52,6 +52,7 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("resume-is-not-rolled-out", RunVariant::Healing, None),
     ("rollout-is-final", RunVariant::Healing, None),
     ("leftover-flag-ends-a-quarantine", RunVariant::Healing, None),
+    ("first-start-ends-the-wait", RunVariant::Healing, None),
     ("new-id-is-refused", RunVariant::Healing, None),
     ("older-id-is-followed", RunVariant::Healing, None),
     ("new-id-is-followed-anywhere", RunVariant::Healing, None),

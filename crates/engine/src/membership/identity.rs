@@ -162,7 +162,8 @@ impl MembershipView {
             .review_cluster_id(reading, sent)
             .and_then(|()| self.check_cluster(node, reading, has_tried_all))
             .and_then(|()| self.take_stored_name(reading))
-            .and_then(|()| self.check_name(node, reading));
+            .and_then(|()| self.check_name(node, reading))
+            .and_then(|()| self.check_first_start(node, reading, sent));
         let server = &mut self.nodes[node].server;
         server.misnamed_since = match checked {
             Err(IdentityError::Misnamed { .. }) => server.misnamed_since.or(Some(sent)),

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MembershipView;
-use crate::node_identity::{ClusterId, IdentityError, IdentityReading, NewIdRemedy};
+use crate::node_identity::{
+    ClusterId, DataLossPolicy, IdentityError, IdentityReading, NewIdRemedy,
+};
 use crate::quorum::NodeIndex;
 
 /// The facts that decide whether a proxy may change its cluster ID.
@@ -121,6 +123,28 @@ impl MembershipView {
         !self.resumes()
             && now < last_vote + self.quarantine()
             && !mutant!("new-id-is-followed-at-once")
+    }
+
+    /// Fails if another proxy's first start has stored `resume` and no ID yet, while `wait` still
+    /// protects a lease that the node has lost.
+    pub(super) fn check_first_start(
+        &self,
+        node: NodeIndex,
+        reading: &IdentityReading,
+        now: Duration,
+    ) -> Result<(), IdentityError> {
+        let known = &self.nodes[node];
+        let incarnation = reading.record.as_ref().map(|record| record.id);
+        let has_lost_data = known.server.last_voter.is_some_and(|id| Some(id) != incarnation);
+        let is_first_start = reading.identity.cluster.is_none()
+            && reading.identity.policy == Some((0, DataLossPolicy::Resume));
+        let must_wait = matches!(self.policy, Some((_, DataLossPolicy::Wait)))
+            && now < known.last_reply_at + self.quarantine();
+
+        if has_lost_data && is_first_start && must_wait && !mutant!("first-start-ends-the-wait") {
+            return Err(IdentityError::SkippedQuarantine);
+        }
+        Ok(())
     }
 
     /// Returns the node's last endpoint, if the proxy needs to know whether it refuses connections.

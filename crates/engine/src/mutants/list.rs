@@ -398,6 +398,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a proxy with a permuted list renames servers while the other proxies are cut off"),
     ("server-in-use-is-renamed",
      "a proxy with wrong DNS answers renames a server that the other proxies use"),
+    ("first-start-ends-the-wait",
+     "a proxy under `wait` grants its own lock again after another proxy's first start"),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];
