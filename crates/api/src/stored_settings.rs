@@ -18,18 +18,17 @@ pub fn differences(settings: &StoredSettings, group: &str) -> Vec<(String, Strin
 /// Returns a description and a remedy if the data loss policy in effect is not the configured one.
 pub fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, String)> {
     let (configured, option) = (view.overridden_policy()?.as_str(), group_option(group));
-    let effect = if view.has_policy_conflict() {
-        "This proxy grants no locks. "
+    let remedy = if view.has_policy_conflict() {
+        "This proxy grants no locks. Change its nodes.on_data_loss"
     } else if view.wants_resume() {
-        "It changes once every running proxy asks for `resume`. "
+        "Wait until every running proxy asks for `resume`"
     } else {
-        ""
+        "Change its nodes.on_data_loss"
     };
+    let stored = view.data_loss_policy().as_str();
     Some((
-        describe("on_data_loss", false, view.data_loss_policy().as_str(), configured),
-        format!(
-            "{effect}Correct the file, or run `redlockd nodes on-data-loss {option}{configured}`"
-        ),
+        format!("the on_data_loss in effect is {stored}, but this proxy asks for {configured}"),
+        format!("{remedy}, or run `redlockd nodes on-data-loss {option}{configured}`"),
     ))
 }
 

@@ -121,9 +121,9 @@ impl fmt::Display for VoteStatus {
                     write!(f, " for another {:.1} s", left.as_secs_f64())?;
                 }
                 f.write_str(
-                    ": the node had no membership record, and nodes.on_data_loss is `wait`. If the \
-                     cluster is new, run `redlockd bootstrap`, which needs all nodes and the fencing \
-                     counter to respond and be empty",
+                    ": the node had no membership record, and the on_data_loss in effect is \
+                     `wait`. If the cluster is new, run `redlockd bootstrap`, which needs all nodes \
+                     and the fencing counter to respond and be empty",
                 )
             }
             Self::Quarantined { because, left: None } => {
@@ -142,7 +142,7 @@ impl fmt::Display for VoteStatus {
                 write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())?;
                 match because {
                     RecoveryReason::Clock => Ok(()),
-                    _ => f.write_str("; nodes.on_data_loss is `wait`"),
+                    _ => f.write_str("; the on_data_loss in effect is `wait`"),
                 }
             }
             Self::OutNamed => f.write_str(

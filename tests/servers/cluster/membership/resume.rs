@@ -55,7 +55,7 @@ async fn the_command_overrides_the_policy_that_a_proxy_asks_for() {
         restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
         wait_for_quarantine(&proxy, 0).await;
         let error = acquire_error(&mut proxy.client().await, request_for("a")).await;
-        assert_unavailable(&error, &["nodes.on_data_loss is `wait`"]);
+        assert_unavailable(&error, &["the on_data_loss in effect is `wait`"]);
         assert_eq!(run(&proxy, &["nodes", "on-data-loss", "resume"]).code, 0);
         proxy.ready().await;
         assert_contains(&proxy.http_get("/").await.1, &["on_data_loss in effect: resume"]);
