@@ -212,6 +212,11 @@ async fn make_mistake(world: &Arc<World>, servers: &WrongServers, is_quiet: bool
         }
         1 if nodes > 1 && is_quiet => {
             let (site, down) = (list[pick(world, nodes)], shared.span(1, 500));
+            // The stray proxy reaches an emptied foreign server before its own cluster does.
+            let span = Duration::from_secs(3);
+            Fault::Blackhole { proxy: FOREIGN, site, requests: true, replies: true, span }
+                .inject(world)
+                .await;
             Fault::Crash { site, down, keeps: SurvivingData::Nothing }.inject(world).await;
             shared.sleep(shared.span(3_000, 5_000)).await;
         }
