@@ -358,6 +358,13 @@ fn a_renamed_server_is_no_duplicate_of_its_previous_node() {
     assert!(run.violations.is_empty(), "{:?}", run.violations);
 }
 
+/// A proxy reads the restored cluster ID while its write of a new one is in flight.
+#[test]
+fn a_new_id_that_loses_a_race_is_replaced() {
+    let run = crate::healing::random(6_100_026, FencingCounterKind::Designated, false);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {

@@ -31,6 +31,11 @@ impl ClusterId {
         Self(random & !CREATION_TIME_MASK | unix_ms & CREATION_TIME_MASK)
     }
 
+    /// Returns whether [`Self::created_at`] has created the ID from `random`.
+    pub(crate) fn was_created_from(self, random: u64) -> bool {
+        self == Self::created_at(self.0, random)
+    }
+
     /// Returns the time between the ID's creation and `unix_ms`.
     ///
     /// For a fully random ID, the result is a random time of up to a century, so it counts as old.

@@ -268,7 +268,7 @@ impl MembershipView {
             }
         }
         let is_ours = stored == own
-            || self.has_previous_id(node, reading)
+            || self.has_losing_id(node, reading)
             || (stored.is_none() && !self.votes_elsewhere(node, reading));
         match is_ours || mutant!("cluster-id-is-ignored") {
             true => Ok(()),

@@ -167,11 +167,14 @@ impl MembershipView {
         }
     }
 
-    /// Returns whether the server is one that the proxy used under its previous ID, and still has
-    /// that ID. Two racing proxies can each store their ID on some of the nodes.
-    pub(super) fn has_previous_id(&self, node: NodeIndex, reading: &IdentityReading) -> bool {
-        self.id_history.previous.is_some()
-            && reading.identity.cluster == self.id_history.previous
+    /// Returns whether the proxy has used the server, and has stored an ID on it that lost a race.
+    ///
+    /// That is the proxy's previous ID, or one that it was creating when it read the current ID.
+    pub(super) fn has_losing_id(&self, node: NodeIndex, reading: &IdentityReading) -> bool {
+        let Some(id) = reading.identity.cluster else { return false };
+        let is_own = self.id_history.previous == Some(id) || id.was_created_from(self.jitter_seed);
+        is_own
+            && self.cluster_id.is_some()
             && self.nodes[node].server.accepted.as_ref() == Some(&reading.endpoint)
             // A restored backup has the record of another process.
             && reading.record.as_ref().is_some_and(|record| record.run_id == reading.run_id)
