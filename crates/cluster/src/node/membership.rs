@@ -15,7 +15,6 @@ use redlockd_engine::membership::{
     ClusterConfig, FencingCounterHandoff, MembershipProof, MembershipRecordChange, MembershipView,
     RecoveringNode, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
 };
-use redlockd_engine::mutant;
 use redlockd_engine::node_identity::{
     ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, InUseEntry,
     StartOptions,
@@ -27,6 +26,7 @@ use redlockd_engine::routing_table::RoutingTable;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::distinct_servers::DistinctServers;
 use super::routing::{RoutingTableListener, SharedRoutingTable};
 use super::settings_in_use::{MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY, WAIT_IN_USE_KEY};
 use super::{BatchReplies, NodeTimestamp, Op, ServerInfo};
@@ -34,7 +34,7 @@ use super::{BatchReplies, NodeTimestamp, Op, ServerInfo};
 /// This proxy's knowledge of which Redis nodes in one group may vote.
 pub struct SharedMembershipState {
     members: Mutex<MembershipView>,
-    identities: Mutex<BTreeMap<NodeIndex, ServerIdentity>>,
+    servers: Mutex<DistinctServers>,
     /// The number of the incarnation in which [`Self::take_resumption`] last saw each node vote.
     seen_incarnations: Mutex<BTreeMap<NodeIndex, u32>>,
     epoch: Instant,
@@ -63,11 +63,6 @@ pub struct SharedMembershipState {
     checks_identity: AtomicBool,
 }
 
-struct ServerIdentity {
-    address: Arc<str>,
-    run_id: Arc<str>,
-}
-
 /// The estimated offset and drift of a node's clock relative to the proxy's.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ClockEstimate {
@@ -87,7 +82,7 @@ impl SharedMembershipState {
         let members = Mutex::new(MembershipView::new(cluster, quorum, seed));
         Arc::new(Self {
             members,
-            identities: Mutex::default(),
+            servers: Mutex::default(),
             seen_incarnations: Mutex::default(),
             epoch: now,
             suspend_count: AtomicU32::new(0),
@@ -354,25 +349,6 @@ impl SharedMembershipState {
         self.probe_requests[node].notify_one();
     }
 
-    /// Records the Redis `run_id` of `node`. Returns the address of any other configured node with
-    /// the same `run_id`.
-    ///
-    /// Such a pair is one server, which would vote twice. An entry remains until its node reports
-    /// another identity, even while the node is unreachable.
-    fn identify(&self, node: NodeIndex, address: &Arc<str>, run_id: &Arc<str>) -> Option<Arc<str>> {
-        let mut known = self.identities.lock();
-        known.remove(&node);
-        if mutant!("each-slot-votes") {
-            return None;
-        }
-        let duplicate =
-            known.values().find(|known| known.run_id == *run_id).map(|known| known.address.clone());
-        if duplicate.is_none() {
-            known.insert(node, ServerIdentity { address: address.clone(), run_id: run_id.clone() });
-        }
-        duplicate
-    }
-
     /// Keeps this node group's copy of the routing table in sync with the proxy-wide table,
     /// `routing`.
     ///
@@ -514,7 +490,7 @@ impl MembershipHandle {
         probe: &ServerInfo,
         now: Instant,
     ) -> Option<Arc<str>> {
-        let duplicate = self.membership.identify(self.node, address, &probe.run_id);
+        let duplicate = self.membership.servers.lock().register(self.node, address, &probe.run_id);
         if duplicate.is_none() {
             let now = self.membership.since_epoch(now);
             self.membership.members().on_connected(
@@ -531,7 +507,7 @@ impl MembershipHandle {
     ///
     /// Another node can then connect to that server without being reported as a duplicate.
     pub(super) fn forget_server(&self) {
-        self.membership.identities.lock().remove(&self.node);
+        self.membership.servers.lock().forget(self.node);
     }
 
     /// Runs `change` with the membership view and this node's index.
@@ -558,9 +534,7 @@ impl MembershipHandle {
         sent: Instant,
     ) -> Result<(), IdentityError> {
         // Even if this server is refused, the node has left its previous one.
-        let mut identities = self.membership.identities.lock();
-        identities.retain(|node, known| *node != self.node || known.run_id == reading.run_id);
-        drop(identities);
+        self.membership.servers.lock().forget_if_changed(self.node, &reading.run_id);
 
         self.update(|view, node| {
             view.on_identity(node, reading, self.elapsed(sent))?;

@@ -25,6 +25,7 @@ mod data_loss_detection;
 mod discovered_primary;
 #[doc(hidden)]
 pub mod discovery;
+mod distinct_servers;
 mod dns_watch;
 #[doc(hidden)]
 pub mod identity;
