@@ -340,13 +340,13 @@ fn maintenance_keeps_the_guarantees_of_each_policy() {
     check_variant(RunVariant::Maintenance, "maintenance");
 }
 
-/// Seeds 14 and 70 reload a stale file in a partition, and seed 270 beside a wrong DNS answer. Seed
+/// Seeds 14 and 70 reload a stale file in a partition, and seed 83 beside a wrong DNS answer. Seed
 /// 41 resumes while the fastest clock is unread.
 #[test]
 fn rare_runs_of_identity_and_maintenance_pass() {
     let stray = |seed| crate::stray_proxy::random(seed, FencingCounterKind::Quorum, false);
     let maintenance = crate::maintenance::random(41, FencingCounterKind::Quorum, false);
-    for run in [stray(14), stray(70), stray(270), maintenance] {
+    for run in [stray(14), stray(70), stray(83), maintenance] {
         assert!(run.violations.is_empty(), "{:?}", run.violations);
     }
 }
