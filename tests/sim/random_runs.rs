@@ -365,6 +365,13 @@ fn a_new_id_that_loses_a_race_is_replaced() {
     assert!(run.violations.is_empty(), "{:?}", run.violations);
 }
 
+/// A call times out for the third time in a row, and an overlapping call then succeeds.
+#[test]
+fn a_node_is_up_after_an_overlapping_call_closes_its_breaker() {
+    let run = run_one(7_000_248, FencingCounterKind::Designated, BASELINE);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {

@@ -17,6 +17,10 @@ use crate::node::{BatchReplies, Op, ReplyMetadata};
 impl NodeLink {
     pub(super) fn record_response(&self, stage: CallTimeoutState) {
         if stage != CallTimeoutState::Overdue {
+            // An overlapping call can close the breaker before its health checks have started.
+            if self.is_suspended() {
+                self.set_reach(Reachability::Up);
+            }
             self.consecutive_timeouts.store(0, Ordering::Relaxed);
         } else if !self.is_suspended() {
             self.set_reach(Reachability::Up);
