@@ -13,14 +13,20 @@ impl MembershipView {
     /// A proxy whose list is permuted configures another hostname. Without that condition, it and the
     /// correct proxies would rename the servers in turn.
     pub(super) fn is_misnamed(&self, reading: &IdentityReading) -> bool {
-        let named_node = self.index_of(&reading.identity.node);
+        let named_node = reading.stored_name().and_then(|name| self.index_of(name));
         let Some(current) = named_node.and_then(|node| self.reading(node)) else { return false };
 
         let has_same_hostname =
             reading.identity.named_at == Some(current.address) || mutant!("any-proxy-renames");
+        // A recovery stores the hostname one round trip after the record, unless it is cut off.
+        let is_interrupted = reading.text.is_empty()
+            && reading.record.as_ref().is_some_and(|record| record.joining.is_some());
         let leads_elsewhere =
             current.endpoint != reading.endpoint && current.run_id != reading.run_id;
-        has_same_hostname && leads_elsewhere && !mutant!("misnamed-server-stays-refused")
+
+        (has_same_hostname || is_interrupted)
+            && leads_elsewhere
+            && !mutant!("misnamed-server-stays-refused")
     }
 
     /// Returns the write that gives the node's refused server this node's name, if it is due.
@@ -53,7 +59,7 @@ impl MembershipView {
             // After a restart, the entry still has the previous incarnation.
             let is_same_server =
                 Some(entry.incarnation()) == incarnation || entry.endpoint == reading.endpoint;
-            entry.node == reading.identity.node && is_same_server
+            Some(&entry.node) == reading.stored_name() && is_same_server
         })
     }
 
