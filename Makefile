@@ -136,11 +136,13 @@ OTHER_BINARIES := --bins --test api --test clients --test load --test topologies
 NEED_MORE_PROGRAMS := examples::fencing:: monitoring::dashboard:: api::interop:: python_client_authenticates
 # Each of these tests runs several proxies under load, so fewer of them run at once.
 FAULT_RUNS := faults::
+# This test needs a signal to arrive within 40 ms, so no other test runs beside it.
+RUNS_ALONE := a_proxy_that_stops_terminates
 # The tests that keep the processor busy: load, random faults and the example programs.
 SLOW := $(FAULT_RUNS) examples:: noisy_neighbour:: resource_limits:: mass_loss:: access::overhead:: status_page_load:: \
   node_failures::tokens:: node_operations::random:: cancelled_waiters_leak pipelined_requests_with_unread \
   no_loss_of_counter_data resizing_with_the any_two_of_five_may closing_a_session_releases_any granted_after_a_long_wait \
-  a_scan_returns_all_stable_keys a_proxy_that_stops_terminates
+  a_scan_returns_all_stable_keys $(RUNS_ALONE)
 
 SKIP_SLOW := $(addprefix --skip ,$(NEED_MORE_PROGRAMS) $(SLOW))
 
@@ -172,7 +174,8 @@ test-build:
 
 test-rust: test-programs test-build
 	$(CARGO_TEST) $(QUICK_BINARIES) -- $(SKIP_SLOW)
-	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW) --skip $(FAULT_RUNS)
+	$(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW) --skip $(FAULT_RUNS) --skip $(RUNS_ALONE)
+	$(CARGO_TEST) --test servers -- $(RUNS_ALONE)
 	$(CARGO_TEST) --test servers -- $(FAULT_RUNS) --test-threads 3
 	$(CARGO_TEST) $(OTHER_BINARIES)
 	$(CARGO_TEST) --doc

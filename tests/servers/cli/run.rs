@@ -374,10 +374,13 @@ async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
         let mut client = other.client().await;
         let request = AcquireRequest { wait: seconds(60), ..request_for("orders/42") };
         let (next, pause) = with_longest_pause(granted(&mut client, request)).await;
-        // The attempt that took it began no later than this.
-        let spent = Duration::from_secs(10).saturating_sub(std_duration(next.validity));
-        let taken = uptime() - spent.as_secs_f64();
         let text = std::fs::read_to_string(&file).unwrap();
+        // The key's TTL shows when a node granted it. The attempt can have begun much earlier.
+        let granted_at = cluster.nodes.iter().map(|node| {
+            let left_ms: f64 = node.cli(&["PTTL", "lock:orders/42"]).trim().parse().unwrap();
+            uptime() - 10.0 + left_ms / 1e3
+        });
+        let taken = granted_at.fold(0.0, f64::max);
         let last: f64 = text.lines().last().unwrap().parse().unwrap();
         assert_eq!(process.wait_for_exit().await.code(), Some(TEMPORARY));
         let wrote_later = std::fs::read_to_string(&file).unwrap() != text;
