@@ -28,17 +28,6 @@ local function revoked_form(value)
   return lease_id(value) .. '0000000000000000.0.0.' .. nonce_of(value) .. (string.match(value, ';.*') or '')
 end
 
--- Returns the members of a shared lock by lease secret. Reads the set only once per call, because
--- one batch can repair hundreds of its members.
-local function members_by_secret(key)
-  if not searched_sets[key] then
-    local members = {}
-    for _, member in ipairs(call('ZRANGE', key, 0, -1)) do members[secret_of(member)] = member end
-    searched_sets[key] = members
-  end
-  return searched_sets[key]
-end
-
 -- Returns the key's copy of the lease and its TTL, or nothing. `stored` is the result of `read`.
 -- A shared lock is searched only if it lacks the exact value.
 local function find_copy(key, stored, value)
@@ -47,9 +36,7 @@ local function find_copy(key, stored, value)
   elseif stored == false and last_holder(key) then
     local left = member_ttl(key, value)
     if left then return value, left end
-    local member = members_by_secret(key)[secret_of(value)]
-    left = member_ttl(key, member)
-    if left then return member, left end
+    return find_member(key, secret_of, value)
   end
 end
 

@@ -59,13 +59,48 @@ local function secret_of(value)
   return string.sub(nonce_of(value) or '', 1, 24)
 end
 
--- The members of each set that this call has searched, by lease secret. Removed members remain.
-local searched_sets = {}
+-- Returns the request ID at the start of a value, with the dot that ends it.
+local function request_of(value)
+  return string.sub(value, 1, string.find(value, '.', 1, true) or 0)
+end
+
+-- The indexes of the sets that this call has searched, by key and then by `request_of` or
+-- `secret_of`. An index links the members for which that function returns the same text. Removed
+-- members remain in it.
+local member_indexes = {}
+
+local function add_to_index(index, text, member)
+  if index.next[member] ~= nil then return end
+  index.next[member] = index.first[text] or false
+  index.first[text] = member
+end
+
+-- Returns an unexpired member for which `part_of` returns the same text as for `value`, and its TTL.
+-- The optional `is_wanted(value, member)` must also hold. Reads the set only once per call, because
+-- after an outage one batch can have hundreds of retries.
+local function find_member(key, part_of, value, is_wanted)
+  member_indexes[key] = member_indexes[key] or {}
+  local index = member_indexes[key][part_of]
+  if not index then
+    index = {first = {}, next = {}}
+    for _, member in ipairs(call('ZRANGE', key, 0, -1)) do add_to_index(index, part_of(member), member) end
+    member_indexes[key][part_of] = index
+  end
+
+  local member = index.first[part_of(value)]
+  while member do
+    local left = (not is_wanted or is_wanted(value, member)) and member_ttl(key, member)
+    if left then return member, left end
+    member = index.next[member]
+  end
+end
 
 -- Adds or extends a member. Its TTL is at least `before`, so it is never shortened.
 local function put_member(key, value, ms, before)
   call('ZADD', key, now + math.max(tonumber(ms), before or 0), value)
-  if searched_sets[key] then searched_sets[key][secret_of(value)] = value end
+  if member_indexes[key] then
+    for part_of, index in pairs(member_indexes[key]) do add_to_index(index, part_of(value), value) end
+  end
   local ok, problem = pcall(expire_with_last_member, key)
   if ok then return end
   -- The Redis user may lack a command. A new set without an expiry would block the lock for good.
@@ -102,9 +137,7 @@ end
 
 -- Returns the member that an earlier attempt of the same request as `value` has written.
 local function find_earlier_attempt(key, value)
-  for _, member in ipairs(call('ZRANGE', key, 0, -1)) do
-    if supersedes(value, member) then return member end
-  end
+  return find_member(key, request_of, value, supersedes)
 end
 
 -- Deletes the key's copy of a lease, and wakes the waiters if the lock is now free.

@@ -6,37 +6,85 @@
 --        request. If all slots are taken, `ms` is the shortest TTL. It is -1 if a slot is free or
 --        none expires.
 --
--- One MGET reads all slots. TTLs cost one command each, so they are read only if no slot is free.
--- This is a script to avoid sending up to a thousand values to the proxy. Safe to repeat.
+-- A call reads all slots of a semaphore once, and later only those that its other operations have
+-- used. TTLs cost one command each, so they are read only if no slot is free. This is a script to
+-- avoid sending up to a thousand values to the proxy. Safe to repeat.
 
-local function shortest_ttl(keys)
-  local first = -1
-  for _, key in ipairs(keys) do
-    local left = call('PTTL', key)
-    if left >= 0 and (first < 0 or left < first) then first = left end
-  end
-  return first
+-- The semaphores that this call has read, by slot count and key.
+local semaphores = {}
+
+local function read_semaphore(key, slots)
+  local slot_keys = {key}
+  for slot = 1, slots - 1 do slot_keys[slot + 1] = string.format('%s#%d', key, slot) end
+  return {keys = slot_keys, values = call('MGET', unpack(slot_keys)), ttls = {}}
 end
 
--- Returns the shared holder that an earlier attempt of the request has left, if there is one.
-local function member_of_request(key, request)
-  for _, member in ipairs(last_holder(key) and call('ZRANGE', key, 0, -1) or {}) do
-    if string.sub(member, 1, #request) == request then return member end
+-- Reads the slots again that the operations from `first` to `last` in KEYS have used.
+local function reread_used_slots(semaphore, first, last)
+  for index = first, last do
+    local used = keys[index]
+    local at = used == semaphore.keys[1] and 1 or tonumber(string.match(used, '#(%d+)$') or 0) + 1
+    if semaphore.keys[at] == used then
+      local value = read(used) or false
+      if value ~= semaphore.values[at] then semaphore.states = nil end
+      semaphore.values[at] = value
+      semaphore.ttls[at] = nil
+      semaphore.shortest_ttl = nil
+    end
   end
+end
+
+-- Computes the states for a request that has no slot, and the slots of the other requests.
+local function index_slots(semaphore)
+  local states, first_slot, next_slot = {}, {}, {}
+  for at, value in ipairs(semaphore.values) do
+    states[at] = value and '1' or '0'
+    if value then
+      local request = request_of(value)
+      next_slot[at] = first_slot[request]
+      first_slot[request] = at
+    end
+  end
+  semaphore.states = table.concat(states)
+  semaphore.first_slot = first_slot
+  semaphore.next_slot = next_slot
+end
+
+local function shortest_ttl(semaphore)
+  if semaphore.shortest_ttl then return semaphore.shortest_ttl end
+
+  local shortest, ttls, slot_keys = -1, semaphore.ttls, semaphore.keys
+  for at = 1, #slot_keys do
+    local left = ttls[at] or call('PTTL', slot_keys[at])
+    ttls[at] = left
+    if left >= 0 and (shortest < 0 or left < shortest) then shortest = left end
+  end
+  semaphore.shortest_ttl = shortest
+  return shortest
 end
 
 arity.s = 2
 operations.s = function(key, slots, request)
-  local keys = {key}
-  for slot = 1, slots - 1 do keys[slot + 1] = key .. '#' .. slot end
-  local values, states, is_full = call('MGET', unpack(keys)), {}, true
-  for at = 1, #keys do
-    local value = values[at] or (#keys == 1 and request ~= '' and member_of_request(key, request))
-    if not value then
-      states[at], is_full = '0', false
-    else
-      states[at] = request ~= '' and string.sub(value, 1, #request) == request and '2' or '1'
-    end
+  -- An earlier attempt of the request may have left a shared holder.
+  if slots == '1' and request ~= '' and last_holder(key) and find_member(key, request_of, request) then
+    return {'2', call('PTTL', key)}
   end
-  return {table.concat(states), is_full and shortest_ttl(keys) or -1}
+
+  -- `reply` has an entry for each earlier operation, which gives this one's index in KEYS.
+  local index = #reply - 1
+  local name = slots .. ' ' .. key
+  local semaphore = semaphores[name] or read_semaphore(key, slots)
+  reread_used_slots(semaphore, (semaphore.last_query or index) + 1, index - 1)
+  semaphore.last_query = index
+  semaphores[name] = semaphore
+  if not semaphore.states then index_slots(semaphore) end
+
+  local states = semaphore.states
+  local at = request ~= '' and semaphore.first_slot[request]
+  while at do
+    states = string.sub(states, 1, at - 1) .. '2' .. string.sub(states, at + 1)
+    at = semaphore.next_slot[at]
+  end
+  return {states, string.find(states, '0', 1, true) and -1 or shortest_ttl(semaphore)}
 end
+
