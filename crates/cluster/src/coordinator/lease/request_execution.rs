@@ -19,6 +19,7 @@ use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::{LossReason, RenewalOutcome};
+use crate::node::link::NodeLink;
 
 /// The minimum time that a release is assumed to need to reach a quorum.
 ///
@@ -119,15 +120,27 @@ impl RunningLeaseRequest {
         }
     }
 
-    /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum.
+    /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum, or
+    /// at the quorum if a node's last call took longer than that.
     async fn skip_slow_nodes(&self) -> Infallible {
-        let Coordinator { env, release_timer, .. } = &*self.first.serving;
-        release_timer.sleep_until(&**env, self.started + MIN_QUORUM_TIME).await;
+        let serving = &*self.first.serving;
+        let env = &*serving.env;
+        // Most releases finish during this sleep, which saves them the wake-up at the quorum.
+        if slowest_round_trip(serving.links.iter()) <= 2 * MIN_QUORUM_TIME {
+            serving.release_timer.sleep_until(env, self.started + MIN_QUORUM_TIME).await;
+        }
         for key in self.keys() {
             key.applied().await;
         }
-        env.sleep_until(self.started + 2 * (env.now() - self.started)).await;
-        self.keys().for_each(|key| key.skip_slow_nodes());
+
+        let timeout = 2 * MIN_QUORUM_TIME.max(env.now() - self.started);
+        let members = serving.quorum().members().map(|node| &serving.links[node]);
+        if slowest_round_trip(members) <= timeout {
+            env.sleep_until(self.started + timeout).await;
+        }
+        for key in self.keys() {
+            key.skip_slow_nodes();
+        }
         pending().await
     }
 
@@ -302,6 +315,11 @@ impl RunningLeaseRequest {
             Loss::Missing => LossReason::NotHeldByQuorum,
         });
     }
+}
+
+fn slowest_round_trip<'a>(links: impl Iterator<Item = &'a Arc<NodeLink>>) -> Duration {
+    let micros = links.map(|link| link.last_round_trip_us()).max();
+    Duration::from_micros(micros.unwrap_or_default().into())
 }
 
 fn is_shared(key: &KeyOperationDriver) -> bool {

@@ -191,6 +191,8 @@ pub struct NodeLink {
     reconnect_request: Notify,
     must_reconnect: AtomicBool,
     is_distant: AtomicBool,
+    /// The duration of the last answered call in microseconds, which every release reads.
+    round_trip_us: AtomicU32,
 }
 
 /// The reply handler for updates to a node's membership record.
@@ -269,6 +271,7 @@ impl NodeLink {
             reconnect_request: Notify::new(),
             must_reconnect: AtomicBool::new(false),
             is_distant: AtomicBool::new(false),
+            round_trip_us: AtomicU32::new(0),
         }
     }
 

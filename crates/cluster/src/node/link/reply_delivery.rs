@@ -31,6 +31,14 @@ impl NodeLink {
         self.observer.on_call(operations, now - sent_at);
         let mut known = self.state();
         (known.round_trip, known.last_reply) = (Some(now - sent_at), Some(now));
+
+        let micros = u32::try_from((now - sent_at).as_micros()).unwrap_or(u32::MAX);
+        self.round_trip_us.store(micros, Ordering::Relaxed);
+    }
+
+    /// Returns the duration of the last answered call in microseconds, or zero before the first.
+    pub(crate) fn last_round_trip_us(&self) -> u32 {
+        self.round_trip_us.load(Ordering::Relaxed)
     }
 
     pub(super) fn deliver(
