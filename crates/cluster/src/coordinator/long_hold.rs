@@ -238,12 +238,12 @@ impl Coordinator {
         self.hold_changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a counter that changes when a long hold is granted or deleted, or when a node might
-    /// have missed a write.
+    /// Returns a counter that changes when a long hold is granted or deleted, or when a voting node
+    /// might have missed a write.
     pub(crate) fn hold_activity(&self) -> u32 {
-        self.links
+        self.voters()
             .iter()
-            .map(|link| link.failed_calls())
+            .map(|node| self.links[node].failed_calls())
             .fold(self.hold_changes.load(Ordering::Relaxed), u32::wrapping_add)
     }
 

@@ -111,10 +111,10 @@ impl NodeGroupRouter {
                             retrying")
                     }
                 }
-                // A hold that ends while a node is missing needs its tombstone before that node
-                // returns.
+                // A missing node needs no repeated repair. Its return starts one, and a hold that
+                // ends meanwhile gets its tombstone from the release.
                 let is_done = outcome == Ok(HoldReplicationTotals::default())
-                    && (!has_holds || nodes_read == quorum.listed());
+                    && (!has_holds || nodes_read >= voters.count());
                 pause = RETRY_DELAY.max(if outcome.is_ok() {
                     PAUSE_FACTOR * (self.now() - started)
                 } else {

@@ -104,6 +104,11 @@ impl NodeRecovery {
         recovering: &RecoveringNode,
         stage: QuarantineStage,
     ) -> Result<u64, NodeErrorKind> {
+        // The only node has no other source. The end of a quarantine still ends the holds' leases.
+        if self.membership.quorum().listed() == 1 && stage == QuarantineStage::Running {
+            return Ok(0);
+        }
+
         match self.copy_holds_under(recovering, stage, "").await {
             Err(why) if is_denied(&why) => {
                 self.copy_holds_under(recovering, stage, &self.key_prefix).await
