@@ -15,7 +15,7 @@
 //! | Voting | [`quorum`], [`reply`], [`round`], [`node_incarnation`] |
 //! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`], `primary_selection` |
 //! | Recovery | [`resync_writes`], [`tombstone`], [`clock_step`], [`cluster_clocks`] |
-//! | Waiting | [`wait_queue`], [`wait_report`], [`deadlock`], [`backoff`] |
+//! | Waiting | [`wait_queue`], `turn`, [`wait_report`], [`deadlock`], [`backoff`] |
 //! | Lock types | [`semaphore`], [`semaphore_slot_cache`], [`multi_key`], [`long_hold`] |
 //! | Admission and routing | [`permissions`], [`attempt_backlog`], [`rate_limit`], [`routing_table`] |
 //! | Inspection | [`lock_listing`], [`listing_progress`], [`lock_summary`], [`lock_summary_builder`], [`lock_history`], [`lease_metadata`] |
@@ -99,6 +99,8 @@ pub mod semaphore;
 pub mod semaphore_slot_cache;
 mod semaphore_slot_names;
 pub mod tombstone;
+#[doc(hidden)]
+pub mod turn;
 pub mod validity;
 pub mod vote_tally;
 pub mod wait_queue;

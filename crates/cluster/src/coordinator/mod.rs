@@ -122,6 +122,7 @@ pub struct Coordinator {
     /// granted or deleted.
     hold_changes: AtomicU32,
     wait_queues: LocalWaitQueues,
+    turns: acquire::turns::Turns,
     channels: PubSubSubscriptions,
     watches: WatchRegistry,
     waits: WaitReportState,
@@ -211,6 +212,7 @@ impl Coordinator {
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             wait_queues: waiting,
+            turns: acquire::turns::Turns::new(settings.handover_limit, env.now()),
             channels,
             client_activity: OnceLock::new(),
             history,

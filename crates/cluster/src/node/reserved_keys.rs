@@ -26,3 +26,6 @@ pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
 
 /// The key of the hold index (see `redlockd_engine::long_hold`).
 pub(crate) const HOLD_INDEX_KEY: &str = "redlockd:holds";
+
+/// The start of the keys of turn requests and their indexes.
+pub(crate) const TURN_PREFIX: &str = "redlockd:turn:";

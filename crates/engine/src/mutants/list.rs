@@ -400,6 +400,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a proxy with wrong DNS answers renames a server that the other proxies use"),
     ("first-start-ends-the-wait",
      "a proxy under `wait` grants its own lock again after another proxy's first start"),
+    ("turn-requests-are-ignored",
+     "A proxy takes the lock again although a distant proxy has requested a turn."),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
 ];

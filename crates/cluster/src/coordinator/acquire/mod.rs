@@ -27,6 +27,8 @@ mod queue_report;
 pub mod request;
 mod retry_loop;
 mod semaphore;
+mod turn_request;
+pub(super) mod turns;
 pub mod vote_collector;
 pub mod wait_queue;
 mod writer_intent;

@@ -368,8 +368,10 @@ impl MultiKeyAcquisition<'_> {
             retries_split_vote: false,
             ..self.key_request(index, Duration::ZERO)
         };
-        let takes =
-            (kept.len()..self.keys.len()).map(|index| acquire(self.coordinator, request(index)));
+        // A key that is yielded to other proxies must be acquired through its wait queue.
+        let yielded = missing.iter().position(|key| self.must_yield(&key.name));
+        let end = kept.len() + yielded.unwrap_or(missing.len());
+        let takes = (kept.len()..end).map(|index| acquire(self.coordinator, request(index)));
         let (renewed, taken) = join(self.renew(kept), join_all(takes)).await;
         renewed?;
         for (key, taken) in missing.iter().zip(taken) {
@@ -378,7 +380,15 @@ impl MultiKeyAcquisition<'_> {
                 Err(failure) => return Err(with_contended_name(failure, &key.name)),
             }
         }
-        Ok(())
+        yielded.map_or(Ok(()), |index| Err(contended_on(&missing[index].name)))
+    }
+
+    fn must_yield(&self, key: &LockName) -> bool {
+        if self.spec.wait.is_zero() {
+            return false;
+        }
+        let now = self.coordinator.now();
+        now < self.wait_ends && self.coordinator.turns.yield_step(key, now).is_some()
     }
 
     /// Renews the keys acquired so far.

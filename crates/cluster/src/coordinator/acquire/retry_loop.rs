@@ -7,6 +7,7 @@ use redlockd_engine::backoff::{Backoff, RETRY};
 use redlockd_engine::lease::LockName;
 use redlockd_engine::mutant;
 use redlockd_engine::semaphore::slot_name;
+use redlockd_engine::turn::{Turn, YieldStep};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -14,6 +15,7 @@ use super::attempt::{self, AttemptResult, FanOutOrder};
 use super::attempt_limiter;
 use super::grant::Grant;
 use super::request::{AcquireFailure, KeyRequest, QueuePosition};
+use super::turn_request::TurnRequest;
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
 use super::writer_intent::WaitingWriterMarker;
@@ -26,9 +28,7 @@ use crate::trace::TraceSpan;
 /// guards against lost notifications.
 const FALLBACK_POLL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(2));
 
-/// The retry delay that lets waiters at other proxies acquire the lock first.
-///
-/// It applies after this proxy's own waiters have had the lock too many times in a row.
+/// The pause at the end of a turn for the waiters at older proxies, which store no turn requests.
 const YIELD_DELAY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(20));
 
 /// The delay between a release notification and the next acquire attempt.
@@ -166,6 +166,7 @@ async fn wait_in_queue(
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
     let mut writer_intent = WaitingWriterMarker::new(coordinator, spec);
+    let mut turn_request = TurnRequest::new(coordinator, spec);
     loop {
         // When thousands of waiters cancel at once, each briefly becomes the head. Skip their
         // attempts.
@@ -178,8 +179,33 @@ async fn wait_in_queue(
         if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
             return Some(Err(failure));
         }
-        let until = match next(coordinator, spec, queue, schedule) {
+
+        let action = next(coordinator, spec, queue, schedule);
+        // A waiter whose first attempt overlapped a release has not lost to another caller yet.
+        let is_first_retry = matches!(action, WaiterAction::Try(_)) && schedule.failures <= 1;
+        if !schedule.wants_turn || queue.view().before > 0 {
+            turn_request.withdraw();
+        } else if !is_first_retry {
+            turn_request.store();
+        }
+
+        let until = match action {
             WaiterAction::Wait(until) => until,
+            WaiterAction::Yield(YieldStep::SleepUntil(at)) => {
+                Some(schedule.wait_ends.min(coordinator.turns.epoch + at))
+            }
+            WaiterAction::Yield(YieldStep::Begin | YieldStep::Read) => {
+                tokio::select! {
+                    biased;
+                    () = coordinator.deadline(spec.deadline) => return Some(Err(AcquireFailure::Deadline)),
+                    () = coordinator.deadline(Some(schedule.wait_ends)) => {}
+                    // Boxed so that other waiters do not pay for the size of this future.
+                    stored = Box::pin(turn_request.read_others()) => {
+                        coordinator.turns.update(&spec.name, coordinator.now(), |turn, now| turn.on_requests(stored, now));
+                    }
+                }
+                continue;
+            }
             WaiterAction::Over(failure) => return Some(Err(failure)),
             WaiterAction::Try(mut collector) => {
                 let is_handover = collector.is_handover();
@@ -192,6 +218,11 @@ async fn wait_in_queue(
                 };
                 let failure = match tried {
                     AttemptResult::Granted(grant) => {
+                        if !is_handover {
+                            coordinator
+                                .turns
+                                .update(&spec.name, grant.started(), |turn, _| turn.on_grant());
+                        }
                         queue.granted(&grant);
                         return Some(Ok(grant));
                     }
@@ -207,6 +238,9 @@ async fn wait_in_queue(
                 schedule.has_attempted = true;
                 schedule.has_seen_holder |= failure.shows_holder();
                 writer_intent.on_refusal(&failure);
+                // The release of a holder at this proxy reaches the waiter without a request.
+                schedule.wants_turn = matches!(failure, AcquireFailure::Contended { .. })
+                    && coordinator.lease_cache.hint(&spec.name, coordinator.now()).is_none();
                 // Failures before a handover are irrelevant to the next delay, so reset the
                 // backoff.
                 if is_handover {
@@ -255,6 +289,8 @@ struct RetrySchedule {
     has_attempted: bool,
     /// Whether a quorum has reported a holder during this wait.
     has_seen_holder: bool,
+    /// Whether the waiter needs a turn request, because the lock is in use at another proxy.
+    wants_turn: bool,
 }
 
 impl RetrySchedule {
@@ -268,6 +304,7 @@ impl RetrySchedule {
             not_before: None,
             has_attempted: false,
             has_seen_holder: false,
+            wants_turn: false,
         }
     }
 
@@ -348,6 +385,8 @@ enum WaiterAction {
     ///
     /// The previous holder's release might have started the attempt.
     Try(Arc<VoteCollector>),
+    /// Let the waiters at other proxies go first.
+    Yield(YieldStep),
     /// Stop waiting and return the failure.
     Over(AcquireFailure),
 }
@@ -364,7 +403,10 @@ fn next(
     if let Some(cycle) = queue.take_deadlock() {
         return WaiterAction::Over(AcquireFailure::Circle(cycle));
     }
-    if let Some(slot) = queue.try_spare() {
+    if spec.is_semaphore()
+        && coordinator.turns.yield_step(&spec.name, coordinator.now()).is_none()
+        && let Some(slot) = queue.try_spare()
+    {
         return WaiterAction::Try(attempt::start_attempt(
             coordinator,
             spec,
@@ -387,6 +429,14 @@ fn next(
     schedule.cause = cause.or(schedule.cause);
     if schedule.next_try.is_some_and(|at| at > now) {
         return WaiterAction::Wait(schedule.next_try);
+    }
+    // The last attempt of a wait never yields, because the caller would be refused a free lock.
+    if now < schedule.wait_ends
+        && let Some(step) = coordinator.turns.yield_step(&spec.name, now)
+    {
+        schedule.wants_turn = step != YieldStep::Begin;
+        schedule.failures = u32::from(schedule.wants_turn);
+        return WaiterAction::Yield(step);
     }
     if !queue.begin_attempt() && !mutant!("every-waiter-attempts") {
         // A handover to this waiter is in flight.
@@ -427,10 +477,13 @@ fn apply_wake_reason(
             schedule.retry_in(YIELD_DELAY.delay(1, random()), coordinator);
             (None, None)
         }
-        WakeReason::RemoteRelease { from_first_node, after_others } => {
-            let at_once = from_first_node && !after_others;
-            let delay =
-                if at_once { Duration::ZERO } else { RELEASE_PROPAGATION_DELAY.delay(1, random()) };
+        WakeReason::RemoteRelease { from_first_node } => {
+            coordinator.turns.update(&spec.name, coordinator.now(), Turn::on_release);
+            let delay = if from_first_node {
+                Duration::ZERO
+            } else {
+                RELEASE_PROPAGATION_DELAY.delay(1, random())
+            };
             schedule.failures = schedule.failures.max(1);
             schedule.retry_within(delay, coordinator);
             (Some(WakeCause::RemoteRelease), None)

@@ -67,8 +67,8 @@ struct WaiterNotifications {
     reason: WakeReason,
     /// The in-flight attempt that hands the lock from its previous holder directly to this waiter.
     handover: Option<Arc<VoteCollector>>,
-    /// The recent releases of this lock through other proxies.
-    remote_releases: RemoteReleaseTracker,
+    /// The ID of the latest release through another proxy. Every node announces each release.
+    last_remote_release: Option<Arc<str>>,
     /// The most recently released semaphore slot that this waiter may take.
     freed: Option<u32>,
     /// A detected deadlock. If set, this waiter's request must fail in order to break it.
@@ -77,43 +77,6 @@ struct WaiterNotifications {
     is_abandoned: bool,
     /// Whether the waiter has left the queue.
     gone: bool,
-}
-
-/// The recent releases of a lock through other proxies, tracked so that proxies take turns fairly.
-///
-/// Covers the time since a waiter at this proxy last held the lock.
-#[derive(Default)]
-struct RemoteReleaseTracker {
-    /// The ID of the lock's latest release. Every node announces each release, so the ID is used to
-    /// ignore duplicates.
-    last: Option<Arc<str>>,
-    releases: u32,
-    /// The last two distinct proxies that published a release.
-    proxies: [Option<Arc<str>>; 2],
-}
-
-impl RemoteReleaseTracker {
-    /// Records a release. Returns `false` if it repeats the previous one.
-    fn record(&mut self, release: &str) -> bool {
-        if self.last.as_deref() == Some(release) {
-            return false;
-        }
-        self.last = Some(release.into());
-        self.releases += 1;
-        let proxy = release.split_once('.').map_or(release, |(proxy, _)| proxy);
-        if self.proxies[0].as_deref() != Some(proxy) {
-            self.proxies.swap(0, 1);
-            self.proxies[0] = Some(proxy.into());
-        }
-        true
-    }
-
-    /// Returns whether to delay the next attempt in favor of another proxy that has waited longer.
-    ///
-    /// With three or more competing proxies, those that were skipped earlier go first.
-    fn should_yield(&self) -> bool {
-        self.releases < 2 && self.proxies[1].is_some()
-    }
 }
 
 /// The reason why the first waiter in a queue was woken.
@@ -131,12 +94,8 @@ pub(crate) enum WakeReason {
     RemoteRelease {
         /// Whether the notification came from the node that waiters ask first when they retry.
         from_first_node: bool,
-        /// Whether to let waiters at other proxies go first.
-        ///
-        /// Set if this proxy had the lock recently.
-        after_others: bool,
     },
-    /// The lock was released through this proxy, but waiters at other proxies go first.
+    /// The lock was released through this proxy, but waiters at older proxies get a head start.
     Yield,
     /// The lock was released through this proxy.
     Released,
@@ -176,12 +135,10 @@ impl Waiter {
     /// Every node announces the same release. A duplicate wakes the waiter only if it comes from
     /// the node that waiters ask first when they retry.
     fn on_remote_release(&self, release: &str, from_first_node: bool) -> bool {
-        let (is_new, after_others) = {
-            let heard = &mut self.wake_state().remote_releases;
-            (heard.record(release), heard.should_yield())
-        };
+        let previous = self.wake_state().last_remote_release.replace(release.into());
+        let is_new = previous.as_deref() != Some(release);
         if is_new || from_first_node {
-            self.wake(WakeReason::RemoteRelease { from_first_node, after_others })
+            self.wake(WakeReason::RemoteRelease { from_first_node })
         } else {
             !self.wake_state().gone
         }
@@ -520,11 +477,10 @@ impl Drop for WaitQueueGuard {
             self.coordinator.stop_listening_for(self.name());
         }
         let left = WaiterNotifications { gone: true, ..WaiterNotifications::default() };
-        let WaiterNotifications { reason, handover: handed, remote_releases: heard, freed, .. } =
+        let WaiterNotifications { reason, handover: handed, freed, .. } =
             std::mem::replace(&mut *self.waiter.wake_state(), left);
         // Pass unread notifications on to the next waiter.
         if let Some(next) = next {
-            next.wake_state().remote_releases.proxies = heard.proxies;
             freed.into_iter().for_each(|slot| next.note_freed_slot(slot));
             next.wake(reason);
         }
@@ -535,30 +491,5 @@ impl Drop for WaitQueueGuard {
         if let Some(collector) = handed {
             collector.abandon();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn with_three_proxies_the_ones_that_were_skipped_go_first() {
-        let mut heard = RemoteReleaseTracker::default();
-        assert!(
-            heard.record("b.1") && !heard.record("b.1"),
-            "every node publishes the same release"
-        );
-        assert!(!heard.should_yield(), "only one other proxy competes");
-        let mut heard =
-            RemoteReleaseTracker { proxies: heard.proxies, ..RemoteReleaseTracker::default() };
-        assert!(heard.record("c.1") && heard.should_yield(), "proxy b has waited longer");
-        assert!(heard.record("b.2") && !heard.should_yield(), "this proxy was skipped once");
-        let mut heard =
-            RemoteReleaseTracker { proxies: heard.proxies, ..RemoteReleaseTracker::default() };
-        assert!(
-            heard.record("b.3") && heard.should_yield(),
-            "the other proxies are known from earlier releases"
-        );
     }
 }

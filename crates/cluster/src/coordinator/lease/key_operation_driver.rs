@@ -16,6 +16,7 @@ use redlockd_engine::lease_machine::{
 };
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
+use redlockd_engine::turn::Turn;
 use redlockd_engine::wait_queue::ReleaseAction;
 use tokio::sync::Notify;
 
@@ -90,6 +91,8 @@ struct KeyOperationDriverState {
     ///
     /// It is the first waiter in this proxy's queue.
     yielding: Option<Arc<Waiter>>,
+    /// The number of consecutive grants that a release without a handover ends.
+    grants: Option<u32>,
     /// Whether the release notification might have reached another proxy.
     others_wait: bool,
     /// Whether the key is migrating and a node of its destination group has deleted the lease.
@@ -183,6 +186,7 @@ impl KeyOperationDriver {
             state: Mutex::new(KeyOperationDriverState {
                 machine,
                 yielding: None,
+                grants: None,
                 others_wait: false,
                 is_deleted_in_destination: false,
             }),
@@ -278,7 +282,7 @@ impl KeyOperationDriver {
         metadata: Option<ReplyMetadata>,
     ) {
         let (mut actions, mut state) = (Vec::new(), self.state.lock());
-        if state.yielding.is_some() && step == LeaseOperationStep::Primary {
+        if state.grants.is_some() && step == LeaseOperationStep::Primary {
             state.others_wait |= self.notified_other_proxies(node, &reply);
         }
         if step == LeaseOperationStep::Destination
@@ -297,11 +301,18 @@ impl KeyOperationDriver {
         let has_new_quorum = !had_quorum && has_quorum_or_verdict(&state.machine);
         let is_free = is_finishing || (has_new_quorum && self.destination.is_none());
         let (yielding, others_wait) = (state.yielding.take_if(|_| is_free), state.others_wait);
+        // The turn must end before the caller can see the verdict and acquire the lock again.
+        if is_free
+            && others_wait
+            && let Some(grants) = state.grants.take()
+        {
+            self.serving.turns.on_own_release(&self.id.name, grants, self.serving.now());
+        }
         // An unreachable node replies from within the call that posts to it.
         drop(state);
         actions.into_iter().for_each(|action| self.perform(action));
         if let Some(head) = yielding {
-            head.wake(if others_wait { WakeReason::Yield } else { WakeReason::Released });
+            self.wake_skipped_waiter(&head, others_wait);
         }
         if has_new_quorum {
             self.applied.notify_one();
@@ -309,6 +320,17 @@ impl KeyOperationDriver {
         if is_finishing {
             self.finished.notify_one();
         }
+    }
+
+    /// Wakes the waiter that got no handover because this proxy's turn has ended.
+    fn wake_skipped_waiter(&self, head: &Waiter, others_wait: bool) {
+        let turns = &self.serving.turns;
+        if !others_wait {
+            turns.forget(&self.id.name);
+        }
+
+        let pauses = turns.update(&self.id.name, self.serving.now(), Turn::take_pause);
+        head.wake(if pauses == Some(true) { WakeReason::Yield } else { WakeReason::Released });
     }
 
     /// Returns whether the release notification on `node` might have reached another proxy.
@@ -319,6 +341,7 @@ impl KeyOperationDriver {
                 .is_subscribed(self.serving.wake_channel(&self.id.name))
         };
         match reply {
+            Reply::Released { heard: Some(0) } => false,
             Reply::Released { heard: Some(heard) } => *heard > u32::from(is_subscribed()),
             // The subscriber count is unknown, so assume that other proxies are waiting.
             Reply::Released { heard: None } => true,
@@ -397,13 +420,11 @@ impl KeyOperationDriver {
     fn release_or_hand_over(self: &Arc<Self>, handovers: Option<u32>) {
         let (coordinator, LockId { name, value, .. }) = (&self.serving, &self.id);
         let handovers = handovers.unwrap_or_else(|| coordinator.random_handover_count());
-        let heads = match coordinator
-            .wait_queues
-            .on_release(name, handovers >= coordinator.settings.handover_limit)
-        {
+        let grants = handovers + 1;
+        let ends_turn = coordinator.turns.ends_after(name, grants);
+        let heads = match coordinator.wait_queues.on_release(name, ends_turn) {
             ReleaseAction::Heir(recipient) => {
-                let attempt =
-                    hand_over(coordinator, &recipient.spec, (name, value), handovers + 1, self);
+                let attempt = hand_over(coordinator, &recipient.spec, (name, value), grants, self);
                 return wait_queue::deliver_handover(&recipient, attempt);
             }
             ReleaseAction::Yields(head) => {
@@ -414,6 +435,7 @@ impl KeyOperationDriver {
             ReleaseAction::Sharers(heads) => heads,
             _ => Vec::new(),
         };
+        self.state.lock().grants = Some(grants);
         self.send(GroupRole::Serving, self, NodeRequest::Release);
         // Wake waiters only now, so that their attempts are queued behind the release.
         for head in heads {

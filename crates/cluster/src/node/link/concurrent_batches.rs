@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::node::Op;
 use crate::node::lua_scripts::MAX_BATCH;
+use crate::node::reserved_keys::TURN_PREFIX;
 use crate::node::typed_operation::Operation;
 
 /// The minimum round-trip time to a server at which batches are sent to it concurrently.
@@ -135,6 +136,8 @@ fn order_of(op: &Op) -> OrderingConstraint {
     match op {
         // Token requests from different proxies have no order either.
         Op::Tokens { .. } | Op::Replication { .. } => OrderingConstraint::Any,
+        Op::ReadNotes { key, .. } if key.starts_with(TURN_PREFIX) => OrderingConstraint::Any,
+        Op::Note { key, .. } if key.starts_with(TURN_PREFIX) => OrderingConstraint::PerKey,
         Op::Acquire { .. }
         | Op::RaiseBucket { .. }
         | Op::Release { .. }
