@@ -31,6 +31,11 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             script: |stage| boxed(resent_set(stage)),
         },
         ScriptedScenario {
+            name: "release with a distant minority",
+            size: quorum,
+            script: |stage| boxed(distant_minority(stage)),
+        },
+        ScriptedScenario {
             name: "lost token block",
             size: SIZE,
             script: |stage| boxed(lost_token_block(stage)),
@@ -138,4 +143,24 @@ async fn lost_token_block(stage: ScenarioDriver) {
         stage.acquire_and_release_within(250, "alice", 0).await;
         stage.wait(100).await;
     }
+}
+
+/// Requires that a release takes two round trips to the quorum: the deletion and the tombstone.
+async fn distant_minority(stage: ScenarioDriver) {
+    for (site, one_way_ms) in [1, 20, 120].into_iter().enumerate() {
+        let route = NetworkRoute::fixed(Duration::from_millis(one_way_ms));
+        stage.world.shared.state().routes[0][site] = route;
+    }
+
+    let mut fastest = Duration::MAX;
+    for _ in 0..5 {
+        stage.wait(700).await;
+        let Some((client, held)) = stage.try_acquire("alice", 0, LONG_TTL_MS).await else {
+            continue;
+        };
+        let started = stage.world.shared.now();
+        client.release(&held).await;
+        fastest = fastest.min(stage.world.shared.now() - started);
+    }
+    stage.require("a release in two round trips", fastest < Duration::from_millis(90));
 }

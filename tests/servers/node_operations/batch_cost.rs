@@ -1,0 +1,123 @@
+//! Tests that a batch reads a large lock once, and still sees its own changes.
+
+use redlockd_cluster::node::lua_scripts::RespValue;
+
+use super::shared_locks::{join, leave, swap};
+use super::*;
+
+const KEY: &str = "lock:a";
+
+fn query(slots: u32, request: u128) -> Op {
+    Op::Slots { key: KEY.into(), slots, request: format!("{request:032x}.").into() }
+}
+
+fn take_slot(slot: u32, request: u128) -> Op {
+    let key = if slot == 0 { KEY.to_owned() } else { format!("{KEY}#{slot}") };
+    acquire(&key, &request_value(request, 1, 1), LONG)
+}
+
+fn join_as(request: u128, attempt: u32) -> Op {
+    join(KEY, &request_value(request, attempt, 1), LONG, 0)
+}
+
+/// Runs `batch` in one script call, and returns the replies to its slot queries.
+async fn slot_states(node: &mut NodeUnderTest, batch: &[Op]) -> Vec<String> {
+    let replies = node.call(batch).await.replies;
+    let states = replies.iter().filter_map(|reply| match reply {
+        Reply::Slots { taken, .. } => Some(String::from_utf8_lossy(taken).into_owned()),
+        _ => None,
+    });
+    states.collect()
+}
+
+fn command_count(node: &mut NodeUnderTest, command: &str) -> i64 {
+    let script = format!(
+        "local stats = redis.call('INFO', 'commandstats')
+         return tonumber(string.match(stats, 'cmdstat_{command}:calls=(%d+)') or 0)"
+    );
+    match node.control.eval(&script, &[]) {
+        Ok(RespValue::Integer(count)) => count,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_batch_of_retries_reads_each_member_once_per_index() {
+    for server in real_servers::servers() {
+        let node = &mut NodeUnderTest::real(&server).await;
+        node.call(&Vec::from_iter((1..=500).map(|request| join_as(request, 1)))).await;
+        let lookups_before = command_count(node, "zscore");
+
+        let batch = Vec::from_iter((451..=550).flat_map(|request| {
+            let missing = value(request);
+            let adopted = request_value(request + 1_000, 2, 1);
+            [
+                query(1, request),
+                join_as(request, 2),
+                check(KEY, &missing),
+                swap(KEY, &missing, &adopted, Some(LONG)),
+            ]
+        }));
+        node.call(&batch).await;
+
+        assert_eq!(command_count(node, "zrange"), 2, "one by request and one by secret");
+        assert!(command_count(node, "zscore") - lookups_before <= 3 * batch.len() as i64);
+        let Reply::Other(lock) = node.one(inspect(KEY)).await else { panic!("the lock is free") };
+        assert_eq!(lock.sharers, 550);
+    }
+}
+
+#[tokio::test]
+async fn a_batch_of_refusals_reads_each_slot_once() {
+    for server in real_servers::servers() {
+        let node = &mut NodeUnderTest::real(&server).await;
+        node.call(&Vec::from_iter((0..500).map(|slot| take_slot(slot, 1)))).await;
+        let before = ["mget", "pttl"].map(|command| command_count(node, command));
+
+        let batch = Vec::from_iter((0..100).flat_map(|slot| [query(500, 2), take_slot(slot, 2)]));
+        assert_eq!(slot_states(node, &batch).await, vec!["1".repeat(500); 100]);
+
+        // The other calls of MGET read the membership record.
+        assert!(command_count(node, "mget") - before[0] <= 4);
+        assert!(command_count(node, "pttl") - before[1] <= 500 + batch.len() as i64);
+    }
+}
+
+#[tokio::test]
+async fn a_search_sees_the_members_that_its_batch_has_changed() {
+    on_every_node(async |node| {
+        node.call(&[join_as(1, 1), join_as(2, 1)]).await;
+        let batch = [
+            query(1, 1),
+            query(1, 3),
+            join_as(3, 1),
+            join_as(3, 2),
+            join_as(3, 3),
+            query(1, 3),
+            leave(KEY, &request_value(3, 3, 1)),
+            query(1, 3),
+            join_as(3, 1),
+            query(1, 3),
+        ];
+        assert_eq!(slot_states(node, &batch).await, ["2", "0", "2", "0", "2"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_query_sees_the_slots_that_its_batch_has_changed() {
+    on_every_node(async |node| {
+        let batch = [
+            query(3, 1),
+            take_slot(0, 1),
+            take_slot(2, 2),
+            take_slot(3, 1),
+            query(3, 1),
+            query(4, 1),
+            release(KEY, &request_value(1, 1, 1)),
+            query(3, 2),
+        ];
+        assert_eq!(slot_states(node, &batch).await, ["000", "201", "2012", "002"]);
+    })
+    .await;
+}
