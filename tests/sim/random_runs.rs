@@ -351,13 +351,6 @@ fn rare_runs_of_identity_and_maintenance_pass() {
     }
 }
 
-/// A proxy loses its connection between a server's first record and its identity.
-#[test]
-fn a_misnamed_server_without_an_identity_is_renamed() {
-    let run = crate::healing::random(7_003_235, FencingCounterKind::Quorum, false);
-    assert!(run.violations.is_empty(), "{:?}", run.violations);
-}
-
 /// One of two swapped servers is renamed while the other node is still known by its `run_id`.
 #[test]
 fn a_renamed_server_is_no_duplicate_of_its_previous_node() {

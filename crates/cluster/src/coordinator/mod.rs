@@ -607,6 +607,7 @@ impl ServerStatusSnapshot {
             (Reachability::Up, Some(status)) => {
                 let refusal = self.status.refuses.as_deref().map(explain_refusal);
                 let refusal = refusal.map(|why| format!("; the server rejects writes: {why}"));
+                let status = status.describe(&self.address);
                 (ServerHealth::Quarantined, format!("{status}{}", refusal.unwrap_or_default()))
             }
         }

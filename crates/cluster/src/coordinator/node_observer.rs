@@ -91,7 +91,7 @@ impl LinkObserver for NodeObserver {
                 info!(node, %status, "node cannot vote yet");
             }
             VoteStatus::Quarantined { .. } | VoteStatus::Suspect | VoteStatus::OutNamed => {
-                warn!(node, %status, "node cannot vote")
+                warn!(node, status = %status.describe(node), "node cannot vote")
             }
             _ if status.is_standby() => info!(node, %status, "node cannot vote yet"),
             VoteStatus::Foreign(_) => error!(node, %status, "node cannot vote"),

@@ -86,6 +86,19 @@ impl VoteStatus {
     pub fn awaits_old_server(&self) -> bool {
         matches!(self, Self::Quarantined { left: Some(INDEFINITE), .. })
     }
+
+    /// Returns the status as a message whose commands name `node`.
+    #[doc(hidden)]
+    pub fn describe(&self, node: &str) -> String {
+        if !self.awaits_old_server() {
+            return self.to_string();
+        }
+        format!(
+            "quarantined until a majority of the other nodes is reachable: this server has \
+             replaced an old server that may still grant locks. If the old server is stopped, run \
+             `redlockd nodes confirm-stopped {node}`"
+        )
+    }
 }
 
 impl fmt::Display for RecoveryReason {
@@ -133,11 +146,7 @@ impl fmt::Display for VoteStatus {
                      have expired: {because}"
                 )
             }
-            Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(
-                "quarantined until a majority of the other nodes is reachable: this server has \
-                 replaced an old server that may still grant locks. If the old server is \
-                 stopped, run `redlockd nodes confirm-stopped NODE`",
-            ),
+            Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(&self.describe("NODE")),
             Self::Quarantined { because, left: Some(left) } => {
                 write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())?;
                 match because {

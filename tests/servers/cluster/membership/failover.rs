@@ -162,7 +162,8 @@ async fn a_promoted_replica_without_the_other_nodes_waits_for_an_operator() {
         &["n9", "n1, n2, n3"],
     );
     assert!(names_command());
-    let confirmed = run(&proxy, &["nodes", "confirm-stopped", "n1", "-o", "json"]);
+    let words = super::remedies::quoted_remedy(&proxy, 0, "redlockd nodes confirm-stopped").await;
+    let confirmed = run(&proxy, &[&words[1], &words[2], &words[3], "-o", "json"]);
     assert_contains(&confirmed.stdout, &[r#""was_waiting":true"#]);
     wait_for_voting(&proxy, 2).await;
 }

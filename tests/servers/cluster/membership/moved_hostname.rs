@@ -40,3 +40,31 @@ async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
     assert!(new.pttl("job").is_some(), "the resync copies the lock");
     assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_joins_a_new_cluster_while_the_old_server_still_runs() {
+    let old = fresh_cluster(1);
+    let port = old.nodes[0].port;
+    let url = format!("redis://localhost:{port}");
+    let mut proxy = Proxy::start_without_counter_server(&[url], &RESUME).await;
+    old.wait_for_id().await;
+
+    let resolver = FakeResolver::new();
+    resolver.set_address("127.0.0.1");
+    proxy.process.kill();
+    proxy.environment = resolver.environment();
+    proxy.restart().await;
+    wait_for_voting(&proxy, 1).await;
+
+    let new = fresh_cluster(1);
+    let _other = Proxy::start_without_counter_server(&new.urls(), &RESUME).await;
+    new.wait_for_id().await;
+    let _relay = forward("127.0.0.2", port, &new.nodes[0]).await;
+    resolver.set_address("127.0.0.2");
+    super::address_reload::wait_for_log(&proxy, "restart this proxy").await;
+
+    proxy.process.kill();
+    proxy.restart().await;
+    wait_for_voting(&proxy, 1).await;
+    hold_on_first(1, &new, &proxy, "job").await;
+}

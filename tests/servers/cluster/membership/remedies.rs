@@ -7,7 +7,7 @@ use super::*;
 use crate::support::fault_gate::{FaultGate, in_front_of_all};
 
 /// Waits until the node's status quotes code that starts with `start`, and returns its words.
-async fn quoted_remedy(proxy: &Proxy, node: usize, start: &str) -> Vec<String> {
+pub(super) async fn quoted_remedy(proxy: &Proxy, node: usize, start: &str) -> Vec<String> {
     until(start, || async {
         let detail = proxy.node(node).await.detail;
         let code = detail.split('`').find(|code| code.starts_with(start))?;
@@ -110,6 +110,31 @@ async fn a_server_of_another_cluster_or_node() {
         server.cli(&["SET", "redlockd:identity", &format!("redlockd/1 {identity}")]);
         reassign(&server, &gates[0], &proxy, &file_for(&urls)).await;
     }
+}
+
+/// A proxy with a stale DNS answer has written the record, and was then cut off.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misnamed_server_without_an_identity_needs_no_operator() {
+    let cluster = fresh_cluster(3);
+    let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
+    let proxy = start(&Vec::from_iter(gates.iter().map(FaultGate::url)), &[]).await;
+    cluster.wait_for_id().await;
+
+    let server = Redis::start(&[]);
+    let run_id = server.info("run_id");
+    let id = "1700000000000000.0000abcd";
+    let record = format!(
+        "redlockd/1 run_id={run_id} joining={id} because=missing since_ms=1700000000000 \
+         seen_ms=1700000000000 max_ttl_ms=300000 counter=quorum listed_ms=0 id={id} \
+         seats=0,{id},0 nodes=n1,n2,n3"
+    );
+    server.cli(&["SET", "redlockd:member", &record]);
+    gates[0].redirect_to(server.port);
+    gates[0].cut();
+
+    wait_for_log(&proxy, "renaming a server").await;
+    wait_for_voting(&proxy, 3).await;
+    assert_eq!(proxy.node(0).await.run_id, run_id);
 }
 
 #[tokio::test]
