@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,7 +39,9 @@ class Servers(NamedTuple):
 
     def lock_keys(self) -> list[str]:
         """Returns the keys of the benchmark's locks, once for each node that stores them."""
-        return [key for port in self.node_ports for key in _call_redis(port, "keys", "*bench/*").split()]
+        keys = [key for port in self.node_ports for key in call_redis(port, "keys", "*bench/*").split()]
+        # A waiter's request for a turn is not a lock, and expires by itself.
+        return [key for key in keys if not key.startswith("redlockd:turn:")]
 
     def leftover_keys(self) -> list[str]:
         """Returns the keys of the workers' locks that remain on the nodes."""
@@ -46,6 +50,16 @@ class Servers(NamedTuple):
             keys = self.lock_keys()
             if not keys or time.monotonic() > deadline:
                 return keys
+
+
+def run_benchmark(main: Callable[[], None]) -> None:
+    """Calls a script's main function, and exits with a message if it fails."""
+    # Unwind on SIGTERM too, so that the servers and workers stop.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        main()
+    except (BenchmarkError, OSError, subprocess.SubprocessError) as error:
+        sys.exit(f"error: {error}")
 
 
 def clean_environment() -> dict[str, str]:
@@ -89,21 +103,29 @@ def start_servers(binary: str, *options: str, distances: tuple[float, ...] = ())
     with contextlib.ExitStack() as stack:
         ports_by_pid = dict(stack.enter_context(start_redis()) for _ in range(len(distances) or NODE_COUNT + 1))
         nodes = list(ports_by_pid.values())
-        command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", *options]
         if distances:
             nodes = [stack.enter_context(start_relay(port, ms / 1000)) for port, ms in zip(nodes, distances)]
         else:
-            command += ["--fencing-url", f"redis://127.0.0.1:{nodes.pop(0)}"]
-        command += ["--nodes-urls", ",".join(f"redis://127.0.0.1:{port}" for port in nodes)]
-        command += ["--nodes-bootstrap", "now", "--log-level", "error"]
-        proxy = stack.enter_context(running(command, stdout=subprocess.PIPE))
+            options += ("--fencing-url", f"redis://127.0.0.1:{nodes.pop(0)}")
+        pid, url = stack.enter_context(start_proxy(binary, nodes, "--nodes-bootstrap", "now", *options))
+        yield Servers(url, nodes, pid, list(ports_by_pid))
+
+
+@contextlib.contextmanager
+def start_proxy(binary: str, node_ports: list[int], *options: str) -> Iterator[tuple[int, str]]:
+    """Runs a proxy. Yields its process ID and URL once it can grant locks."""
+    command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--log-level", "error"]
+    command += ["--nodes-urls", ",".join(f"redis://127.0.0.1:{port}" for port in node_ports), *options]
+
+    with running(command, stdout=subprocess.PIPE) as proxy:
         output = proxy.stdout
         assert output
         line = output.readline() if select.select([output], [], [], START_TIMEOUT)[0] else ""
         if not line.startswith("listening on "):
             raise BenchmarkError(f"{binary} did not start; see its error above")
+
         _wait_until_ready(line.split()[5])
-        yield Servers(f"http://{line.split()[2]}", nodes, proxy.pid, list(ports_by_pid))
+        yield proxy.pid, f"http://{line.split()[2]}"
 
 
 def _wait_until_ready(address: str) -> None:
@@ -118,7 +140,7 @@ def _wait_until_ready(address: str) -> None:
 
 
 @contextlib.contextmanager
-def start_redis() -> Iterator[tuple[int, int]]:
+def start_redis(*options: str) -> Iterator[tuple[int, int]]:
     """Runs a Redis server. Yields its process ID and port."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
@@ -126,7 +148,7 @@ def start_redis() -> Iterator[tuple[int, int]]:
         log = Path(directory, "log")
         log.touch()
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no"]
-        with running([*command, "--dir", directory, "--logfile", str(log)]) as process:
+        with running([*command, "--dir", directory, "--logfile", str(log), *options]) as process:
             deadline = time.monotonic() + START_TIMEOUT
             while "Ready to accept connections" not in log.read_text():
                 if process.poll() is not None or time.monotonic() > deadline:
@@ -135,5 +157,6 @@ def start_redis() -> Iterator[tuple[int, int]]:
             yield process.pid, port
 
 
-def _call_redis(port: int, *command: str) -> str:
+def call_redis(port: int, *command: str) -> str:
+    """Returns the output of `redis-cli` for a command, which may start with further options."""
     return subprocess.check_output(["redis-cli", "-p", str(port), "--raw", *command], text=True, timeout=START_TIMEOUT)

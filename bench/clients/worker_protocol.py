@@ -1,0 +1,49 @@
+"""Sends requests to a running worker, and checks its results."""
+
+from __future__ import annotations
+
+import select
+import subprocess
+
+from servers import BenchmarkError, Servers
+
+# Seconds that a worker may need beyond its window, including its startup.
+WORKER_TIMEOUT = 60.0
+
+
+def call_worker(label: str, process: subprocess.Popen[str], request: str, seconds: float = 0) -> str:
+    """Sends one line and returns the line in response. `seconds` is the expected duration."""
+    assert process.stdin and process.stdout
+    print(request, file=process.stdin, flush=True)
+    if not select.select([process.stdout], [], [], seconds + WORKER_TIMEOUT)[0]:
+        raise BenchmarkError(f"the {label} worker timed out")
+
+    response: str = process.stdout.readline()
+    if not response:
+        raise BenchmarkError(f"the {label} worker failed; see its error above")
+    return response
+
+
+class Worker:
+    """A process that runs one side. The README describes its protocol."""
+
+    def __init__(self, side: str, process: subprocess.Popen[str], servers: Servers) -> None:
+        self.grants = 0
+        #: The longest acquire of the last window in seconds, or 0 if the worker does not report it.
+        self.longest_wait = 0.0
+        self._side = side
+        self._process = process
+        self._servers = servers
+
+    def run_window(self, callers: int, names: int, seconds: float) -> float:
+        """Runs and checks one window. Returns its cycles per second."""
+        result = call_worker(self._side, self._process, f"{callers} {names} {round(seconds * 1000)}", seconds)
+        cycles, elapsed, *waits = map(int, result.split())
+        if not cycles:
+            raise BenchmarkError(f"{self._side} granted no lock in {seconds} s")
+        if keys := self._servers.leftover_keys():
+            raise BenchmarkError(f"{self._side} left {len(keys)} keys on the nodes, such as {keys[0]}")
+
+        self.grants += cycles
+        self.longest_wait = max(waits, default=0) / 1e9
+        return cycles / elapsed * 1e9
