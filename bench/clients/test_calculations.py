@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import random
 import unittest
 
 from cpu import Process, parse_stat, with_descendants
 from hold import Usage, summarize
+from recovery import Script, find_longest_script
 
 
 class CalculationTests(unittest.TestCase):
-    """Tests of the CPU accounting and the verdicts."""
+    """Tests of the CPU accounting, the verdicts and the slow log."""
 
     def test_stat_is_parsed_with_any_command_name(self) -> None:
         """Checks names with spaces, parentheses and bytes that are not UTF-8."""
@@ -38,3 +40,13 @@ class CalculationTests(unittest.TestCase):
         for result, ratios in ((lower, (0.1, 0.11, 0.33, 0.34)), (higher, (2, 1.9, 1, 0.9))):
             verdicts = [result._replace(ratio=ratio).verdict() for ratio in ratios]
             self.assertEqual(verdicts, ["met", "requirement met", "requirement met", "missed"])
+
+    def test_longest_script_ignores_the_pause(self) -> None:
+        """Checks a slow log whose longest entry is not a script."""
+        entries = [
+            [1, 0, 2_000_000, ["debug", "sleep", "2"], "", ""],
+            [2, 0, 1_500, ["EVALSHA", "digest", "500"], "", ""],
+            [3, 0, 40_000, ["EVALSHA", "digest", "3"], "", ""],
+        ]
+        self.assertEqual(find_longest_script(json.dumps(entries)), Script(milliseconds=40, keys=3))
+        self.assertIsNone(find_longest_script(json.dumps(entries[:1])))

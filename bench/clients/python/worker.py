@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import importlib
 import os
 import sys
 import threading
@@ -13,18 +15,20 @@ from typing import Callable
 import redlockd
 
 TTL = 10
+# Seconds for which the waiting sides wait for a held lock. No window is longer.
+WAIT = 3600
 
 #: A function that acquires a lock, calls the work with the fencing token, if any, and releases the
 #: lock. It returns false if the lock is held.
 Cycle = Callable[[str, Callable[["int | None"], None]], bool]
 
 
-def connect_redlockd(proxy: str) -> Cycle:
+def connect_redlockd(proxy: str, wait: float) -> Cycle:
     """Returns the cycle of the redlockd client."""
     client = redlockd.Client(proxy)
 
     def cycle(name: str, work: Callable[[int | None], None]) -> bool:
-        lease = client.try_lock(name, ttl=TTL)
+        lease = client.try_lock(name, ttl=TTL, wait=wait)
         if lease is None:
             return False
         work(lease.token)
@@ -52,19 +56,43 @@ def connect_redlock_py(ports: list[str]) -> Cycle:
     return cycle
 
 
+def connect_redis_py(port: str) -> Cycle:
+    """Returns the cycle of redis-py's `Lock`, which polls a held lock at its default interval."""
+    client = importlib.import_module("redis").Redis(host="127.0.0.1", port=int(port))
+
+    def cycle(name: str, work: Callable[[int | None], None]) -> bool:
+        with client.lock(name, timeout=TTL, blocking_timeout=WAIT):
+            work(None)
+        return True
+
+    return cycle
+
+
+def connect(side: str, proxy: str, ports: list[str]) -> Cycle:
+    """Returns the cycle of a side."""
+    if side == "redlock-py":
+        return connect_redlock_py(ports)
+    if side == "redis-py":
+        return connect_redis_py(ports[0])
+    return connect_redlockd(proxy, WAIT if side == "redlockd-wait" else 0)
+
+
 class CheckedLock:
     """A lock name with the state that detects overlapping holders and non-increasing tokens."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_contended = False
+        #: The longest acquire of the current window, in nanoseconds.
+        self.longest_wait = 0
         self._held = threading.Lock()
         self._last_token = 0
 
-    def work(self, token: int | None) -> None:
-        """Checks one grant."""
+    def work(self, requested_at: int, token: int | None) -> None:
+        """Checks one grant, and records how long its caller waited."""
         if not self._held.acquire(blocking=False):
             raise RuntimeError(f"{self.name} has two holders")
+        self.longest_wait = max(self.longest_wait, time.monotonic_ns() - requested_at)
         if token is not None:
             if token <= self._last_token:
                 raise RuntimeError(f"{self.name}: token {token} follows {self._last_token}")
@@ -78,8 +106,8 @@ def run_caller(cycle: Cycle, lock: CheckedLock, deadline: int) -> int:
     """Repeats the cycle until the deadline, and returns the number of grants."""
     grants = 0
     try:
-        while time.monotonic_ns() < deadline:
-            if cycle(lock.name, lock.work):
+        while (now := time.monotonic_ns()) < deadline:
+            if cycle(lock.name, functools.partial(lock.work, now)):
                 grants += 1
             elif not lock.is_contended:
                 raise RuntimeError(f"the free lock {lock.name} was refused")
@@ -92,18 +120,22 @@ def run_caller(cycle: Cycle, lock: CheckedLock, deadline: int) -> int:
 def main() -> None:
     """Runs one window for each line of standard input."""
     side, proxy, *ports = sys.argv[1:]
-    cycle = connect_redlockd(proxy) if side == "redlockd" else connect_redlock_py(ports)
+    cycle = connect(side, proxy, ports)
     locks: list[CheckedLock] = []
     for line in sys.stdin:
         callers, names, milliseconds = map(int, line.split())
         locks += [CheckedLock(f"bench/{index}") for index in range(len(locks), names)]
         for lock in locks:
             lock.is_contended = names < callers
+            lock.longest_wait = 0
+
         started = time.monotonic_ns()
         deadline = started + milliseconds * 1_000_000
         with ThreadPoolExecutor(callers) as pool:
             runs = [pool.submit(run_caller, cycle, locks[index % names], deadline) for index in range(callers)]
-        print(sum(run.result() for run in runs), time.monotonic_ns() - started, flush=True)
+
+        longest_wait = max(lock.longest_wait for lock in locks)
+        print(sum(run.result() for run in runs), time.monotonic_ns() - started, longest_wait, flush=True)
 
 
 if __name__ == "__main__":
