@@ -33,12 +33,16 @@ function init_rare_operations()
 
 local now = now_ms()
 
+-- The expiry that this call has given each set.
+local set_expiries = {}
+
 -- Removes expired members and makes the key expire with the last remaining one. Returns that time,
 -- or nil if no member remains.
 local function expire_with_last_member(key)
   call('ZREMRANGEBYSCORE', key, '-inf', now)
   local ends = call('ZREVRANGE', key, 0, 0, 'WITHSCORES')[2]
   if ends then call('PEXPIREAT', key, ends) end
+  set_expiries[key] = ends and tonumber(ends)
   return ends
 end
 
@@ -61,7 +65,7 @@ end
 
 -- Returns the request ID at the start of a value, with the dot that ends it.
 local function request_of(value)
-  return string.sub(value, 1, string.find(value, '.', 1, true) or 0)
+  return string.sub(value, 1, 33)
 end
 
 -- The indexes of the sets that this call has searched, by key and then by `request_of` or
@@ -178,8 +182,24 @@ operations.L = function(key, value, sender)
   return sender == '' and 1 or entry
 end
 
+-- Renews a member of a set that this call has already extended far enough. That takes two commands
+-- instead of seven, and clients renew many members at once. Returns nothing in any other case.
+local function renew_in_extended_set(key, value, ttl)
+  local new_end = now + ttl
+  if (set_expiries[key] or 0) < new_end then return end
+  local score = try('ZSCORE', key, value)
+  local old_end = type(score) == 'string' and tonumber(score)
+  if not old_end or old_end <= now or reply_if_ended(key, value, old_end - now) then return end
+
+  if old_end < new_end then call('ZADD', key, new_end, value) end
+  return {old_end - now}
+end
+
 arity.P = 2
 operations.P = function(key, value, ttl)
+  local renewed = renew_in_extended_set(key, value, ttl)
+  if renewed then return renewed end
+
   local stored = read(key)
   if stored == nil then return 0 end
   -- A check must not downgrade an exclusive lease.

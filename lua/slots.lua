@@ -15,7 +15,13 @@ local semaphores = {}
 
 local function read_semaphore(key, slots)
   local slot_keys = {key}
-  for slot = 1, slots - 1 do slot_keys[slot + 1] = string.format('%s#%d', key, slot) end
+  -- Appending a digit to an earlier key is faster than formatting a number.
+  local digits = {[0] = '0', '1', '2', '3', '4', '5', '6', '7', '8', '9'}
+  for slot = 1, slots - 1 do
+    local digit = slot % 10
+    local start = slot < 10 and key .. '#' or slot_keys[(slot - digit) / 10 + 1]
+    slot_keys[slot + 1] = start .. digits[digit]
+  end
   return {keys = slot_keys, values = call('MGET', unpack(slot_keys)), ttls = {}}
 end
 
@@ -37,7 +43,9 @@ end
 -- Computes the states for a request that has no slot, and the slots of the other requests.
 local function index_slots(semaphore)
   local states, first_slot, next_slot = {}, {}, {}
-  for at, value in ipairs(semaphore.values) do
+  local values = semaphore.values
+  for at = 1, #values do
+    local value = values[at]
     states[at] = value and '1' or '0'
     if value then
       local request = request_of(value)

@@ -2,7 +2,7 @@
 
 use redlockd_cluster::node::lua_scripts::RespValue;
 
-use super::shared_locks::{join, leave, swap};
+use super::shared_locks::{join, leave, prolong, swap};
 use super::*;
 
 const KEY: &str = "lock:a";
@@ -118,6 +118,25 @@ async fn a_query_sees_the_slots_that_its_batch_has_changed() {
             query(3, 2),
         ];
         assert_eq!(slot_states(node, &batch).await, ["000", "201", "2012", "002"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn renewals_in_one_batch_extend_each_member_and_the_set() {
+    on_every_node(async |node| {
+        let renew = |number, ms| prolong(KEY, &value(number), Some(ttl(ms)));
+        let joins = [1, 2, 3].map(|number| join(KEY, &value(number), ttl(SLACK_MS), 0));
+        node.call(&joins).await;
+
+        let batch =
+            [renew(1, HALF), renew(2, HALF), renew(2, 100), renew(3, LONG_MS), renew(4, HALF)];
+        assert_eq!(node.call(&batch).await.replies[4], Reply::Absent);
+
+        let Reply::Held { left_ms } = node.one(check(KEY, &value(2))).await else { panic!("lost") };
+        assert_ttl_about(Some(left_ms), Some(HALF));
+        let Reply::Other(lock) = node.one(inspect(KEY)).await else { panic!("the lock is free") };
+        assert_ttl_about(lock.left_ms, Some(LONG_MS));
     })
     .await;
 }
