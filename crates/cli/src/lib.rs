@@ -181,6 +181,14 @@ pub struct ServerOptions {
     /// proxy that can serve the request is used
     #[arg(global = true, long = "server", env = "REDLOCKD_SERVER", hide_env_values = true, default_value = DEFAULT_SERVER, value_name = "URL")]
     written: Vec<String>,
+    #[command(flatten)]
+    credentials: CredentialOptions,
+}
+
+/// Command-line options for TLS and authentication, which `redlockd-bench` also uses.
+#[doc(hidden)]
+#[derive(Args, Clone, Debug, Default)]
+pub struct CredentialOptions {
     /// PEM file with the CA certificates used to verify https:// proxies [default: the system's
     /// CAs]
     #[arg(global = true, long, env = "REDLOCKD_CA_FILE", value_name = "FILE")]
@@ -211,9 +219,9 @@ pub struct ServerOptions {
     server_name: Option<String>,
 }
 
-impl ServerOptions {
+impl CredentialOptions {
     /// Returns the client credentials and TLS settings.
-    fn credentials(&self) -> Credentials {
+    pub fn credentials(&self) -> Credentials {
         Credentials {
             ca_file: self.ca_file.clone(),
             cert_file: self.cert_file.clone(),
@@ -221,6 +229,12 @@ impl ServerOptions {
             token_file: self.token_file.clone(),
             server_name: self.server_name.clone().filter(|name| !name.is_empty()),
         }
+    }
+}
+
+impl ServerOptions {
+    fn credentials(&self) -> Credentials {
+        self.credentials.credentials()
     }
 
     fn list(&self) -> Vec<String> {
@@ -376,7 +390,9 @@ const TLS_FLAGS: TlsOptionNames = TlsOptionNames {
     plaintext_scheme: "http://",
 };
 
-fn connect_error(error: ConnectError) -> CliError {
+/// Adds the remedy and the exit code to a connection error.
+#[doc(hidden)]
+pub fn connect_error(error: ConnectError) -> CliError {
     match error {
         ConnectError::Invalid(text) => CliError::usage(format!("--server {text}")),
         ConnectError::Unreachable(_) => {

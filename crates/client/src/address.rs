@@ -123,7 +123,8 @@ impl Proxy {
 
     /// Reads the token file and returns the `authorization` header value. Returns `None` if there
     /// is no valid token file.
-    pub(crate) fn token(&self) -> Option<AsciiMetadataValue> {
+    #[doc(hidden)]
+    pub fn token(&self) -> Option<AsciiMetadataValue> {
         Bearer::read(self.credentials.token_file.as_deref()?).ok()
     }
 
