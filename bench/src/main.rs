@@ -11,6 +11,7 @@
 //! - [`rpc_client`] makes unary calls to redlockd and etcd.
 //! - [`stats`] calculates statistics.
 //! - [`results`] defines the schema of `results.json`.
+//! - [`output`] writes to the terminal.
 
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -22,6 +23,7 @@ use tokio::runtime::{Builder, Runtime};
 
 mod commands;
 mod driver;
+mod output;
 mod report;
 mod results;
 mod rpc_client;
@@ -29,12 +31,13 @@ mod servers;
 mod stats;
 mod targets;
 
-use commands::completion::{self, EarlyExit};
+use commands::completion::{self, EarlyExit, Signals};
 use commands::contended::{self, ContendedArgs};
 use commands::load::{self, LoadArgs};
 use commands::report::ReportArgs;
 use commands::suite::{self, SuiteArgs};
 use commands::{holder, relay};
+use driver::stop::StopSwitch;
 use servers::{BenchServers, ClusterSize};
 
 /// The allocator that redlockd uses. All in-process targets share it, so they are compared on equal
@@ -100,17 +103,23 @@ fn main() -> ExitCode {
         return exit_with_error(&error, EXIT_USAGE);
     }
     match cli.command {
-        Command::Load(args) => {
-            measure(args.threads, || args.start(), async |servers| load::run(&args, servers).await)
-        }
+        Command::Load(args) => measure(
+            args.threads,
+            || args.start(),
+            async |servers, signals| load::run(&args, servers, signals).await,
+        ),
         // The suite starts its own servers, because its benchmarks need different setups.
-        Command::Suite(args) => {
-            measure(args.threads, || args.start(), async |()| suite::run(&args).await)
-        }
+        Command::Suite(args) => measure(
+            args.threads,
+            || args.start(),
+            async |(), signals| suite::run(&args, signals).await,
+        ),
         Command::Contended(args) => {
             let start = || BenchServers::start(&args.servers, ClusterSize::default());
-            measure(args.threads, start, async |servers| {
-                completion::run_until_stopped(contended::run(&args, servers), None).await
+            measure(args.threads, start, async |servers, signals| {
+                let measurement = contended::run(&args, servers);
+                completion::run_until_stopped(measurement, signals, &StopSwitch::default(), None)
+                    .await
             })
         }
         Command::Holder => match runtime(1)
@@ -131,40 +140,39 @@ fn main() -> ExitCode {
 }
 
 /// Starts the servers, runs `benchmark` on the main thread and returns the exit code. `benchmark`
-/// returns the number of problems that it found.
+/// returns a sentence for each problem that it found.
 fn measure<S>(
     threads: u8,
     start: impl FnOnce() -> Result<S, Error>,
-    benchmark: impl AsyncFnOnce(&S) -> Result<u64, EarlyExit>,
+    benchmark: impl AsyncFnOnce(&S, Signals) -> Result<Vec<String>, EarlyExit>,
 ) -> ExitCode {
-    // Start the servers from the main thread before other threads exist, because the kernel kills a
-    // server when the thread that spawned it exits.
-    let servers = match start() {
-        Ok(servers) => servers,
-        Err(error) => return exit_with_error(&error, EXIT_FAILED),
+    let run = || {
+        let runtime = runtime(threads).map_err(Error::from)?;
+        let signals = runtime.block_on(async { Signals::install() }).map_err(Error::from)?;
+        // This must be the main thread, because a server dies with the thread that spawned it.
+        let servers = start()?;
+
+        let outcome = runtime.block_on(benchmark(&servers, signals));
+        // The clients must end before the servers are cleaned up.
+        drop(runtime);
+        outcome
     };
-    let runtime = match runtime(threads) {
-        Ok(runtime) => runtime,
-        Err(error) => return exit_with_error(&error, EXIT_FAILED),
-    };
-    let outcome = runtime.block_on(benchmark(&servers));
-    drop((runtime, servers));
-    match outcome {
-        Ok(0) => ExitCode::SUCCESS,
-        Ok(problems) => exit_with_error(
-            &format!(
-                "the benchmark found {problems} safety violation(s) or other failure(s); see the \
-                 output above"
-            ),
-            EXIT_FAILED,
-        ),
+
+    match run() {
+        Ok(problems) if problems.is_empty() => ExitCode::SUCCESS,
+        Ok(problems) => {
+            for problem in problems {
+                output::note(&format!("redlockd-bench: {problem}"));
+            }
+            ExitCode::from(EXIT_FAILED)
+        }
         Err(early @ EarlyExit::Interrupted) => exit_with_error(&early, EXIT_INTERRUPTED),
         Err(early) => exit_with_error(&early, EXIT_FAILED),
     }
 }
 
 fn exit_with_error(error: &dyn Display, code: u8) -> ExitCode {
-    eprintln!("redlockd-bench: {error}");
+    output::error(error);
     ExitCode::from(code)
 }
 

@@ -218,7 +218,7 @@ pub struct ClosedLoopResult {
     /// The latency of a full cycle: acquire, hold and release.
     #[serde(flatten)]
     pub latency: LatencySummary,
-    /// The latency of the acquire operation.
+    /// The latency of the acquires that were granted or contended.
     pub acquire: LatencySummary,
     /// The CPU time of all the target's processes per cycle, in microseconds. `None` if any of them
     /// runs externally.
@@ -230,6 +230,9 @@ pub struct ClosedLoopResult {
     /// The resident memory of the largest proxy after the last window, in KiB.
     pub proxy_rss_kib: Option<u64>,
     pub fairness: Option<ClientFairness>,
+    /// The number of acquires that found the lock held. They are neither cycles nor errors.
+    #[serde(default)]
+    pub contended: u64,
     pub errors: Vec<ErrorCount>,
 }
 
@@ -344,13 +347,16 @@ pub struct RateStepResult {
     /// The latency of the scheduled cycles, from the scheduled start to the end of the release.
     #[serde(flatten)]
     pub latency: LatencySummary,
-    /// The latency from the scheduled start to the grant.
+    /// The latency from the scheduled start until the acquire was granted or contended.
     pub acquire: LatencySummary,
     /// The number of scheduled cycles that had not started when the window ended.
     pub backlog: u64,
     pub cpu_us_per_pair: Option<f64>,
     /// The reason why the target did not sustain this rate, or `None` if it did.
     pub saturated: Option<String>,
+    /// The number of acquires that found the lock held. They are neither cycles nor errors.
+    #[serde(default)]
+    pub contended: u64,
     pub errors: Vec<ErrorCount>,
 }
 
@@ -470,6 +476,9 @@ pub struct FaultPhaseResult {
     pub latency: LatencySummary,
     pub acquire: LatencySummary,
     pub proxy_rss_kib: Option<u64>,
+    /// The number of acquires that found the lock held. They are neither cycles nor errors.
+    #[serde(default)]
+    pub contended: u64,
     pub errors: Vec<ErrorCount>,
 }
 

@@ -6,12 +6,14 @@ use std::fs::OpenOptions;
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::Error;
+use super::verdict::Requirements;
 use crate::driver::runner::BenchRunner;
+use crate::driver::stop::StopSwitch;
 use crate::report::text;
-use crate::results::{BenchResults, FaultResult};
+use crate::results::BenchResults;
+use crate::{Error, output};
 
 /// The reason why a benchmark run ended before all measurements were complete.
 #[derive(Debug)]
@@ -29,8 +31,7 @@ impl fmt::Display for EarlyExit {
             Self::Interrupted => f.write_str("interrupted before all measurements were complete"),
             Self::TimedOut(at_most) => write!(
                 f,
-                "the run exceeded the time limit of {} for external servers; raise the limit with \
-                 --at-most",
+                "the run reached its time limit of {}; raise the limit with --at-most",
                 humantime::format_duration(*at_most)
             ),
             Self::Failed(error) => error.fmt(f),
@@ -44,55 +45,66 @@ impl From<Error> for EarlyExit {
     }
 }
 
-/// Runs `measurement` until it completes, SIGINT or SIGTERM arrives, or `at_most` elapses.
+/// The handlers for SIGINT and SIGTERM. They keep a signal that arrives before the measurement.
+pub struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    /// Installs the handlers. Must be called inside a runtime.
+    pub fn install() -> std::io::Result<Self> {
+        Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+        })
+    }
+}
+
+/// Runs `measurement` until it completes, a signal arrives, or `at_most` elapses. A window that
+/// uses `stop` then ends early, and the measurement can record it.
 pub async fn run_until_stopped<T>(
     measurement: impl Future<Output = Result<T, Error>>,
+    mut signals: Signals,
+    stop: &StopSwitch,
     at_most: Option<Duration>,
 ) -> Result<T, EarlyExit> {
-    let time_over = async {
-        match at_most {
-            Some(at_most) => tokio::time::sleep(at_most).await,
-            None => std::future::pending().await,
-        }
+    let mut measurement = std::pin::pin!(measurement);
+    let limit = at_most.unwrap_or_default();
+    let reason = tokio::select! {
+        result = &mut measurement => return Ok(result?),
+        _ = signals.interrupt.recv() => EarlyExit::Interrupted,
+        _ = signals.terminate.recv() => EarlyExit::Interrupted,
+        () = tokio::time::sleep(limit), if at_most.is_some() => EarlyExit::TimedOut(limit),
     };
+
     tokio::select! {
-        result = measurement => Ok(result?),
-        () = shutdown_signal() => Err(EarlyExit::Interrupted),
-        () = time_over => Err(EarlyExit::TimedOut(at_most.unwrap_or_default())),
+        biased;
+        () = stop.stop() => {}
+        _ = measurement => {}
     }
+    Err(reason)
 }
 
-/// Returns on SIGINT or SIGTERM.
-async fn shutdown_signal() {
-    let (Ok(mut interrupt), Ok(mut terminate)) =
-        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
-    else {
-        // Without handlers, a signal terminates this process and the kernel kills the servers.
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
-}
-
-/// Prints the results, writes them to `json` if set, and returns the number of problems found. If
-/// the run ended early, returns the reason as an error after reporting partial results.
+/// Prints the results, writes them to `json` if set, and returns the unmet requirements. If the run
+/// ended early, returns the reason as an error after reporting partial results.
 pub fn finish(
     bench: BenchRunner,
     ended: Result<(), EarlyExit>,
     json: Option<&Path>,
-    strict: bool,
-) -> Result<u64, EarlyExit> {
+    requirements: Requirements,
+) -> Result<Vec<String>, EarlyExit> {
     let results = bench.finish(ended.as_ref().err().map(ToString::to_string));
+
     // Do not overwrite an earlier results file with an empty one.
-    if ended.is_ok() || results.has_measurements() {
-        print!("{}", text::text(&results));
+    if ended.is_ok() || results.has_measurements() || results.checks.violation_count() > 0 {
+        let printed = output::report(&text::text(&results));
         if let Some(file) = json {
             write(&results, file)?;
         }
+        printed?;
     }
-    ended.map(|()| count_problems(&results, strict))
+    ended.map(|()| requirements.problems(&results))
 }
 
 /// Checks that the results file is writable, so that a bad path fails before the benchmark runs.
@@ -118,61 +130,9 @@ fn write(results: &BenchResults, file: &Path) -> Result<(), Error> {
         .map_err(|error| format!("cannot write the results to {}: {error}", file.display()))?)
 }
 
-/// Counts safety violations and measurements that completed no cycle. With `strict`, also counts
-/// closed-loop errors and errors before a fault.
-fn count_problems(results: &BenchResults, strict: bool) -> u64 {
-    let idle = results.rows.iter().filter(|row| row.pairs == 0).count()
-        + results
-            .open_loop
-            .iter()
-            .filter(|open| open.steps.iter().all(|step| step.latency.count == 0))
-            .count()
-        + results.faults.iter().filter(|fault| is_idle(fault)).count();
-    let rows = results.rows.iter().flat_map(|row| &row.errors);
-    let before = results.faults.iter().flat_map(|fault| &fault.before.errors);
-    let failed: u64 = if strict { rows.chain(before).map(|error| error.count).sum() } else { 0 };
-    results.checks.violation_count() + idle as u64 + failed
-}
-
-/// Returns whether a fault test completed no cycle while the nodes were healthy. On a Redis Cluster,
-/// later phases count too, because a lock must be held through a failover to be granted twice.
-fn is_idle(fault: &FaultResult) -> bool {
-    let later = fault.during.pairs + fault.after.as_ref().map_or(0, |after| after.pairs);
-    fault.before.pairs == 0 && (later == 0 || !fault.kind.needs_cluster())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::{
-        ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, SafetyChecks,
-    };
-
-    #[test]
-    fn counts_violations_idle_targets_and_strict_mode_errors() {
-        let worked = ClosedLoopResult { pairs: 7, ..ClosedLoopResult::default() };
-        let failed = ClosedLoopResult {
-            errors: vec![ErrorCount { count: 2, ..ErrorCount::default() }],
-            ..worked.clone()
-        };
-        let fault = FaultResult {
-            before: FaultPhaseResult { pairs: 1, ..FaultPhaseResult::default() },
-            ..FaultResult::default()
-        };
-        let good = BenchResults {
-            rows: vec![worked, failed],
-            faults: vec![fault],
-            ..BenchResults::default()
-        };
-        assert_eq!((count_problems(&good, false), count_problems(&good, true)), (0, 2));
-        let idle = BenchResults { rows: vec![ClosedLoopResult::default()], ..good.clone() };
-        assert_eq!(count_problems(&idle, false), 1);
-        let violation = BenchResults {
-            checks: SafetyChecks { overlaps: 1, ..SafetyChecks::default() },
-            ..good
-        };
-        assert_eq!(count_problems(&violation, false), 1);
-    }
 
     #[test]
     fn output_file_check_preserves_existing_content() {
@@ -193,13 +153,5 @@ mod tests {
                 "{file:?}"
             );
         }
-    }
-
-    #[tokio::test]
-    async fn measurement_stops_at_its_time_limit() {
-        assert!(matches!(run_until_stopped(async { Ok(7) }, None).await, Ok(7)));
-        let endless = std::future::pending::<Result<u64, Error>>();
-        let early = run_until_stopped(endless, Some(Duration::from_millis(1))).await.unwrap_err();
-        assert!(early.to_string().contains("--at-most"), "{early}");
     }
 }

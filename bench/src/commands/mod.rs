@@ -8,3 +8,4 @@ pub mod load;
 pub mod relay;
 pub mod report;
 pub mod suite;
+mod verdict;

@@ -114,6 +114,7 @@ impl RowBuilder<'_> {
             redis: self.redis(tally.completed_cycles()),
             proxy_rss_kib: self.proxy_rss_kib.filter(|_| self.target.uses_proxy()),
             fairness: fairness(self.windows),
+            contended: tally.contended,
             errors: tally.errors.by_kind(),
         }
     }
@@ -219,6 +220,7 @@ pub fn step(
         backlog: window.backlog,
         cpu_us_per_pair,
         saturated: None,
+        contended: window.stats.contended,
         errors: window.stats.errors.by_kind(),
     }
 }
@@ -233,6 +235,7 @@ fn phase(part: &WindowPhase) -> FaultPhaseResult {
         latency: part.stats.all_cycle_latencies().summary(),
         acquire: part.stats.acquire.summary(),
         proxy_rss_kib: part.proxy_rss_kib,
+        contended: part.stats.contended,
         errors: part.stats.errors.by_kind(),
     }
 }

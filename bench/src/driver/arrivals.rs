@@ -110,10 +110,11 @@ impl ArrivalSchedule {
         Some(due)
     }
 
-    /// Removes and returns the start times that no client took. Call this after the window ends.
-    pub fn drain_unstarted(&self) -> Vec<Instant> {
+    /// Removes and returns the start times before `end` that no client took. Call this after the
+    /// window ends.
+    pub fn drain_unstarted(&self, end: Instant) -> Vec<Instant> {
         let mut schedule = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        std::iter::from_fn(|| schedule.next()).collect()
+        std::iter::from_fn(|| schedule.next()).take_while(|due| *due < end).collect()
     }
 
     /// Returns the number of start times that clients have taken.
@@ -217,7 +218,7 @@ mod tests {
         );
         assert_eq!(arrivals.next(late), Some(started + SECOND / 5));
         assert_eq!(arrivals.next(started + SECOND), None, "the window is over");
-        let drain_unstarted = arrivals.drain_unstarted();
+        let drain_unstarted = arrivals.drain_unstarted(started + SECOND);
         assert_eq!(
             (arrivals.taken(), drain_unstarted.len()),
             (2, 7),

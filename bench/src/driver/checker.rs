@@ -67,6 +67,11 @@ impl SafetyChecker {
     ) -> Result<(), SafetyViolation> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.grants += 1;
+        if lease.expires_at < now {
+            // The response was delayed past the lease's end, so later grants can have overtaken it.
+            return Ok(());
+        }
+
         let before = state.holder.replace(CurrentHolder { client, expires_at: lease.expires_at });
         let increases = state.check_token(lease.token);
         if let Some(before) = before.filter(|before| before.expires_at > now) {
@@ -186,6 +191,17 @@ mod tests {
             Err(SafetyViolation::TokenNotIncreasing { token: 6, last: 6 }),
             "a grant without a token must not reset the last token"
         );
+    }
+
+    #[test]
+    fn a_grant_that_arrives_after_its_expiry_is_no_violation() {
+        let checker = SafetyChecker::default();
+        let start = Instant::now();
+        let now = start + 2 * SECOND;
+
+        assert_eq!(checker.record_grant(2, now, lease(now + SECOND, 2)), Ok(()));
+        assert_eq!(checker.record_grant(1, now, lease(start + SECOND, 1)), Ok(()));
+        assert!(checker.record_grant(3, now, lease(now + SECOND, 3)).is_err());
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! - [`workers`] and [`contenders`] run the clients. [`lock_names`] and [`arrivals`] choose the
 //!   lock and the start time of each acquire/release cycle.
 //! - [`checker`] checks safety, [`recorder`] collects latencies and errors, and [`progress`] prints
-//!   the state of the run.
+//!   the state of the run. [`stop`] ends it early.
 
 pub mod aggregate;
 pub mod arrivals;
@@ -15,5 +15,6 @@ pub mod lock_names;
 mod progress;
 mod recorder;
 pub mod runner;
+pub mod stop;
 pub mod window;
 mod workers;

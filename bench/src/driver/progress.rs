@@ -9,6 +9,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
+use crate::output;
 use crate::report::text::number;
 use crate::results::TimelineSample;
 use crate::servers::{BenchServers, proxy};
@@ -63,8 +64,8 @@ impl ProgressReporter {
     /// Prints a line that the progress bar does not overwrite.
     pub fn line(&self, text: &str) {
         match &self.bar {
-            Some(bar) => bar.suspend(|| eprintln!("{text}")),
-            None => eprintln!("{text}"),
+            Some(bar) => bar.suspend(|| output::note(text)),
+            None => output::note(text),
         }
     }
 
@@ -98,7 +99,7 @@ impl ProgressReporter {
         let mut step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
         if step.last_logged.elapsed() >= STATUS_LOG_INTERVAL {
             step.last_logged = Instant::now();
-            eprintln!("{}: {}", step.description, format_sample(sample, errors));
+            output::note(&format!("{}: {}", step.description, format_sample(sample, errors)));
         }
     }
 }

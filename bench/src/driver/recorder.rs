@@ -17,12 +17,14 @@ pub struct CycleStats {
     /// The latencies of completed cycles, from the actual or scheduled start to the end of the
     /// release.
     pub cycle: LatencyHistogram,
-    /// The latencies of successful acquires. Unstarted open-loop cycles also contribute their
-    /// waiting time.
+    /// The latencies of granted and contended acquires. Unstarted open-loop cycles also contribute
+    /// their waiting time.
     pub acquire: LatencyHistogram,
     /// The waiting times of open-loop cycles that never started, from the scheduled start to the
     /// end of the window.
     pub unstarted: LatencyHistogram,
+    /// The number of acquires that found the lock held.
+    pub contended: u64,
     pub errors: ErrorCounts,
 }
 
@@ -45,12 +47,14 @@ impl CycleStats {
         self.cycle.add(&other.cycle);
         self.acquire.add(&other.acquire);
         self.unstarted.add(&other.unstarted);
+        self.contended += other.contended;
         self.errors.add(&other.errors);
     }
 
     fn clear(&mut self) {
         self.cycle.clear();
         self.acquire.clear();
+        self.contended = 0;
         self.errors.0.clear();
     }
 }
@@ -103,6 +107,14 @@ impl ShardedRecorder {
     /// Records the latency of a successful acquire.
     pub fn record_acquire(&self, client: usize, latency: Duration) {
         self.with_shard(client, |stats| stats.acquire.record(latency));
+    }
+
+    /// Records an acquire that found the lock held.
+    pub fn record_contended(&self, client: usize, latency: Duration) {
+        self.with_shard(client, |stats| {
+            stats.acquire.record(latency);
+            stats.contended += 1;
+        });
     }
 
     /// Records the latency of a completed acquire/release cycle.

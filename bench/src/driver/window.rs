@@ -11,6 +11,7 @@ use crate::Error;
 use crate::driver::arrivals::{ArrivalProcess, ArrivalSchedule, RateRamp};
 use crate::driver::progress::ProgressReporter;
 use crate::driver::recorder::CycleStats;
+use crate::driver::stop::StopSwitch;
 use crate::driver::workers::{LoadDriver, LoadMode, WorkerSchedule};
 use crate::results::{TimelineEvent, TimelineEventKind, TimelineSample};
 use crate::servers::BenchServers;
@@ -19,9 +20,8 @@ use crate::servers::process_stats::{CpuTime, ServerProcess, proxy_resident_kib};
 use crate::servers::redis_admin::RedisCounters;
 use crate::servers::redis_cluster::faults::FaultContext;
 
-/// The extra time, beyond the wait timeout and the hold time, that a cycle gets to finish after the
-/// window ends.
-const COMPLETION_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How long the clients get to release their locks after the load is stopped.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The parameters of one measurement window.
 #[derive(Clone, Debug)]
@@ -36,8 +36,8 @@ pub struct WindowSpec {
     /// The interval between timeline samples.
     pub interval: Duration,
     pub fault: Option<FaultPlan>,
-    /// The sum of the clients' wait timeout and hold time.
-    pub wait_and_hold: Duration,
+    /// How long an acquire may wait for a held lock.
+    pub wait: Duration,
 }
 
 /// The latencies, resource use and samples collected in one measurement window.
@@ -85,45 +85,63 @@ pub struct WindowRunner<'a> {
     pub servers: &'a BenchServers,
     pub processes: &'a [ServerProcess],
     pub progress: &'a ProgressReporter,
+    pub stop: &'a StopSwitch,
     /// The start time of the benchmark run.
     pub began: Instant,
 }
 
 impl WindowRunner<'_> {
-    /// Runs the clients for one window and returns the measurements.
+    /// Runs the clients for one window and returns the measurements. A stop ends the window early.
     pub async fn run(
         &self,
         driver: &mut dyn LoadDriver,
         spec: &WindowSpec,
     ) -> Result<WindowResult, Error> {
+        let _running = self.stop.track_window();
         let fault_pids = match &spec.fault {
             Some(fault) if !fault.kind.needs_cluster() => self.servers.node_pids(fault.nodes)?,
             _ => vec![],
         };
-        let redis = self.servers.counters().await;
+        let redis = self.redis_counters().await;
+        self.stop.check()?;
+
         let cpu = CpuTime::read(self.processes)?;
         let started = Instant::now();
         let arrivals = spec.rate.map(|(rate, arrivals)| {
             Arc::new(ArrivalSchedule::new(rate, arrivals, spec.seed, started, spec.length))
         });
         let pace = arrivals.clone().map_or(LoadMode::Closed, LoadMode::Open);
-        driver.start(&WorkerSchedule { mode: pace, end: started + spec.length, ramp: spec.ramp });
+        let end = started + spec.length;
+        driver.start(&WorkerSchedule {
+            mode: pace,
+            end,
+            ramp: spec.ramp,
+            wait: spec.wait,
+            stop: self.stop.clone(),
+        });
+
         let mut state = WindowProgress::new(self, started, spec.fault, fault_pids);
-        tokio::try_join!(
-            state.run_to_completion(driver, spec),
-            self.disturb_cluster(spec, started)
-        )?;
+        let faults = async { self.stop.run(self.disturb_cluster(spec, started)).await.transpose() };
+        tokio::try_join!(state.run_to_completion(driver, spec), faults)?;
 
         let took = started.elapsed();
         let cpu = CpuTime::read(self.processes)?.since(&cpu);
         let redis = match redis {
-            Some(before) => self.servers.counters().await.map(|after| after.since(before)),
+            Some(before) => self.redis_counters().await.map(|after| after.since(before)),
             None => None,
         };
-        let backlog =
-            arrivals.map_or(0, |arrivals| state.record_unstarted(&arrivals, started + spec.length));
+        let end = end.min(started + took);
+        let backlog = arrivals.map_or(0, |arrivals| state.record_unstarted(&arrivals, end));
+
+        // Clients are still running only after a stop. Locks that they cannot release expire.
+        if let Ok(joined) = tokio::time::timeout(RELEASE_TIMEOUT, driver.join()).await {
+            joined?;
+        }
+
         let mut stats = CycleStats::default();
-        state.phases.iter().for_each(|phase| stats.add(&phase.stats));
+        for phase in &state.phases {
+            stats.add(&phase.stats);
+        }
         Ok(WindowResult {
             stats,
             took,
@@ -135,6 +153,10 @@ impl WindowRunner<'_> {
             samples: state.samples,
             marks: state.marks,
         })
+    }
+
+    async fn redis_counters(&self) -> Option<RedisCounters> {
+        self.stop.run(self.servers.counters()).await?
     }
 
     /// Injects the window's Redis Cluster faults, if any, and waits for the recovery from the last.
@@ -201,31 +223,23 @@ impl<'a> WindowProgress<'a> {
         driver: &mut dyn LoadDriver,
         spec: &WindowSpec,
     ) -> Result<(), Error> {
-        let deadline = self.started + spec.length + spec.wait_and_hold + COMPLETION_GRACE_PERIOD;
         let mut ticks = interval_at(self.started + spec.interval, spec.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             let change = self.next_fault_transition();
             tokio::select! {
                 biased;
-                ended = driver.join() => {
-                    ended?;
+                ended = self.runner.stop.run(driver.join()) => {
+                    ended.transpose()?;
                     break;
                 }
-                () = sleep_until(change.unwrap_or(deadline)), if change.is_some() => {
+                () = sleep_until(change.unwrap_or(self.started)), if change.is_some() => {
                     self.toggle_fault(driver)?;
                 }
                 _ = ticks.tick() => self.sample(driver, spec).await,
-                () = sleep_until(deadline) => {
-                    let overrun = spec.wait_and_hold + COMPLETION_GRACE_PERIOD;
-                    let message = format!(
-                        "an acquire/release cycle was still running {overrun:?} after the \
-                         measurement window ended"
-                    );
-                    return Err(message.into());
-                }
             }
         }
+
         self.active = None;
         self.close_phase(driver);
         // Skip a final interval that is too short to give a meaningful rate.
@@ -315,7 +329,7 @@ impl<'a> WindowProgress<'a> {
     /// Their wait until the end of the window counts as latency. Omitting them would hide the worst
     /// cases.
     fn record_unstarted(&mut self, arrivals: &ArrivalSchedule, end: Instant) -> u64 {
-        let due = arrivals.drain_unstarted();
+        let due = arrivals.drain_unstarted(end);
         if let Some(phase) = self.phases.last_mut() {
             for due in &due {
                 let waited = end.saturating_duration_since(*due);

@@ -13,17 +13,22 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tonic::Code;
 
 use crate::Error;
 use crate::driver::arrivals::ArrivalSchedule;
 use crate::driver::checker::{SafetyChecker, SafetyViolation};
 use crate::driver::lock_names::{NameDistribution, NameSampler};
 use crate::driver::recorder::ShardedRecorder;
+use crate::driver::stop::StopSwitch;
 use crate::results::SafetyChecks;
-use crate::targets::client::{LockClient, ObservedLease, OperationError};
+use crate::targets::client::{ErrorClass, LockClient, ObservedLease, OperationError};
 
-/// The pause after a failed closed-loop cycle, which prevents a busy loop while the target is down.
-const ERROR_BACKOFF: Duration = Duration::from_millis(10);
+/// The pause after a failed or contended closed-loop cycle, which prevents a busy loop.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// The time after which a request counts as failed. An acquire also gets its wait timeout.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The minimum interval between checks for the renewal of a held lease.
 const MIN_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -49,6 +54,9 @@ pub struct WorkerSchedule {
     pub end: Instant,
     /// The period over which the workers' start times are spread evenly.
     pub ramp: Duration,
+    /// How long an acquire may wait for a held lock.
+    pub wait: Duration,
+    pub stop: StopSwitch,
 }
 
 /// The choice between closed-loop and open-loop load.
@@ -96,6 +104,8 @@ struct Worker<C> {
 struct PoolState {
     names: Vec<String>,
     chooser: NameSampler,
+    /// Whether several clients request the same lock.
+    shares_locks: bool,
     hold: Duration,
     recorder: ShardedRecorder,
     monitor: SafetyMonitor,
@@ -108,6 +118,7 @@ impl<C: LockClient> WorkerPool<C> {
         let shared = PoolState {
             names: (0..count).map(|i| format!("{}/{i}", workload.prefix)).collect(),
             chooser: workload.names.sampler(),
+            shares_locks: workload.names.is_contended(),
             hold: workload.hold,
             recorder: ShardedRecorder::default(),
             monitor: SafetyMonitor::new(count),
@@ -163,57 +174,83 @@ impl<C: LockClient> Worker<C> {
         schedule: WorkerSchedule,
         from: Instant,
     ) -> Self {
-        if from > Instant::now() {
-            tokio::time::sleep_until(from).await;
-        }
+        let stop = &schedule.stop;
+        stop.sleep_until(from).await;
+
         match &schedule.mode {
             LoadMode::Closed => {
-                while Instant::now() < schedule.end {
-                    if !self.run_cycle(&shared, Instant::now()).await {
-                        tokio::time::sleep(ERROR_BACKOFF).await;
+                while Instant::now() < schedule.end && !stop.is_stopped() {
+                    if !self.run_cycle(&shared, &schedule, Instant::now()).await {
+                        tokio::time::sleep(RETRY_PAUSE).await;
                     }
                 }
             }
             LoadMode::Open(arrivals) => {
-                while let Some(due) = arrivals.next(Instant::now()) {
-                    if due > Instant::now() {
-                        tokio::time::sleep_until(due).await;
+                while !stop.is_stopped()
+                    && let Some(due) = arrivals.next(Instant::now())
+                {
+                    stop.sleep_until(due).await;
+                    if !stop.is_stopped() {
+                        self.run_cycle(&shared, &schedule, due).await;
                     }
-                    self.run_cycle(&shared, due).await;
                 }
             }
         }
         self
     }
 
-    /// Runs one acquire/release cycle and returns whether it succeeded. Latency is measured from
-    /// `due`.
-    async fn run_cycle(&mut self, shared: &PoolState, due: Instant) -> bool {
-        let (number, recorder, monitor) = (self.number, &shared.recorder, &shared.monitor);
-        let name = shared.chooser.choose(number, &mut self.random);
-        let failed = |failure: &OperationError| {
-            recorder.record_error(number, failure);
-            monitor.record_error(failure);
-            false
-        };
-        let (held, lease) = match self.client.acquire(&shared.names[name]).await {
-            Ok(taken) => taken,
-            Err(failure) => return failed(&failure),
-        };
+    /// Runs one acquire/release cycle, records its outcome and returns whether it completed.
+    /// Latency is measured from `due`.
+    async fn run_cycle(
+        &mut self,
+        shared: &PoolState,
+        schedule: &WorkerSchedule,
+        due: Instant,
+    ) -> bool {
+        let outcome = self.acquire_and_release(shared, schedule, due).await;
+        match &outcome {
+            // The stop has shortened the hold, so this latency would be too low.
+            Ok(()) if schedule.stop.is_stopped() => {}
+            Ok(()) => {
+                shared.recorder.record_cycle(self.number, due.elapsed());
+                self.cycles += 1;
+            }
+            Err(refusal) if refusal.class == ErrorClass::Contended => {
+                shared.recorder.record_contended(self.number, due.elapsed());
+            }
+            Err(failure) => {
+                shared.recorder.record_error(self.number, failure);
+                shared.monitor.record_error(failure);
+            }
+        }
+        outcome.is_ok()
+    }
+
+    async fn acquire_and_release(
+        &mut self,
+        shared: &PoolState,
+        schedule: &WorkerSchedule,
+        due: Instant,
+    ) -> Result<(), OperationError> {
+        let name = shared.chooser.choose(self.number, &mut self.random);
+        let acquire = self.client.acquire(&shared.names[name]);
+        let (held, lease) =
+            with_timeout("acquire", schedule.wait + REQUEST_TIMEOUT, acquire).await?;
+
         let granted = Instant::now();
-        recorder.record_acquire(number, granted.saturating_duration_since(due));
-        monitor.record_grant(number, name, granted, lease);
+        shared.recorder.record_acquire(self.number, granted.saturating_duration_since(due));
+        shared.monitor.record_grant(self.number, name, granted, lease);
+
         if !shared.hold.is_zero() {
-            self.hold(shared, name, &held, lease.expires_at.saturating_duration_since(granted))
-                .await;
+            let validity = lease.expires_at.saturating_duration_since(granted);
+            schedule.stop.run(self.hold(shared, name, &held, validity)).await;
+        } else if shared.shares_locks {
+            // An overlap is visible only if other clients can record their grants meanwhile.
+            tokio::task::yield_now().await;
         }
-        monitor.record_release(number, name);
-        if let Err(failure) = self.client.release(held).await {
-            return failed(&failure);
-        }
-        recorder.record_cycle(number, due.elapsed());
-        self.cycles += 1;
-        true
+
+        shared.monitor.record_release(self.number, name);
+        with_timeout("release", REQUEST_TIMEOUT, self.client.release(held)).await
     }
 
     /// Holds the lock for the configured time. Polls for renewals often enough to update the safety
@@ -232,6 +269,17 @@ impl<C: LockClient> Worker<C> {
             }
         }
     }
+}
+
+async fn with_timeout<T>(
+    operation: &'static str,
+    timeout: Duration,
+    request: impl Future<Output = Result<T, OperationError>>,
+) -> Result<T, OperationError> {
+    tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| {
+        let message = format!("the server sent no response within {timeout:?}");
+        Err(OperationError::from_code(operation, Code::DeadlineExceeded, &message))
+    })
 }
 
 /// The safety checkers for all locks of a worker pool, and the violations that they found.
@@ -264,7 +312,7 @@ impl SafetyMonitor {
     }
 
     fn record_error(&self, failure: &OperationError) {
-        if failure.is_violation {
+        if failure.class == ErrorClass::Violation {
             self.invalid_responses.fetch_add(1, Ordering::Relaxed);
             self.keep_example(failure.message.clone());
         }
@@ -355,7 +403,13 @@ mod tests {
     }
 
     async fn work(pool: &mut impl LoadDriver, mode: LoadMode, time: Duration) -> CycleStats {
-        pool.start(&WorkerSchedule { mode, end: Instant::now() + time, ramp: Duration::ZERO });
+        pool.start(&WorkerSchedule {
+            mode,
+            end: Instant::now() + time,
+            ramp: Duration::ZERO,
+            wait: Duration::ZERO,
+            stop: StopSwitch::default(),
+        });
         pool.join().await.unwrap();
         pool.recorder().drain()
     }
@@ -386,10 +440,35 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn detects_two_holders_of_one_lock() {
-        let mut pool = pool(2, NameDistribution::One, Duration::from_millis(5), true, false);
-        work(&mut pool, LoadMode::Closed, Duration::from_millis(50)).await;
-        let checks = pool.monitor().checks();
-        assert!(checks.overlaps > 0 && checks.lies[0].contains("TWO HOLDERS"), "{checks:?}");
+        for hold in [Duration::ZERO, Duration::from_millis(5)] {
+            let mut pool = pool(2, NameDistribution::One, hold, true, false);
+            work(&mut pool, LoadMode::Closed, Duration::from_millis(50)).await;
+            let checks = pool.monitor().checks();
+            assert!(checks.overlaps > 0 && checks.lies[0].contains("TWO HOLDERS"), "{checks:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_without_a_response_counts_as_failed() {
+        struct SilentClient;
+
+        impl LockClient for SilentClient {
+            type Held = ();
+
+            async fn acquire(&mut self, _: &str) -> Result<((), ObservedLease), OperationError> {
+                std::future::pending().await
+            }
+
+            async fn release(&mut self, (): ()) -> Result<(), OperationError> {
+                Ok(())
+            }
+        }
+
+        let workload =
+            ClientWorkload { names: NameDistribution::One, prefix: String::new(), hold: SECOND };
+        let mut pool = WorkerPool::new(vec![SilentClient], &workload);
+        let stats = work(&mut pool, LoadMode::Closed, SECOND).await;
+        assert_eq!(stats.errors.by_kind()[0].kind, "acquire: deadline exceeded");
     }
 
     #[tokio::test(start_paused = true)]
@@ -456,6 +535,6 @@ mod tests {
         assert_eq!((stats.completed_cycles(), arrivals.taken()), (8, 8));
         let longest = stats.cycle.percentile_ms(100.0).unwrap();
         assert!((longest - (50.0 + 7.0 * 40.0)).abs() < 5.0, "maximum latency was {longest} ms");
-        assert_eq!(arrivals.drain_unstarted().len(), 39 - 8);
+        assert_eq!(arrivals.drain_unstarted(started + length).len(), 39 - 8);
     }
 }

@@ -1,11 +1,19 @@
 //! Labels for measurements, which the text and HTML reports share.
 
-use crate::results::{BenchResults, ClosedLoopResult, ErrorCount, ServerSetup};
+use crate::results::{
+    BenchResults, ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, OpenLoopResult,
+    RateStepResult, ServerSetup,
+};
 use crate::servers::DEFAULT_NODE_COUNT;
 
 /// Formats a client count, such as `1 client` or `64 clients`.
 pub fn clients(number: u32) -> String {
-    if number == 1 { "1 client".to_owned() } else { format!("{number} clients") }
+    counted(number.into(), "client")
+}
+
+/// Formats a number with the singular or the regular plural of `noun`.
+pub fn counted(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats the non-default parts of a setup as a suffix, such as ` (3 proxies)`. Returns an empty
@@ -38,28 +46,40 @@ pub fn setup(setup: &ServerSetup) -> String {
 /// Returns all error counts in the results, each with a label for the measurement in which it
 /// occurred.
 pub fn failures(results: &BenchResults) -> Vec<(String, &ErrorCount)> {
-    let of_row = |row: &ClosedLoopResult| {
-        format!("{}{}, {}", row.target, setup(&row.setup), clients(row.clients))
-    };
-    let rows = results.rows.iter().map(|row| (of_row(row), &row.errors));
-    let steps =
-        results.open_loop.iter().flat_map(|open| open.steps.iter().map(move |step| (open, step)));
-    let steps = steps.map(|(open, step)| {
-        (format!("{} at {:.0} cycles/s", open.target, step.offered_per_s), &step.errors)
-    });
-    let phases = results.faults.iter().flat_map(|fault| {
-        let phases = [
-            ("before", Some(&fault.before)),
-            ("during", Some(&fault.during)),
-            ("after", fault.after.as_ref()),
-        ];
-        let place = move |when| {
-            format!("{}, {}, {when}: {}", fault.target, clients(fault.clients), fault.what)
-        };
-        phases.into_iter().filter_map(move |(when, phase)| Some((place(when), &phase?.errors)))
-    });
-    let places = rows.chain(steps).chain(phases);
+    let mut places = Vec::new();
+    for result in &results.rows {
+        places.push((row(result), &result.errors));
+    }
+    for open in &results.open_loop {
+        places.extend(open.steps.iter().map(|result| (step(open, result), &result.errors)));
+    }
+    for fault in &results.faults {
+        places.extend(phases(fault).map(|(when, result)| (phase(fault, when), &result.errors)));
+    }
+
     places
+        .into_iter()
         .flat_map(|(place, errors)| errors.iter().map(move |error| (place.clone(), error)))
         .collect()
+}
+
+/// Returns the label of a closed-loop measurement.
+pub fn row(row: &ClosedLoopResult) -> String {
+    format!("{}{}, {}", row.target, setup(&row.setup), clients(row.clients))
+}
+
+/// Returns the label of one rate of an open-loop test.
+pub fn step(open: &OpenLoopResult, step: &RateStepResult) -> String {
+    format!("{} at {:.0} cycles/s", open.target, step.offered_per_s)
+}
+
+/// Returns the label of one of the [`phases`] of a fault test.
+pub fn phase(fault: &FaultResult, when: &str) -> String {
+    format!("{}, {}, {when}: {}", fault.target, clients(fault.clients), fault.what)
+}
+
+/// Returns the phases of a fault test with their names.
+pub fn phases(fault: &FaultResult) -> impl Iterator<Item = (&'static str, &FaultPhaseResult)> {
+    let after = fault.after.as_ref().map(|after| ("after", after));
+    [("before", &fault.before), ("during", &fault.during)].into_iter().chain(after)
 }

@@ -3,4 +3,5 @@
 pub mod html;
 pub mod labels;
 mod shards;
+pub mod table;
 pub mod text;

@@ -1,10 +1,11 @@
 //! Formats benchmark results as Markdown tables that are also readable in a terminal.
 
-use super::labels::{failures, setup};
+use super::labels::{clients, counted, failures, phases, setup};
 use super::shards;
+use super::table::{MISSING, markdown};
 use crate::results::{
     BenchResults, ClosedLoopResult, ErrorCount, FaultResult, GoalDirection, GoalStatus,
-    OpenLoopResult, PerformanceGoal, RedisUsage, SafetyChecks, ShardResult,
+    OpenLoopResult, PerformanceGoal, RateStepResult, RedisUsage, SafetyChecks, ShardResult,
 };
 
 /// Formats a number with fewer decimal places the larger it is.
@@ -15,30 +16,6 @@ pub fn number(value: f64) -> String {
         small if small < 0.1 => format!("{value:.3}"),
         _ => format!("{value:.2}"),
     }
-}
-
-/// Formats a Markdown table with padded columns. The first column is left-aligned and the others
-/// are right-aligned.
-pub fn markdown(head: &[&str], rows: &[Vec<String>]) -> String {
-    let head: Vec<String> = head.iter().map(ToString::to_string).collect();
-    let width = |column: usize| {
-        rows.iter().chain([&head]).filter_map(|row| row.get(column)).map(String::len).max()
-    };
-    let widths: Vec<usize> =
-        (0..head.len()).map(|column| width(column).unwrap_or_default().max(3)).collect();
-    let line = |row: &Vec<String>| {
-        let cells =
-            row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| match column {
-                0 => format!("{cell:<width$}"),
-                _ => format!("{cell:>width$}"),
-            });
-        format!("| {} |\n", cells.collect::<Vec<_>>().join(" | "))
-    };
-    let rule = widths.iter().enumerate().map(|(column, width)| match column {
-        0 => "-".repeat(*width),
-        _ => "-".repeat(width - 1) + ":",
-    });
-    line(&head) + &line(&rule.collect()) + &rows.iter().map(line).collect::<String>()
 }
 
 /// Returns a warning line that names the unoptimized programs, or `None` if there are none.
@@ -67,7 +44,7 @@ pub fn text(results: &BenchResults) -> String {
         goals_table(&results.aims),
         rows(&results.rows),
         results.open_loop.iter().map(open_loop).collect::<Vec<_>>().join("\n"),
-        faults(&results.faults),
+        results.faults.iter().map(fault).collect::<Vec<_>>().join("\n"),
         shard_table(&results.shards),
         errors(results),
         double_grants(&results.faults),
@@ -113,63 +90,90 @@ fn goals_table(goals: &[PerformanceGoal]) -> String {
     let rows: Vec<Vec<String>> = goals.iter().map(cells).collect();
     format!(
         "Performance goals (ratios compare adjacent measurement windows)\n\n{}",
-        markdown(&["metric", "required", "goal", "measured", "min..max", ""], &rows)
+        markdown(1, &["metric", "required", "goal", "measured", "min..max", ""], &rows)
     )
 }
 
-const ROW_COLUMNS: [&str; 14] = [
-    "target",
-    "clients",
-    "cycles/s",
-    "min..max",
-    "vs. rslock",
-    "p50 ms",
-    "p99 ms",
-    "p99.99 ms",
-    "CPU us/cycle",
-    "client + proxy + servers",
-    "commands/cycle",
-    "Redis bytes/cycle, in + out",
-    "cycles per client, min / max",
-    "errors",
-];
+const OUTCOME_COLUMNS: [&str; 8] =
+    ["target", "clients", "cycles/s", "p50 ms", "p99 ms", "acquire p99", "contended", "errors"];
+
+const SPREAD_COLUMNS: [&str; 6] =
+    ["target", "clients", "min..max/s", "vs. rslock", "p99.99 ms", "min / max client"];
+
+const COST_COLUMNS: [&str; 6] =
+    ["target", "clients", "CPU us", "client+proxy+servers", "commands", "bytes in + out"];
 
 fn rows(rows: &[ClosedLoopResult]) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    let cells: Vec<Vec<String>> = rows.iter().map(row).collect();
+
     format!(
-        "Closed-loop load: each client repeats an acquire/release cycle\n\n{}",
-        markdown(&ROW_COLUMNS, &cells)
+        "Closed-loop load: each client repeats an acquire/release cycle\n\n{}\n\
+         Spread among the windows, the cycles and the clients\n\n{}\n\
+         CPU time and Redis traffic per cycle\n\n{}",
+        row_table(rows, &OUTCOME_COLUMNS, outcome_cells),
+        row_table(rows, &SPREAD_COLUMNS, spread_cells),
+        row_table(rows, &COST_COLUMNS, cost_cells),
     )
 }
 
-fn row(row: &ClosedLoopResult) -> Vec<String> {
-    let format_optional = |value: Option<f64>| value.map_or("-".to_owned(), number);
-    let whole = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.0}"));
-    let servers = row.cpu.redis_us_per_pair.or(row.cpu.etcd_us_per_pair);
-    let split =
-        [row.cpu.client_us_per_pair, row.cpu.proxy_us_per_pair, servers].map(whole).join(" + ");
-    let shared = row.fairness.filter(|fairness| fairness.most_pairs > 0);
-    let fairness = shared.map(|fairness| fairness.least_pairs as f64 / fairness.most_pairs as f64);
-    let errors: u64 = row.errors.iter().map(|error| error.count).sum();
+fn row_table(
+    rows: &[ClosedLoopResult],
+    head: &[&str],
+    cells: fn(&ClosedLoopResult) -> Vec<String>,
+) -> String {
+    let mut table = Vec::new();
+    for row in rows {
+        let labels = vec![format!("{}{}", row.target, setup(&row.setup)), row.clients.to_string()];
+        table.push([labels, cells(row)].concat());
+    }
+    markdown(2, head, &table)
+}
+
+fn outcome_cells(row: &ClosedLoopResult) -> Vec<String> {
     vec![
-        format!("{}{}", row.target, setup(&row.setup)),
-        row.clients.to_string(),
-        format!("{:.0}", row.pairs_per_s),
-        format!("{:.0}..{:.0}", row.pairs_per_s_least, row.pairs_per_s_most),
-        format_optional(row.ratio_to_rslock),
+        whole(row.pairs_per_s),
         number(row.latency.p50_ms),
         number(row.latency.p99_ms),
-        number(row.latency.p9999_ms),
-        whole(row.cpu_us_per_pair),
-        split,
-        format_optional(row.redis.as_ref().map(|redis| redis.commands_per_pair)),
-        row.redis.as_ref().map_or("-".to_owned(), bytes),
-        format_optional(fairness),
-        errors.to_string(),
+        number(row.acquire.p99_ms),
+        row.contended.to_string(),
+        error_total(&row.errors),
     ]
+}
+
+fn spread_cells(row: &ClosedLoopResult) -> Vec<String> {
+    let shared = row.fairness.filter(|fairness| fairness.most_pairs > 0);
+    let fairness = shared.map(|fairness| fairness.least_pairs as f64 / fairness.most_pairs as f64);
+    vec![
+        format!("{:.0}..{:.0}", row.pairs_per_s_least, row.pairs_per_s_most),
+        optional(row.ratio_to_rslock, number),
+        number(row.latency.p9999_ms),
+        optional(fairness, number),
+    ]
+}
+
+fn cost_cells(row: &ClosedLoopResult) -> Vec<String> {
+    let servers = row.cpu.redis_us_per_pair.or(row.cpu.etcd_us_per_pair);
+    let shares = [row.cpu.client_us_per_pair, row.cpu.proxy_us_per_pair, servers];
+    vec![
+        optional(row.cpu_us_per_pair, whole),
+        shares.map(|share| optional(share, whole)).join(" + "),
+        optional(row.redis.as_ref(), |redis| number(redis.commands_per_pair)),
+        optional(row.redis.as_ref(), bytes),
+    ]
+}
+
+fn whole(value: f64) -> String {
+    format!("{value:.0}")
+}
+
+fn optional<T>(value: Option<T>, format: impl FnOnce(T) -> String) -> String {
+    value.map_or_else(|| MISSING.to_owned(), format)
+}
+
+fn error_total(errors: &[ErrorCount]) -> String {
+    errors.iter().map(|error| error.count).sum::<u64>().to_string()
 }
 
 fn bytes(redis: &RedisUsage) -> String {
@@ -182,47 +186,75 @@ fn errors(results: &BenchResults) -> String {
     if errors.is_empty() {
         return String::new();
     }
-    let line = |(place, error): &(String, &ErrorCount)| {
-        format!("- {place}: {} times {}: {}\n", error.count, error.kind, error.example)
-    };
+    let line =
+        |(place, error): &(String, &ErrorCount)| format!("- {place}: {}\n", error_sentence(error));
     format!(
         "Errors, with the first message of each category\n\n{}",
         errors.iter().map(line).collect::<String>()
     )
 }
 
+fn error_sentence(error: &ErrorCount) -> String {
+    // A message starts by repeating a part of its category.
+    let mut cause = error.example.as_str();
+    for part in error.kind.split(": ") {
+        cause = cause.strip_prefix(&format!("{part}: ")).unwrap_or(cause);
+    }
+
+    let requests = counted(error.count, "request");
+    format!("{requests} failed ({}): {}.", error.kind, cause.trim_end_matches('.'))
+}
+
+const STEP_COLUMNS: [&str; 9] = [
+    "offered/s",
+    "cycles/s",
+    "p50 ms",
+    "p99 ms",
+    "p99.9 ms",
+    "max ms",
+    "contended",
+    "errors",
+    "CPU us",
+];
+
+fn step_cells(step: &RateStepResult) -> Vec<String> {
+    vec![
+        whole(step.offered_per_s),
+        whole(step.achieved_per_s),
+        number(step.acquire.p50_ms),
+        number(step.acquire.p99_ms),
+        number(step.acquire.p999_ms),
+        number(step.acquire.max_ms),
+        step.contended.to_string(),
+        error_total(&step.errors),
+        optional(step.cpu_us_per_pair, whole),
+    ]
+}
+
 fn open_loop(open: &OpenLoopResult) -> String {
-    let cells = |step: &crate::results::RateStepResult| {
-        let errors: u64 = step.errors.iter().map(|error| error.count).sum();
-        let cpu = step.cpu_us_per_pair.map_or("-".to_owned(), |cpu| format!("{cpu:.0}"));
-        let [p50, p99, p999, max] =
-            [step.acquire.p50_ms, step.acquire.p99_ms, step.acquire.p999_ms, step.acquire.max_ms]
-                .map(number);
-        let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
-        let rates = [step.offered_per_s, step.achieved_per_s].map(|rate| format!("{rate:.0}"));
-        rates.into_iter().chain([p50, p99, p999, max, cpu, errors.to_string(), verdict]).collect()
-    };
-    let steps: Vec<Vec<String>> = open.steps.iter().map(cells).collect();
-    let head = [
-        "offered cycles/s",
-        "achieved",
-        "acquire p50 ms",
-        "p99 ms",
-        "p99.9 ms",
-        "max ms",
-        "CPU us/cycle",
-        "errors",
-        "",
-    ];
+    let steps: Vec<Vec<String>> = open.steps.iter().map(step_cells).collect();
     let mut text = format!(
-        "Open-loop load on {}{} ({} arrivals), up to {} cycles in flight; latency is measured from \
-         the scheduled start\n\n{}",
+        "Open-loop load on {}{} ({} arrivals), up to {} cycles in flight\n\
+         Latencies are those of the acquire, from its scheduled start\n\n{}\n",
         open.target,
         setup(&open.setup),
         open.arrivals,
         open.clients,
-        markdown(&head, &steps)
+        markdown(1, &STEP_COLUMNS, &steps)
     );
+
+    if open.steps.iter().all(|step| step.saturated.is_none()) {
+        text += "The target sustained every rate.\n";
+    }
+    for step in &open.steps {
+        if let Some(reason) = &step.saturated {
+            text += &format!(
+                "The target did not sustain {:.0} cycles/s: {reason}.\n",
+                step.offered_per_s
+            );
+        }
+    }
+
     if let Some(knee) = &open.knee {
         let beyond = knee
             .not_carried_per_s
@@ -236,68 +268,45 @@ fn open_loop(open: &OpenLoopResult) -> String {
     text
 }
 
-fn faults(faults: &[FaultResult]) -> String {
-    if faults.is_empty() {
-        return String::new();
-    }
+const PHASE_COLUMNS: [&str; 9] = [
+    "phase",
+    "s",
+    "cycles/s",
+    "acquire p50 ms",
+    "p99 ms",
+    "max ms",
+    "contended",
+    "errors",
+    "proxy MiB",
+];
+
+fn fault(fault: &FaultResult) -> String {
     let mut rows = Vec::new();
-    for fault in faults {
-        let load = fault.offered_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
-        let load_label = format!("{}, {} clients{load}", fault.target, fault.clients);
-        let phases = [
-            ("before", Some(&fault.before)),
-            (&fault.what, Some(&fault.during)),
-            ("after", fault.after.as_ref()),
-        ];
-        for (when, phase) in phases {
-            let Some(phase) = phase else { continue };
-            let errors: u64 = phase.errors.iter().map(|error| error.count).sum();
-            let rss = phase
-                .proxy_rss_kib
-                .map_or("-".to_owned(), |kib| format!("{:.1}", kib as f64 / 1024.0));
-            let [p50, p99, max] =
-                [phase.acquire.p50_ms, phase.acquire.p99_ms, phase.acquire.max_ms].map(number);
-            let (seconds, rate) =
-                (format!("{:.0}", phase.seconds), format!("{:.0}", phase.pairs_per_s));
-            rows.push(vec![
-                load_label.clone(),
-                when.to_owned(),
-                seconds,
-                rate,
-                p50,
-                p99,
-                max,
-                errors.to_string(),
-                rss,
-            ]);
-        }
-        let ratios = [number(fault.throughput_ratio), String::new(), number(fault.p99_ratio)];
-        let [rate, p50, p99] = ratios;
-        let none = String::new;
+    for (when, phase) in phases(fault) {
         rows.push(vec![
-            load_label,
-            "during fault vs. healthy".to_owned(),
-            none(),
-            rate,
-            p50,
-            p99,
-            none(),
-            none(),
-            none(),
+            when.to_owned(),
+            whole(phase.seconds),
+            whole(phase.pairs_per_s),
+            number(phase.acquire.p50_ms),
+            number(phase.acquire.p99_ms),
+            number(phase.acquire.max_ms),
+            phase.contended.to_string(),
+            error_total(&phase.errors),
+            optional(phase.proxy_rss_kib, |kib| format!("{:.1}", kib as f64 / 1024.0)),
         ]);
     }
-    let head = [
-        "load",
-        "phase",
-        "s",
-        "cycles/s",
-        "acquire p50 ms",
-        "p99 ms",
-        "max ms",
-        "errors",
-        "proxy MiB",
-    ];
-    format!("Faults under load\n\n{}", markdown(&head, &rows))
+
+    let rate = fault.offered_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
+    format!(
+        "Fault under load on {}, {}{rate}: {}\n\n{}\n\
+         Ratios during fault vs. healthy: throughput {}, acquire p99 {}\n",
+        fault.target,
+        clients(fault.clients),
+        fault.what,
+        markdown(1, &PHASE_COLUMNS, &rows),
+        number(fault.throughput_ratio),
+        number(fault.p99_ratio),
+    )
 }
 
 fn shard_table(results: &[ShardResult]) -> String {
@@ -310,7 +319,7 @@ fn shard_table(results: &[ShardResult]) -> String {
     let gap = if faults.is_empty() { "" } else { "\n" };
     format!(
         "Shards of the Redis Cluster during the whole run\n\n{}{gap}{faults}",
-        markdown(&shards::COLUMNS, &rows)
+        markdown(1, &shards::COLUMNS, &rows)
     )
 }
 
@@ -358,7 +367,7 @@ fn checks(checks: &SafetyChecks) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::{FaultPhaseResult, RateStepResult};
+    use crate::results::FaultPhaseResult;
 
     #[test]
     fn report_has_all_sections_and_starts_with_goals() {
@@ -378,6 +387,9 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(!text.contains("VIOLATIONS"));
+        for line in text.lines().filter(|line| line.starts_with('|')) {
+            assert!(line.len() <= crate::output::MAX_WIDTH, "{line}");
+        }
     }
 
     #[test]
@@ -417,9 +429,9 @@ mod tests {
         };
         let text = text(&results);
         for line in [
-            "- unary, 1 client: 2 times a: this",
-            "- tonic at 50 cycles/s: 2 times b: this",
-            "- stream, 8 clients, during: hung: 2 times c: this",
+            "- unary, 1 client: 2 requests failed (a): this.",
+            "- tonic at 50 cycles/s: 2 requests failed (b): this.",
+            "- stream, 8 clients, during: hung: 2 requests failed (c): this.",
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line}: {text}");
         }

@@ -210,10 +210,7 @@ impl LockClient for BareClient {
         let op =
             Op::Acquire { key: key.clone(), value: value.clone(), ttl: self.ttl, bucket: None };
         if !self.connections.broadcast(op).await {
-            return Err(OperationError::new(
-                "acquire: refused",
-                format!("acquire: lock {name} is held by another client"),
-            ));
+            return Err(OperationError::contended());
         }
         let (answer, token) = oneshot::channel();
         drop(self.connections.counter.send(answer));

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
+use redlockd::client::address::reason;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -55,24 +56,54 @@ pub struct OperationError {
     pub kind: Cow<'static, str>,
     /// The full error message.
     pub message: String,
-    /// Whether the response was invalid, which counts as a safety violation.
-    pub is_violation: bool,
+    pub class: ErrorClass,
+}
+
+/// The meaning of an [`OperationError`] for the verdict of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorClass {
+    /// The lock is held. This is a correct response.
+    Contended,
+    /// The request failed.
+    Failure,
+    /// The response was invalid, which is a safety violation.
+    Violation,
 }
 
 impl OperationError {
     /// Creates an ordinary error, which does not count as a safety violation.
     pub fn new(kind: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
-        Self { kind: kind.into(), message: message.into(), is_violation: false }
+        Self { kind: kind.into(), message: message.into(), class: ErrorClass::Failure }
+    }
+
+    /// Creates the outcome of an acquire that found the lock held.
+    pub fn contended() -> Self {
+        Self {
+            kind: "acquire: contended".into(),
+            message: "acquire: another client holds the lock".to_owned(),
+            class: ErrorClass::Contended,
+        }
     }
 
     /// Creates an error for a response that violates the API's guarantees.
     pub fn invalid_response(message: impl Into<String>) -> Self {
-        Self { kind: "senseless answer".into(), message: message.into(), is_violation: true }
+        Self {
+            kind: "senseless answer".into(),
+            message: message.into(),
+            class: ErrorClass::Violation,
+        }
     }
 
     /// Creates an error from the gRPC status that `operation` returned.
     pub fn from_status(operation: &'static str, status: &Status) -> Self {
-        Self::from_code(operation, status.code(), status.message())
+        match std::error::Error::source(status) {
+            // Only a transport error has a source. Its own code and message are uninformative.
+            Some(cause) => {
+                let message = format!("the connection failed: {}", reason(cause));
+                Self::from_code(operation, Code::Unavailable, &message)
+            }
+            None => Self::from_code(operation, status.code(), status.message()),
+        }
     }
 
     /// Creates an error from a gRPC status code and message.
@@ -89,6 +120,8 @@ impl fmt::Display for OperationError {
         f.write_str(&self.message)
     }
 }
+
+impl std::error::Error for OperationError {}
 
 /// Returns the lowercase name of a gRPC status code.
 fn code_name(code: Code) -> &'static str {
@@ -120,8 +153,11 @@ mod tests {
     #[test]
     fn error_has_a_category_and_a_message() {
         let failure = OperationError::from_status("acquire", &Status::unavailable("2 of 5 nodes"));
-        assert_eq!((failure.kind.as_ref(), failure.is_violation), ("acquire: unavailable", false));
+        assert_eq!(
+            (failure.kind.as_ref(), failure.class),
+            ("acquire: unavailable", ErrorClass::Failure)
+        );
         assert_eq!(failure.to_string(), "acquire: unavailable: 2 of 5 nodes");
-        assert!(OperationError::invalid_response("no validity").is_violation);
+        assert_eq!(OperationError::invalid_response("no validity").class, ErrorClass::Violation);
     }
 }

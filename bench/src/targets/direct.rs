@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use redlockd::api::error::ApiError;
 use redlockd::commands::args::{Cli, Command};
 use redlockd::config::{ConfigError, ProxyConfig};
 use redlockd::run;
@@ -134,10 +135,9 @@ impl LockClient for DirectClient {
             ));
         };
         let Ok(token) = &grant.token else {
-            return Err(OperationError::invalid_response(format!(
-                "acquire: expected a fencing token in the grant, got {:?}",
-                grant.token
-            )));
+            return Err(OperationError::invalid_response(
+                "acquire: the grant has no fencing token",
+            ));
         };
         let lease = ObservedLease {
             expires_at: sent + served_for + validity.as_duration(),
@@ -161,9 +161,10 @@ impl LockClient for DirectClient {
                 "release: not held",
                 "release: the lease had already expired or been lost",
             )),
-            Err(no_quorum) => {
-                Err(OperationError::new("release: unavailable", format!("release: {no_quorum:?}")))
-            }
+            Err(no_quorum) => Err(OperationError::new(
+                "release: unavailable",
+                format!("release: {}", ApiError::from(no_quorum).text()),
+            )),
         }
     }
 }
@@ -200,7 +201,7 @@ fn spec(
 
 fn failure(failure: AcquireFailure) -> OperationError {
     let kind = match &failure {
-        AcquireFailure::Contended { .. } => "acquire: contended",
+        AcquireFailure::Contended { .. } => return OperationError::contended(),
         AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => {
             "acquire: resource exhausted"
         }
@@ -211,7 +212,7 @@ fn failure(failure: AcquireFailure) -> OperationError {
         AcquireFailure::Deadline => "acquire: deadline exceeded",
         AcquireFailure::Circle(_) => "acquire: aborted",
     };
-    OperationError::new(kind, format!("acquire: {failure:?}"))
+    OperationError::new(kind, format!("acquire: {}", ApiError::from(failure).text()))
 }
 
 #[cfg(test)]

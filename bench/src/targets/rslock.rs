@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redis::Client as Node;
-use rslock::{Lock, LockManager};
+use rslock::{Lock, LockError, LockManager};
 use tokio::time::Instant;
 
 use crate::Error;
@@ -13,6 +13,7 @@ use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationEr
 pub struct RslockClient {
     manager: LockManager,
     options: LockOptions,
+    shares_locks: bool,
 }
 
 /// Creates `count` clients that share one lock manager, and therefore one connection per node, as
@@ -21,10 +22,14 @@ pub struct RslockClient {
 /// With a wait timeout, the clients repeat the library's default retry policy: three attempts with
 /// a random pause of up to 200 ms after each. Without one, they make a single attempt, because a
 /// retry would hide the failure.
+///
+/// rslock returns the same error for a held lock as for unreachable nodes. It counts as contention
+/// only with `shares_locks`, which means that several clients request the same lock.
 pub fn clients(
     nodes: &[String],
     count: usize,
     options: LockOptions,
+    shares_locks: bool,
 ) -> Result<Vec<RslockClient>, Error> {
     let nodes: Vec<Node> =
         nodes.iter().map(|url| Node::open(url.as_str())).collect::<Result<_, _>>()?;
@@ -32,7 +37,9 @@ pub fn clients(
     if options.wait.is_zero() {
         manager.set_retry(1, Duration::from_millis(1));
     }
-    Ok((0..count).map(|_| RslockClient { manager: manager.clone(), options }).collect())
+    Ok((0..count)
+        .map(|_| RslockClient { manager: manager.clone(), options, shares_locks })
+        .collect())
 }
 
 impl LockClient for RslockClient {
@@ -55,10 +62,13 @@ impl LockClient for RslockClient {
                         ObservedLease { expires_at: Instant::now() + validity, token: None },
                     ));
                 }
-                Err(error) if started.elapsed() >= self.options.wait => {
+                Err(_) if started.elapsed() < self.options.wait => {}
+                Err(LockError::Unavailable) if self.shares_locks => {
+                    return Err(OperationError::contended());
+                }
+                Err(error) => {
                     return Err(OperationError::new("lock: not taken", format!("lock: {error}")));
                 }
-                Err(_) => {}
             }
         }
     }

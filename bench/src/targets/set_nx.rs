@@ -73,7 +73,7 @@ impl LockClient for SetNxClient {
             // The TTL starts after this instant, so the key outlives the lease that is checked.
             let expires_at = Instant::now() + self.options.ttl;
             let failure = match self.router.send(&key, &set).await {
-                Ok(Value::Nil) => OperationError::new("acquire: contended", "acquire: key exists"),
+                Ok(Value::Nil) => OperationError::contended(),
                 Ok(_) => {
                     return Ok((HeldKey { key, value }, ObservedLease { expires_at, token: None }));
                 }

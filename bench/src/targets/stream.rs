@@ -213,9 +213,13 @@ impl SessionState {
             Some(ProxyMessage::Opened(_) | ProxyMessage::AtRisk(_) | ProxyMessage::Draining(_))
             | None => return,
         };
-        if let Some(waiting) = self.pending.remove(&lease) {
-            // The send fails only if the client is no longer waiting.
-            drop(waiting.reply.send(response));
+
+        let Some(waiting) = self.pending.remove(&lease) else { return };
+        if let Err(unread) = waiting.reply.send(response)
+            && let Some(ProxyMessage::Granted(_)) = unread.message
+        {
+            // The client has timed out, and the proxy would renew this lease for the whole run.
+            drop(self.send(ClientMessage::Release(SessionRelease { lease, ..Default::default() })));
         }
     }
 
@@ -298,27 +302,22 @@ fn parse_grant(
     options: LockOptions,
 ) -> Result<(u64, Duration), OperationError> {
     let Some(Fencing::FencingToken(token)) = granted.fencing else {
-        return Err(OperationError::invalid_response(format!(
-            "acquire: expected a fencing token in the grant, got {:?}",
-            granted.fencing
-        )));
+        return Err(OperationError::invalid_response("acquire: the grant has no fencing token"));
     };
     Ok((token, check_validity(granted.validity, options)?))
 }
 
 fn response_error(operation: &'static str, message: Option<ProxyMessage>) -> OperationError {
     match message {
-        Some(ProxyMessage::Contended(contended)) => {
-            OperationError::new("acquire: contended", format!("acquire: {contended:?}"))
-        }
+        Some(ProxyMessage::Contended(_)) => OperationError::contended(),
         Some(ProxyMessage::Lost(lost)) => {
             OperationError::new("lease: lost", format!("lease: lost: {}", lost.detail))
         }
         Some(ProxyMessage::Failed(SessionFailed { code, message, .. })) => {
             OperationError::from_code(operation, Code::from_i32(code as i32), &message)
         }
-        other => OperationError::invalid_response(format!(
-            "{operation}: unexpected session response {other:?}"
+        _ => OperationError::invalid_response(format!(
+            "{operation}: the proxy sent the response to another type of request"
         )),
     }
 }

@@ -118,21 +118,14 @@ fn granted(
 ) -> Result<ValidatedGrant, OperationError> {
     let granted = match outcome {
         Some(Outcome::Granted(granted)) => granted,
-        Some(Outcome::Contended(contended)) => {
-            return Err(OperationError::new(
-                "acquire: contended",
-                format!("acquire: {contended:?}"),
-            ));
-        }
+        Some(Outcome::Contended(_)) => return Err(OperationError::contended()),
         None => {
             return Err(OperationError::invalid_response("acquire: the response has no outcome"));
         }
     };
     let Granted { lock_id, fencing, validity, served_for, .. } = granted;
     let Some(Fencing::FencingToken(token)) = fencing else {
-        return Err(OperationError::invalid_response(format!(
-            "acquire: expected a fencing token in the grant, got {fencing:?}"
-        )));
+        return Err(OperationError::invalid_response("acquire: the grant has no fencing token"));
     };
     let validity = check_validity(validity, options)?;
     match served_for.and_then(|time| Duration::try_from(time).ok()) {
@@ -150,7 +143,8 @@ pub fn check_validity(
 ) -> Result<Duration, OperationError> {
     match validity.and_then(|time| Duration::try_from(time).ok()) {
         Some(validity) if validity > Duration::ZERO && validity <= options.ttl => Ok(validity),
-        validity => Err(OperationError::invalid_response(format!(
+        None => Err(OperationError::invalid_response("acquire: the grant has no validity")),
+        Some(validity) => Err(OperationError::invalid_response(format!(
             "acquire: the grant's validity {validity:?} must be positive and at most the requested \
              TTL of {:?}",
             options.ttl
@@ -175,6 +169,7 @@ pub fn check_released(outcome: ReleaseOutcome) -> Result<(), OperationError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::targets::client::ErrorClass;
 
     const OPTIONS: LockOptions = LockOptions { ttl: Duration::from_secs(1), wait: Duration::ZERO };
 
@@ -197,14 +192,18 @@ mod tests {
         assert_eq!((good.token, good.validity), (5, Duration::from_millis(900)));
         assert!(granted(grant(1000, token.clone()), OPTIONS).is_ok());
         for bad in [grant(0, token.clone()), grant(1001, token), grant(900, None), None] {
-            assert!(granted(bad.clone(), OPTIONS).unwrap_err().is_violation, "{bad:?}");
+            assert_eq!(
+                granted(bad.clone(), OPTIONS).unwrap_err().class,
+                ErrorClass::Violation,
+                "{bad:?}"
+            );
         }
     }
 
     #[test]
     fn contended_lock_is_not_a_violation() {
         let failure = granted(Some(Outcome::Contended(Default::default())), OPTIONS).unwrap_err();
-        assert_eq!((failure.kind.as_ref(), failure.is_violation), ("acquire: contended", false));
+        assert_eq!(failure.class, ErrorClass::Contended);
         assert_eq!(check_released(ReleaseOutcome::NotHeld).unwrap_err().kind, "release: not held");
         assert!(check_released(ReleaseOutcome::Released).is_ok());
     }

@@ -42,8 +42,10 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
         unary::clients::<H2Client>(&[bench.servers.proxy()], WAITERS, LOCK_OPTIONS).await?,
     );
     let mut etcd = LockContenders::new(NAME, etcd::clients(server, WAITERS).await?);
-    let mut rslock =
-        LockContenders::new(NAME, rslock::clients(&bench.servers.urls(), WAITERS, LOCK_OPTIONS)?);
+    let mut rslock = LockContenders::new(
+        NAME,
+        rslock::clients(&bench.servers.urls(), WAITERS, LOCK_OPTIONS, true)?,
+    );
     let mut targets =
         ["redlockd", "etcd", "rslock"].map(|name| TargetWindows { name, rounds: vec![] });
     for round in 0..=bench.rounds {

@@ -20,13 +20,14 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::Error;
 use crate::commands::arguments::{MAX_THREADS, parse_window_length};
 use crate::driver::contenders::{ContentionStats, LockContenders};
+use crate::report::labels::counted;
 use crate::report::text::build_warning;
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
 use crate::servers::{BenchServers, ServersArgs};
 use crate::targets::client::LockClient;
+use crate::{Error, output};
 use report::ContentionReport;
 
 /// A contention benchmark that `--parts` can select.
@@ -102,10 +103,10 @@ impl ContendedArgs {
     }
 }
 
-/// Runs the selected benchmarks, prints the report and returns the number of failures.
+/// Runs the selected benchmarks, prints the report and returns the problems found.
 ///
 /// Must be called from the main thread, because it starts server processes.
-pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<u64, Error> {
+pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<Vec<String>, Error> {
     servers.wait_until_ready().await?;
     let warning = build_warning(!cfg!(debug_assertions), servers.has_unoptimized_proxy().await?);
     let mut bench = ContentionRunner {
@@ -133,8 +134,12 @@ pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<u64, Er
     if args.parts.contains(&ContentionTest::Kinds) {
         lock_types::measure(&mut bench).await?;
     }
-    print!("{}{}", warning.unwrap_or_default(), bench.report.text());
-    Ok(bench.report.failures)
+
+    output::report(&(warning.unwrap_or_default() + &bench.report.text()))?;
+    Ok(match bench.report.failures {
+        0 => vec![],
+        failures => vec![format!("the run had {}", counted(failures, "failure"))],
+    })
 }
 
 /// The servers, timing settings and report that all contention benchmarks share.

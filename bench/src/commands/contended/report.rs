@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::driver::contenders::ContentionStats;
-use crate::report::text::markdown;
+use crate::report::table::markdown;
 pub use crate::report::text::number;
 
 /// The maximum number of failure messages in the report.
@@ -91,11 +91,12 @@ impl ContentionReport {
     pub fn text(&self) -> String {
         let mut text = String::new();
         for table in &self.tables {
-            text += &format!("{}\n\n{}\n", table.title, markdown(&table.head, &table.rows));
+            text += &format!("{}\n\n{}\n", table.title, markdown(1, &table.head, &table.rows));
         }
         if !self.figures.is_empty() {
             let rows: Vec<Vec<String>> = self.figures.iter().map(GoalMetric::cells).collect();
-            text += &format!("Goals\n\n{}", markdown(&["metric", "goal", "measured", ""], &rows));
+            text +=
+                &format!("Goals\n\n{}", markdown(1, &["metric", "goal", "measured", ""], &rows));
         }
         if self.failures > 0 {
             text += &format!("\n{} FAILURES, including:\n", self.failures);

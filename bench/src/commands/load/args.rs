@@ -7,8 +7,11 @@ use clap::{ArgGroup, Args, value_parser};
 
 use super::cluster_args::ClusterArgs;
 use crate::Error;
-use crate::commands::arguments::{MAX_THREADS, parse_duration_in_range, parse_window_length};
+use crate::commands::arguments::{
+    MAX_THREADS, MIN_WINDOW, parse_duration_in_range, parse_window_length,
+};
 use crate::commands::completion;
+use crate::commands::verdict::Requirements;
 use crate::driver::arrivals::ArrivalProcess;
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::runner::{RatePlan, RunSettings};
@@ -26,6 +29,9 @@ const DEFAULT_SEARCH_START_RATE: f64 = 1000.0;
 
 /// The ratio of the window length to the default warm-up time.
 const WARM_UP_DIVISOR: u32 = 4;
+
+/// The longest default warm-up with `--duration`, which should be close to the length of the run.
+const MAX_WARM_UP_WITH_DURATION: Duration = Duration::from_secs(1);
 
 /// Run a configurable load test against redlockd, rslock or etcd, and check every response
 ///
@@ -45,8 +51,9 @@ const WARM_UP_DIVISOR: u32 = 4;
 ///
 /// The exit code is 1 after a safety violation: overlapping leases, a fencing token that does not
 /// increase, an invalid response or a leftover lock key. It is also 1 if a target completes no
-/// cycle or, with --strict, if a request fails while all nodes are healthy. Performance and the
-/// double grants of set-nx do not affect the exit code.
+/// cycle, or if the run misses --strict or --fail-on-p99. An acquire that finds its lock held is
+/// `contended`, which is not a failure. Neither are the double grants of set-nx. Ctrl-C prints the
+/// results so far and exits with code 130.
 ///
 /// CPU time per cycle is the user and system time of all processes in a window, divided by the
 /// number of cycles. The `client` share is this process, including the target's client code: the
@@ -82,7 +89,7 @@ pub struct LoadArgs {
     #[arg(long, value_enum, default_value = "poisson", requires = "rate")]
     pub arrivals: ArrivalProcess,
     /// Count a request rate as sustained only if the p99 acquire latency, measured from the
-    /// scheduled start, is at most this duration
+    /// scheduled start, is at most this duration. Also the limit for --fail-on-p99
     #[arg(
         long,
         value_name = "DURATION",
@@ -90,6 +97,10 @@ pub struct LoadArgs {
         value_parser = humantime::parse_duration
     )]
     pub p99: Duration,
+    /// Also exit with code 1 if the p99 acquire latency of a measurement exceeds --p99, or if
+    /// `--rate find` sustains no rate
+    #[arg(long)]
+    pub fail_on_p99: bool,
     /// Choose lock names with this distribution: `distinct` (one lock per client), `one` (all
     /// clients use the same lock), `uniform:COUNT`, `zipf:COUNT` or `zipf:COUNT:EXPONENT`
     #[arg(long, default_value = "distinct")]
@@ -103,6 +114,16 @@ pub struct LoadArgs {
     /// Wait up to this duration for a lock that another client holds; 0s makes a single attempt
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = wait)]
     pub wait: Duration,
+    /// Measure for this long in total, not counting warm-ups. The targets, client counts, rates and
+    /// rounds get equal shares
+    #[arg(
+        short,
+        long,
+        value_name = "DURATION",
+        value_parser = parse_window_length,
+        conflicts_with_all = ["window", "quick", "fault"]
+    )]
+    pub duration: Option<Duration>,
     /// Duration of each measurement window [default: 3s; with --rate: 5s; with --quick: 1s]
     #[arg(
         short,
@@ -112,16 +133,11 @@ pub struct LoadArgs {
         conflicts_with = "fault"
     )]
     pub window: Option<Duration>,
-    /// Number of measurement windows per target
-    #[arg(
-        long,
-        value_parser = value_parser!(u16).range(1..=1000),
-        default_value_t = 3,
-        conflicts_with = "fault"
-    )]
-    pub rounds: u16,
+    /// Number of measurement windows per target [default: 3; with --duration: 1]
+    #[arg(long, value_parser = value_parser!(u16).range(1..=1000), conflicts_with = "fault")]
+    pub rounds: Option<u16>,
     /// Run unmeasured load for this duration before the first window [default: a quarter of
-    /// --window]
+    /// the window; with --duration: at most 1s]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub warm_up: Option<Duration>,
     /// Start the clients gradually over this duration during the warm-up, extending the warm-up if
@@ -209,7 +225,8 @@ pub struct LoadArgs {
     /// Use 1-second measurement windows for faster but less accurate results
     #[arg(long)]
     pub quick: bool,
-    /// Also exit with code 1 if a request fails while all nodes are healthy
+    /// Also exit with code 1 if a request fails, except after an injected fault or in the overload
+    /// that `--rate find` causes
     #[arg(long)]
     pub strict: bool,
     /// Also write the results to this file as JSON
@@ -260,7 +277,42 @@ impl LoadArgs {
         self.external.any() || self.cluster.url().is_some()
     }
 
+    pub(super) fn requirements(&self) -> Requirements {
+        Requirements {
+            strict: self.strict,
+            p99: self.fail_on_p99.then_some(self.p99),
+            overloads: self.searches_for_rate(),
+        }
+    }
+
+    fn searches_for_rate(&self) -> bool {
+        matches!(self.rate, Some(RatePlan::Search(_)))
+    }
+
+    fn rounds(&self) -> u32 {
+        let default = if self.duration.is_some() { 1 } else { 3 };
+        self.rounds.map_or(default, u32::from)
+    }
+
+    /// Returns the number of windows that share `--duration`.
+    fn window_count(&self) -> u32 {
+        let per_target = match &self.rate {
+            Some(RatePlan::Steps(rates)) => rates.len() as u32,
+            _ => self.rounds() * self.clients().len() as u32,
+        };
+        per_target * self.targets().len() as u32
+    }
+
+    fn default_warm_up(&self) -> Duration {
+        let share = self.window() / WARM_UP_DIVISOR;
+        if self.duration.is_some() { share.min(MAX_WARM_UP_WITH_DURATION) } else { share }
+    }
+
     fn window(&self) -> Duration {
+        if let Some(duration) = self.duration {
+            return duration / self.window_count();
+        }
+
         let default = Duration::from_secs(if self.quick { 1 } else { 3 });
         let open = Duration::from_secs(5);
         self.window.unwrap_or(if self.rate.is_some() && !self.quick { open } else { default })
@@ -281,8 +333,8 @@ impl LoadArgs {
             options: LockOptions { ttl: self.ttl, wait: self.wait },
             hold: self.hold,
             window,
-            rounds: self.rounds.into(),
-            warm_up: self.warm_up.unwrap_or(window / WARM_UP_DIVISOR),
+            rounds: self.rounds(),
+            warm_up: self.warm_up.unwrap_or_else(|| self.default_warm_up()),
             ramp: self.ramp,
             interval: self.interval,
         }
@@ -358,6 +410,7 @@ impl LoadArgs {
 
     /// Rejects invalid flag combinations before any server is started.
     pub fn check(&self) -> Result<(), Error> {
+        self.check_duration()?;
         self.cluster.check(&self.external)?;
         if self.cluster.url().is_some() && self.start_proxies > 1 {
             return Err("--start-proxies applies only to temporary Redis servers; remove it or \
@@ -388,6 +441,26 @@ impl LoadArgs {
             length + Duration::from_secs(10)
         )
         .into())
+    }
+
+    fn check_duration(&self) -> Result<(), Error> {
+        let Some(duration) = self.duration else { return Ok(()) };
+        if self.searches_for_rate() {
+            return Err(
+                "`--rate find` has no fixed length; replace --duration with --window".into()
+            );
+        }
+
+        let windows = self.window_count();
+        let minimum = MIN_WINDOW * windows;
+        if duration < minimum {
+            return Err(format!(
+                "--duration {duration:?} is too short for {windows} measurement windows; raise it \
+                 to {minimum:?}, or select fewer --targets"
+            )
+            .into());
+        }
+        Ok(())
     }
 
     fn check_target(&self, target: BenchTarget) -> Result<(), Error> {
@@ -516,6 +589,20 @@ mod tests {
     }
 
     #[test]
+    fn all_windows_share_the_duration() {
+        for (flags, window_s) in [
+            ("--targets unary", 60),
+            ("--targets unary,stream --clients 1,2 --rounds 3", 5),
+            ("--targets unary,stream --rate 10,20,30", 10),
+        ] {
+            let flags = format!("--duration 1m {flags}");
+            let settings = parse(&flags.split(' ').collect::<Vec<_>>()).unwrap().settings();
+            assert_eq!(settings.window, Duration::from_secs(window_s), "{flags}");
+            assert_eq!(settings.warm_up, MAX_WARM_UP_WITH_DURATION);
+        }
+    }
+
+    #[test]
     fn hold_and_wait_times_extend_the_estimate() {
         let length = |args: &[&str]| {
             parse(&[args, &["--targets", "unary", "--warm-up", "0s"]].concat())
@@ -568,6 +655,8 @@ mod tests {
         for args in [
             &["--clients", "0"][..],
             &["--rounds", "0"],
+            &["--duration", "5s", "--window", "1s"],
+            &["--duration", "5s", "--stop-node", "1s+1s"],
             &["--window", "1ms"],
             &["--threads", "0"],
             &["--targets", "all"],
@@ -588,6 +677,8 @@ mod tests {
             &["--server", "http://h:1", "--yes-load", "h", "--targets", "rslock"],
             &["--server", "http://h:1", "--yes-load", "h", "--stop-node", "1s+1s"],
             &["--server", "http://h:1", "--yes-load", "h", "--window", "1h"],
+            &["--duration", "5s", "--rate", "find"],
+            &["--duration", "200ms"],
             &["--names", "one", "--targets", "etcd"],
             &["--server", "http://h:1", "--yes-load", "h", "--rate", "find"],
             &[

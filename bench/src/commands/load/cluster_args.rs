@@ -25,7 +25,7 @@ const DEFAULT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
     ArgGroup::new("cluster_fault")
         .args(["fail_over", "kill_primary", "reshard"])
         .requires("cluster")
-        .conflicts_with_all(["window", "rounds"])
+        .conflicts_with_all(["window", "rounds", "duration"])
 ))]
 pub struct ClusterArgs {
     /// Use a Redis Cluster instead of plain nodes. Without a URL, start a temporary one with three

@@ -5,8 +5,8 @@ mod args;
 mod cluster_args;
 
 use crate::Error;
-use crate::commands::completion::{self, EarlyExit};
-use crate::driver::runner::{BenchRunner, OpenLoopSettings, RatePlan};
+use crate::commands::completion::{self, EarlyExit, Signals};
+use crate::driver::runner::{BenchRunner, FixedRate, OpenLoopSettings, RatePlan};
 use crate::servers::BenchServers;
 use crate::servers::etcd::EtcdServer;
 use crate::servers::fault::FaultPlan;
@@ -14,20 +14,28 @@ use crate::stats::saturation::SaturationCriteria;
 use crate::targets::BenchTarget;
 pub use args::LoadArgs;
 
-/// Runs the load test, prints the results and returns the number of problems found.
+/// Runs the load test, prints the results and returns the problems found.
 ///
 /// Must be called from the main thread, because it can start server processes.
-pub async fn run(args: &LoadArgs, servers: &BenchServers) -> Result<u64, EarlyExit> {
+pub async fn run(
+    args: &LoadArgs,
+    servers: &BenchServers,
+    signals: Signals,
+) -> Result<Vec<String>, EarlyExit> {
     let mut bench = BenchRunner::new(args.settings(), args.threads);
     let at_most = args.is_external().then_some(args.external.at_most);
-    let ended = completion::run_until_stopped(measure(args, servers, &mut bench), at_most).await;
+    let stop = bench.stop.clone();
+    let ended =
+        completion::run_until_stopped(measure(args, servers, &mut bench), signals, &stop, at_most)
+            .await;
+
     if let Some(cluster) = servers.redis_cluster() {
         match cluster.sample().await {
             Ok(()) => bench.results.shards = cluster.shard_results().await,
             Err(error) => bench.log(&format!("cannot report the shards: {error}")),
         }
     }
-    completion::finish(bench, ended, args.json.as_deref(), args.strict)
+    completion::finish(bench, ended, args.json.as_deref(), args.requirements())
 }
 
 async fn measure(
@@ -75,7 +83,11 @@ async fn faults(
     plan: &FaultPlan,
 ) -> Result<(), Error> {
     let rate = match &args.rate {
-        Some(RatePlan::Steps(rates)) => rates.first().map(|rate| (*rate, args.arrivals)),
+        Some(RatePlan::Steps(rates)) => rates.first().map(|rate| FixedRate {
+            cycles_per_s: *rate,
+            arrivals: args.arrivals,
+            criteria: SaturationCriteria { p99: args.p99 },
+        }),
         _ => None,
     };
     if plan.kind.needs_cluster() && !args.names.is_contended() {

@@ -33,7 +33,8 @@ use clap::{Args, ValueEnum, value_parser};
 
 use crate::Error;
 use crate::commands::arguments::{MAX_THREADS, parse_window_length};
-use crate::commands::completion::{self, EarlyExit};
+use crate::commands::completion::{self, EarlyExit, Signals};
+use crate::commands::verdict::Requirements;
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::runner::{BenchRunner, RunSettings};
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
@@ -214,18 +215,22 @@ struct SuiteRunner<'a> {
     goals: GoalTable,
 }
 
-/// Runs the selected benchmarks, prints the results and returns the number of problems found.
+/// Runs the selected benchmarks, prints the results and returns the problems found.
 ///
 /// Must be called from the main thread, because it starts server processes.
-pub async fn run(args: &SuiteArgs) -> Result<u64, EarlyExit> {
+pub async fn run(args: &SuiteArgs, signals: Signals) -> Result<Vec<String>, EarlyExit> {
     let mut suite = SuiteRunner {
         args,
         bench: BenchRunner::new(args.settings(), args.threads),
         goals: GoalTable::default(),
     };
-    let ended = completion::run_until_stopped(suite.measure(&args.parts()), None).await;
+    let stop = suite.bench.stop.clone();
+    let ended =
+        completion::run_until_stopped(suite.measure(&args.parts()), signals, &stop, None).await;
+
     suite.bench.results.aims = suite.goals.into_results();
-    completion::finish(suite.bench, ended, args.json.as_deref(), true)
+    let requirements = Requirements { strict: true, p99: None, overloads: true };
+    completion::finish(suite.bench, ended, args.json.as_deref(), requirements)
 }
 
 impl SuiteRunner<'_> {

@@ -61,7 +61,7 @@ impl BenchRunner {
                 &workload,
             )),
             BenchTarget::Rslock => Box::new(WorkerPool::new(
-                rslock::clients(&servers.urls(), clients, options)?,
+                rslock::clients(&servers.urls(), clients, options, workload.names.is_contended())?,
                 &workload,
             )),
             BenchTarget::SetNx => {

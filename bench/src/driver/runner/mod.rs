@@ -13,6 +13,7 @@ use crate::Error;
 use crate::driver::aggregate::RowBuilder;
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::progress::ProgressReporter;
+use crate::driver::stop::StopSwitch;
 use crate::driver::window::{WindowResult, WindowRunner, WindowSpec};
 use crate::driver::workers::LoadDriver;
 use crate::report::labels::setup;
@@ -26,7 +27,12 @@ use crate::servers::redis_admin::mask_passwords;
 use crate::servers::{BenchServers, ServersArgs, machine};
 use crate::targets::BenchTarget;
 use crate::targets::client::LockOptions;
+pub use fault::FixedRate;
 pub use open_loop::{OpenLoopSettings, RatePlan};
+
+/// The length below which a stopped window is dropped if complete ones exist. Its rate would be
+/// mostly noise.
+const MIN_STOPPED_WINDOW: Duration = Duration::from_secs(1);
 
 /// The client behavior and measurement durations of a benchmark run.
 #[derive(Clone, Debug)]
@@ -48,8 +54,7 @@ pub struct RunSettings {
 pub struct BenchRunner {
     pub settings: RunSettings,
     pub results: BenchResults,
-    /// The results of the unfinished measurement, reported if the run ends early.
-    partial_results: BenchResults,
+    pub stop: StopSwitch,
     progress: ProgressReporter,
     began: Instant,
     /// A random ID that keeps this run's lock names distinct from those of other runs.
@@ -94,7 +99,7 @@ impl BenchRunner {
         Self {
             settings,
             results: BenchResults { version: results::VERSION, run, ..BenchResults::default() },
-            partial_results: BenchResults::default(),
+            stop: StopSwitch::default(),
             progress: ProgressReporter::new(),
             began: Instant::now(),
             run_id: format!("{:08x}", rand::random::<u32>()),
@@ -156,7 +161,7 @@ impl BenchRunner {
             ramp: Duration::ZERO,
             interval: self.settings.interval,
             fault: None,
-            wait_and_hold: self.settings.options.wait + self.settings.hold,
+            wait: self.settings.options.wait,
         }
     }
 
@@ -171,6 +176,7 @@ impl BenchRunner {
             servers: run.servers,
             processes: &processes,
             progress: &self.progress,
+            stop: &self.stop,
             began: self.began,
         };
         runner.run(run.driver.as_mut(), spec).await
@@ -188,24 +194,36 @@ impl BenchRunner {
     }
 
     /// Measures the targets in alternating windows for the configured number of rounds. Returns
-    /// them with their windows filled in.
+    /// them with their windows filled in. If that fails, adds the windows so far to the results.
     pub async fn run_interleaved<'a>(
         &mut self,
         mut runs: Vec<TargetRun<'a>>,
         clients: usize,
     ) -> Result<Vec<TargetRun<'a>>, Error> {
-        for run in &mut runs {
+        let Err(error) = self.run_rounds(&mut runs, clients).await else { return Ok(runs) };
+        self.add_rows(runs, clients, &format!("comparison with {clients} clients"));
+        Err(error)
+    }
+
+    async fn run_rounds(&self, runs: &mut [TargetRun<'_>], clients: usize) -> Result<(), Error> {
+        for run in &mut *runs {
             let what = format!("{} with {clients} clients", run.target.name());
             self.warm_up(run, &what).await?;
         }
+
         let rounds = self.settings.rounds;
         for round in 1..=rounds {
-            for run in &mut runs {
+            for run in &mut *runs {
                 self.progress
                     .step(format!("{clients} clients, round {round} of {rounds}: {}", run.label()));
                 let window = self.window(run, &self.window_spec(self.settings.window)).await?;
-                run.windows.push(window);
+                let is_noise = self.stop.is_stopped() && window.took < MIN_STOPPED_WINDOW;
+                if !is_noise || run.windows.is_empty() {
+                    run.windows.push(window);
+                }
+                self.stop.check()?;
             }
+
             let rate =
                 |run: &TargetRun| run.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
             let rates = runs.iter().map(|run| format!("{} {:.0}", run.label(), rate(run)));
@@ -213,11 +231,8 @@ impl BenchRunner {
                 "{clients} clients, round {round} of {rounds}, cycles/s: {}",
                 rates.collect::<Vec<_>>().join(", ")
             ));
-            self.partial_results =
-                BenchResults { rows: self.rows(&runs, clients), ..BenchResults::default() };
-            runs.iter().for_each(|run| self.partial_results.checks.add(&run.checks()));
         }
-        Ok(runs)
+        Ok(())
     }
 
     fn rows(&self, runs: &[TargetRun<'_>], clients: usize) -> Vec<ClosedLoopResult> {
@@ -240,7 +255,7 @@ impl BenchRunner {
             }
             .build()
         };
-        runs.iter().map(row).collect()
+        runs.iter().filter(|run| !run.windows.is_empty()).map(row).collect()
     }
 
     /// Adds the result rows and timelines of finished targets to the results.
@@ -263,6 +278,10 @@ impl BenchRunner {
         samples: Vec<results::TimelineSample>,
         marks: Vec<results::TimelineEvent>,
     ) {
+        if samples.is_empty() {
+            return;
+        }
+
         self.results.timelines.push(Timeline {
             title: title.to_owned(),
             target: target.name().to_owned(),
@@ -273,10 +292,9 @@ impl BenchRunner {
         });
     }
 
-    /// Adds a finished target's safety checks to the results and clears the partial results. The
-    /// caller must already have recorded any measurements it needs.
+    /// Adds a finished target's safety checks to the results. The caller must already have
+    /// recorded any measurements it needs.
     pub fn finish_target(&mut self, run: TargetRun<'_>) {
-        self.partial_results = BenchResults::default();
         self.results.checks.add(&run.checks());
     }
 
@@ -317,12 +335,9 @@ impl BenchRunner {
     /// Ends the run and returns all results, including partial ones. `ended_early` is the reason if
     /// the run is incomplete.
     pub fn finish(self, ended_early: Option<String>) -> BenchResults {
-        let (mut results, rest) = (self.results, self.partial_results);
-        results.rows.extend(rest.rows);
-        results.open_loop.extend(rest.open_loop);
-        results.checks.add(&rest.checks);
-        (results.run.took_s, results.run.ended_early) =
-            (self.began.elapsed().as_secs_f64(), ended_early);
+        let mut results = self.results;
+        results.run.took_s = self.began.elapsed().as_secs_f64();
+        results.run.ended_early = ended_early;
         results
     }
 }

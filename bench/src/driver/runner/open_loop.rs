@@ -4,8 +4,8 @@ use super::{BenchRunner, TargetRun};
 use crate::Error;
 use crate::driver::aggregate::{cpu_us_per_pair, step};
 use crate::driver::arrivals::{ArrivalProcess, RateRamp};
-use crate::driver::window::WindowSpec;
-use crate::results::{self, BenchResults, OpenLoopResult, RateStepResult, SaturationPoint};
+use crate::driver::window::{WindowResult, WindowSpec};
+use crate::results::{OpenLoopResult, RateStepResult, SaturationPoint};
 use crate::servers::BenchServers;
 use crate::stats::saturation::{SaturationCriteria, SaturationSearch};
 use crate::targets::BenchTarget;
@@ -38,21 +38,36 @@ impl BenchRunner {
         open: &OpenLoopSettings,
     ) -> Result<(), Error> {
         let mut run = self.prepare_target(target, servers, open.clients).await?;
-        let (arrivals, setup, clients) =
-            (open.arrivals.name().to_owned(), run.setup.clone(), open.clients as u32);
-        let mut result = OpenLoopResult {
-            target: target.name().to_owned(),
-            setup,
-            arrivals,
-            clients,
-            ..OpenLoopResult::default()
-        };
-        let mut samples = Vec::new();
+        let mut result = run.open_loop_result(open.arrivals, open.clients);
+        let ended = self.measure_rates(&mut run, open, &mut result).await;
+        self.add_open_loop(run, result);
+
+        ended?;
+        self.check_no_leftover_keys(servers).await
+    }
+
+    /// Adds the measured rates, the timeline and the safety checks of `run` to the results.
+    pub(super) fn add_open_loop(&mut self, mut run: TargetRun<'_>, result: OpenLoopResult) {
+        let samples = run.windows.drain(..).flat_map(|window| window.samples).collect();
+        self.add_timeline("open-loop load", run.target, result.clients as usize, samples, vec![]);
+        if !result.steps.is_empty() {
+            self.results.open_loop.push(result);
+        }
+        self.finish_target(run);
+    }
+
+    async fn measure_rates(
+        &self,
+        run: &mut TargetRun<'_>,
+        open: &OpenLoopSettings,
+        result: &mut OpenLoopResult,
+    ) -> Result<(), Error> {
         let mut search = match &open.rates {
             RatePlan::Search(first) => Some(SaturationSearch::new(*first)),
             RatePlan::Steps(_) => None,
         };
-        self.warm_up_to(&mut run, open).await?;
+        self.warm_up_to(run, open).await?;
+
         loop {
             let rate = match (&search, &open.rates) {
                 (Some(search), _) => search.next(),
@@ -60,22 +75,19 @@ impl BenchRunner {
                 (None, RatePlan::Search(_)) => None,
             };
             let Some(rate) = rate else { break };
-            let (step, more) = self.measure_rate(&mut run, open, rate).await?;
-            samples.extend(more);
+
+            let step = self.measure_rate(run, open, rate).await?;
             if let Some(search) = &mut search {
                 search.record_result(rate, step.saturated.is_none());
             }
             result.steps.push(step);
             result.steps.sort_by(|one, other| one.offered_per_s.total_cmp(&other.offered_per_s));
-            let (open_loop, checks) = (vec![result.clone()], run.checks());
-            self.partial_results = BenchResults { open_loop, checks, ..BenchResults::default() };
+            self.stop.check()?;
         }
+
         result.knee =
             search.and_then(|search| saturation_point(&search, &result.steps, open.criteria));
-        self.results.open_loop.push(result);
-        self.add_timeline("open-loop load", target, open.clients, samples, vec![]);
-        self.finish_target(run);
-        self.check_no_leftover_keys(servers).await
+        Ok(())
     }
 
     /// Warms up an open-loop test by raising the rate from zero to the first measured rate.
@@ -105,19 +117,15 @@ impl BenchRunner {
         run: &mut TargetRun<'_>,
         open: &OpenLoopSettings,
         rate: f64,
-    ) -> Result<(RateStepResult, Vec<results::TimelineSample>), Error> {
+    ) -> Result<RateStepResult, Error> {
         self.progress.step(format!("{} at {rate:.0} cycles/s", run.target.name()));
         let spec = WindowSpec {
             rate: Some((RateRamp::constant(rate), open.arrivals)),
             ..self.window_spec(self.settings.window)
         };
         let window = self.window(run, &spec).await?;
-        let cpu = cpu_us_per_pair(&window, run.target, &self.processes(run.servers));
-        let mut step = step(rate, self.settings.window.as_secs_f64(), &window, cpu);
-        let errors = window.stats.errors.count();
-        step.saturated = open
-            .criteria
-            .saturation_reason(&step, window.stats.completed_cycles() + errors + window.backlog);
+        let step = self.rate_step(run, window, rate, open.criteria);
+
         let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
         let (target, p99) = (run.target.name(), step.acquire.p99_ms);
         self.log(&format!(
@@ -125,7 +133,45 @@ impl BenchRunner {
              {verdict}",
             step.achieved_per_s
         ));
-        Ok((step, window.samples))
+        Ok(step)
+    }
+
+    /// Evaluates a window at the offered `rate`, and adds the window to `run`.
+    pub(super) fn rate_step(
+        &self,
+        run: &mut TargetRun<'_>,
+        window: WindowResult,
+        rate: f64,
+        criteria: SaturationCriteria,
+    ) -> RateStepResult {
+        let cpu = cpu_us_per_pair(&window, run.target, &self.processes(run.servers));
+        let length = if self.stop.is_stopped() { window.took } else { self.settings.window };
+        let mut step = step(rate, length.as_secs_f64(), &window, cpu);
+
+        let stats = &window.stats;
+        let due =
+            stats.completed_cycles() + stats.contended + stats.errors.count() + window.backlog;
+        step.saturated = criteria.saturation_reason(&step, due);
+
+        run.windows.push(window);
+        step
+    }
+}
+
+impl TargetRun<'_> {
+    /// Returns an open-loop result without measurements.
+    pub(super) fn open_loop_result(
+        &self,
+        arrivals: ArrivalProcess,
+        clients: usize,
+    ) -> OpenLoopResult {
+        OpenLoopResult {
+            target: self.target.name().to_owned(),
+            setup: self.setup.clone(),
+            arrivals: arrivals.name().to_owned(),
+            clients: clients as u32,
+            ..OpenLoopResult::default()
+        }
     }
 }
 

@@ -76,6 +76,7 @@ fn fault_summary(page: &mut HtmlBuilder, fault: &FaultResult) {
         "p99 ms",
         "p99.99 ms",
         "cycle p99 ms",
+        "contended",
         "errors",
         "proxy MiB",
     ];
@@ -91,6 +92,7 @@ fn cells(name: &str, phase: &FaultPhaseResult) -> Vec<String> {
         format_significant(phase.acquire.p99_ms),
         format_significant(phase.acquire.p9999_ms),
         format_significant(phase.latency.p99_ms),
+        format_integer(phase.contended as f64),
         format_integer(phase.errors.iter().map(|error| error.count).sum::<u64>() as f64),
         phase.proxy_rss_kib.map_or_else(
             || MISSING_VALUE.to_owned(),

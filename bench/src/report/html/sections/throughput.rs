@@ -60,6 +60,7 @@ impl HtmlReport<'_> {
                 "p50 ms",
                 "p99 ms",
                 "p99.9 ms",
+                "contended",
                 "CPU \u{b5}s/cycle",
             ],
             &rows.iter().map(|row| cells(row)).collect::<Vec<_>>(),
@@ -125,6 +126,7 @@ fn cells(row: &ClosedLoopResult) -> Vec<String> {
         format_significant(row.latency.p50_ms),
         format_significant(row.latency.p99_ms),
         format_significant(row.latency.p999_ms),
+        format_integer(row.contended as f64),
         format_optional(row.cpu_us_per_pair),
     ]
 }
