@@ -9,6 +9,7 @@
 //! - [`targets`] implements a lock client for each target.
 //! - [`servers`] manages the servers under test and injects faults into them.
 //! - [`rpc_client`] makes unary calls to redlockd and etcd.
+//! - [`transport`] opens connections.
 //! - [`stats`] calculates statistics.
 //! - [`results`] defines the schema of `results.json`.
 //! - [`output`] writes to the terminal.
@@ -18,7 +19,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use redlockd::commands::args::ignore_empty_variables;
 use tokio::runtime::{Builder, Runtime};
 
 mod commands;
@@ -30,6 +32,7 @@ mod rpc_client;
 mod servers;
 mod stats;
 mod targets;
+mod transport;
 
 use commands::completion::{self, EarlyExit, Signals};
 use commands::contended::{self, ContendedArgs};
@@ -82,7 +85,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = ignore_empty_variables(Cli::command()).try_get_matches();
+    let mut cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
             // `--help` and `--version` print to stdout and exit with code 0.
@@ -92,8 +96,11 @@ fn main() -> ExitCode {
             return ExitCode::from(if is_help_or_version { 0 } else { EXIT_USAGE });
         }
     };
-    let validation = match &cli.command {
-        Command::Load(args) => args.check(),
+    let validation = match &mut cli.command {
+        Command::Load(args) => {
+            args.resolve_addresses();
+            args.check()
+        }
         Command::Suite(args) => args.check(),
         Command::Contended(_) | Command::Report(_) | Command::Holder | Command::Relay { .. } => {
             Ok(())

@@ -7,38 +7,31 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
 use h2::Reason;
 use h2::client::{Connection, SendRequest};
-use http::uri::{Authority, PathAndQuery, Scheme};
+use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header, response};
 use prost::Message;
+use redlockd::client::address::{Calls, reason};
 use redlockd::server::grpc::json;
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tonic::client::Grpc;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use crate::Error;
+use crate::transport::{ByteStream, CONNECT_TIMEOUT, ServerAddress};
 
 /// The length of a gRPC frame header: a 1-byte compression flag and a 4-byte message length.
 const FRAME_HEADER_LEN: usize = 5;
 
-/// The port to use if the URL has none.
-const HTTP_PORT: u16 = 80;
-
-/// The timeout for the TCP connection and the HTTP/2 handshake together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A client that makes unary RPCs to one server. Clones share a connection.
 pub trait RpcClient: Clone + Send + Sync + 'static {
-    /// Connects to the server at `url`.
-    fn connect(url: &str) -> impl Future<Output = Result<Self, Error>> + Send;
+    /// Connects to the server at `address`.
+    fn connect(address: &ServerAddress) -> impl Future<Output = Result<Self, Error>> + Send;
 
     /// Calls `method`, given as `/package.Service/Method`, and returns the response.
     fn call<Q, A>(
@@ -52,11 +45,11 @@ pub trait RpcClient: Clone + Send + Sync + 'static {
 }
 
 /// The standard tonic gRPC client.
-pub type TonicClient = Grpc<Channel>;
+pub type TonicClient = Grpc<Calls>;
 
 impl RpcClient for TonicClient {
-    async fn connect(url: &str) -> Result<Self, Error> {
-        channel(url).await.map(Self::new)
+    async fn connect(address: &ServerAddress) -> Result<Self, Error> {
+        address.channel().await.map(Self::new)
     }
 
     async fn call<Q, A>(&mut self, method: &'static str, message: Q) -> Result<A, Status>
@@ -64,29 +57,13 @@ impl RpcClient for TonicClient {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        self.ready().await.map_err(|error| Status::unavailable(error_chain(&error)))?;
+        self.ready().await.map_err(|error| Status::unavailable(reason(&error)))?;
         let codec = ProstCodec::<Q, A>::default();
         Ok(self
             .unary(tonic::Request::new(message), PathAndQuery::from_static(method), codec)
             .await?
             .into_inner())
     }
-}
-
-/// Connects a tonic channel to `url`.
-pub async fn channel(url: &str) -> Result<Channel, Error> {
-    let endpoint = Endpoint::from_shared(url.to_owned())
-        .map_err(|error| format!("invalid server URL {url}: {error}"))?;
-    endpoint
-        .connect()
-        .await
-        .map_err(|error| format!("{url}: cannot connect: {}", error_chain(&error)).into())
-}
-
-/// Formats an error with all its sources. tonic's top-level message is only "transport error".
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let chain = std::iter::successors(Some(error), |error| error.source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// A minimal gRPC client built directly on HTTP/2. Clones share a connection, and the next call
@@ -98,20 +75,19 @@ pub struct H2Client {
 }
 
 struct SharedConnection {
-    authority: Authority,
+    address: ServerAddress,
+    authorization: Option<HeaderValue>,
     newest: Mutex<SendRequest<Bytes>>,
 }
 
 impl RpcClient for H2Client {
-    async fn connect(url: &str) -> Result<Self, Error> {
-        let named = |error: &dyn std::fmt::Display| format!("{url}: cannot connect: {error}");
-        let uri: Uri = url.parse().map_err(|error| named(&error))?;
-        if uri.scheme() != Some(&Scheme::HTTP) {
-            return Err(named(&"unsupported URL scheme; use http://").into());
-        }
-        let authority = uri.authority().ok_or_else(|| named(&"the URL has no host"))?.clone();
-        let requests = open(&authority).await.map_err(|error| named(&error))?;
-        let server = SharedConnection { authority, newest: Mutex::new(requests.clone()) };
+    async fn connect(address: &ServerAddress) -> Result<Self, Error> {
+        let requests = open(address).await?;
+        let server = SharedConnection {
+            address: address.clone(),
+            authorization: address.authorization(),
+            newest: Mutex::new(requests.clone()),
+        };
         Ok(Self { server: Arc::new(server), requests })
     }
 
@@ -135,8 +111,8 @@ impl RpcClient for H2Client {
 pub struct JsonClient(H2Client);
 
 impl RpcClient for JsonClient {
-    async fn connect(url: &str) -> Result<Self, Error> {
-        H2Client::connect(url).await.map(Self)
+    async fn connect(address: &ServerAddress) -> Result<Self, Error> {
+        H2Client::connect(address).await.map(Self)
     }
 
     async fn call<Q, A>(&mut self, method: &'static str, message: Q) -> Result<A, Status>
@@ -149,7 +125,11 @@ impl RpcClient for JsonClient {
         let (head, data, _) = self.0.exchange(method, "application/json", text.into()).await?;
         if head.status != StatusCode::OK {
             let code = status_from_http(head.status, &head.headers).code();
-            return Err(Status::new(code, String::from_utf8_lossy(&data)));
+            let body: serde_json::Value = serde_json::from_slice(&data).unwrap_or_default();
+            return Err(match body["message"].as_str() {
+                Some(message) => Status::new(code, message),
+                None => Status::new(code, format!("HTTP status {}", head.status)),
+            });
         }
         let message = json::parse(form.output(), &data)?.encode_to_vec();
         A::decode(&*message).map_err(|error| Status::internal(error.to_string()))
@@ -188,10 +168,9 @@ impl H2Client {
         let mut newest = self.server.newest.lock().await;
         // Another clone may have reconnected already.
         if is_ready(&mut newest).await.is_err() {
-            let unreachable = |error| {
-                Status::unavailable(format!("{}: cannot connect: {error}", self.server.authority))
-            };
-            *newest = open(&self.server.authority).await.map_err(unreachable)?;
+            *newest = open(&self.server.address)
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
         }
         self.requests = newest.clone();
         drop(newest);
@@ -204,19 +183,22 @@ impl SharedConnection {
         let mut request = Request::new(());
         *request.method_mut() = Method::POST;
         let mut uri = http::uri::Parts::default();
-        uri.scheme = Some(Scheme::HTTP);
-        uri.authority = Some(self.authority.clone());
+        uri.scheme = Some(self.address.scheme.clone());
+        uri.authority = Some(self.address.authority.clone());
         uri.path_and_query = Some(PathAndQuery::from_static(method));
         *request.uri_mut() =
             Uri::from_parts(uri).expect("the URI has a scheme, an authority and a path");
         request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+        if let Some(token) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, token.clone());
+        }
         request
     }
 
     /// Converts an HTTP/2 connection error or stream reset to a gRPC status.
     fn status_from_h2_error(&self, error: &h2::Error) -> Status {
-        let server = &self.authority;
+        let server = &self.address;
         if !error.is_reset() {
             return Status::unavailable(format!("{server}: the connection was lost: {error}"));
         }
@@ -234,23 +216,21 @@ async fn is_ready(requests: &mut SendRequest<Bytes>) -> Result<(), h2::Error> {
     poll_fn(|context| requests.poll_ready(context)).await
 }
 
-async fn open(authority: &Authority) -> Result<SendRequest<Bytes>, Error> {
-    let port = authority.port_u16().unwrap_or(HTTP_PORT);
-    let opening = async {
-        let socket = TcpStream::connect(format!("{}:{port}", authority.host())).await?;
-        socket.set_nodelay(true)?;
-        Ok::<_, Error>(h2::client::handshake(socket).await?)
-    };
-    let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
-    let (requests, connection) =
-        opened.map_err(|_| format!("timed out after {CONNECT_TIMEOUT:?}"))??;
+async fn open(address: &ServerAddress) -> Result<SendRequest<Bytes>, Error> {
+    let opening =
+        async { Ok::<_, Error>(h2::client::handshake(address.open_stream().await?).await?) };
+    let (requests, connection) = tokio::time::timeout(CONNECT_TIMEOUT, opening)
+        .await
+        .unwrap_or_else(|_| Err(format!("timed out after {CONNECT_TIMEOUT:?}").into()))
+        .map_err(|error| format!("{address}: cannot connect: {}", reason(&*error)))?;
+
     tokio::spawn(drive(connection));
     Ok(requests)
 }
 
 /// Drives the HTTP/2 connection until it closes. Yields to other ready tasks before each poll, so
 /// that concurrent requests are sent in one write.
-async fn drive(mut connection: Connection<TcpStream>) {
+async fn drive(mut connection: Connection<Box<dyn ByteStream>>) {
     let mut should_yield = false;
     let ended = poll_fn(|context| {
         should_yield = !should_yield;
@@ -357,9 +337,9 @@ mod tests {
         )])
     }
 
-    async fn server(trailers: HeaderMap) -> String {
+    async fn server(trailers: HeaderMap) -> ServerAddress {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let url = ServerAddress::plain(listener.local_addr().unwrap());
         tokio::spawn(serve(listener, trailers));
         url
     }
@@ -399,18 +379,14 @@ mod tests {
             check_grpc_status(&HeaderMap::new()).unwrap_err().message(),
             "the response has no grpc-status"
         );
-        for bad in ["127.0.0.1", "https://127.0.0.1:1", "http://127.0.0.1:1", "http://"] {
-            let failure = H2Client::connect(bad).await.err().unwrap().to_string();
-            assert!(failure.starts_with(&format!("{bad}: cannot connect: ")), "{failure}");
-        }
     }
 
     #[tokio::test]
     async fn connection_error_names_the_server() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let address = ServerAddress::plain(listener.local_addr().unwrap());
         let serving = tokio::spawn(serve(listener, status("0")));
-        let mut caller = H2Client::connect(&format!("http://{address}")).await.unwrap();
+        let mut caller = H2Client::connect(&address).await.unwrap();
         let message = ProtoDuration { seconds: 1, nanos: 0 };
         assert_eq!(
             caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(),

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use rand::Rng;
 use rand::distr::weighted::WeightedIndex;
@@ -117,6 +118,15 @@ impl NameSampler {
             Self::Zipf(weights) => random.sample(weights),
         }
     }
+}
+
+/// The default prefix of the lock names.
+pub const DEFAULT_NAME_PREFIX: &str = "bench/";
+
+/// Appends this process's random ID to `prefix`, so that its lock names are in no other use.
+pub fn run_prefix(prefix: &str) -> String {
+    static RUN_ID: LazyLock<u32> = LazyLock::new(rand::random);
+    format!("{prefix}{:08x}/", *RUN_ID)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! loop, a free client takes the next start time from [`ArrivalSchedule`]. [`SafetyMonitor`] checks
 //! every grant for safety violations.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -289,6 +289,7 @@ pub struct SafetyMonitor {
     overlaps: AtomicU64,
     tokens_not_rising: AtomicU64,
     invalid_responses: AtomicU64,
+    has_failures: AtomicBool,
     violations: Mutex<Vec<String>>,
 }
 
@@ -312,6 +313,7 @@ impl SafetyMonitor {
     }
 
     fn record_error(&self, failure: &OperationError) {
+        self.has_failures.store(true, Ordering::Relaxed);
         if failure.class == ErrorClass::Violation {
             self.invalid_responses.fetch_add(1, Ordering::Relaxed);
             self.keep_example(failure.message.clone());
@@ -323,6 +325,11 @@ impl SafetyMonitor {
         if violations.len() < MAX_VIOLATION_EXAMPLES {
             violations.push(violation);
         }
+    }
+
+    /// Returns whether any request has failed, even during a warm-up.
+    pub fn has_failures(&self) -> bool {
+        self.has_failures.load(Ordering::Relaxed)
     }
 
     /// Returns the numbers of checked grants and of violations so far.
@@ -342,7 +349,6 @@ impl SafetyMonitor {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
 
     use super::*;
     use crate::driver::arrivals::{ArrivalProcess, RateRamp};

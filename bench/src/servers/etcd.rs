@@ -14,6 +14,7 @@ use super::STARTUP_TIMEOUT;
 use super::ports::free_addresses;
 use crate::Error;
 use crate::rpc_client::{H2Client, RpcClient};
+use crate::transport::ServerAddress;
 
 /// The subset of etcd's gRPC messages that the benchmark uses, with etcd's field numbers. Unused
 /// fields are omitted.
@@ -145,9 +146,9 @@ impl EtcdServer {
         Ok(Self { process, directory, address: addresses[0] })
     }
 
-    /// Returns the URL of etcd's client endpoint.
-    pub fn url(&self) -> String {
-        format!("http://{}", self.address)
+    /// Returns the address of etcd's client endpoint.
+    pub fn address(&self) -> ServerAddress {
+        ServerAddress::plain(self.address)
     }
 
     /// Returns the process ID of the etcd server.
@@ -186,7 +187,7 @@ impl EtcdServer {
         if !self.read_log().contains(READY_MESSAGE) {
             return Err(format!("its log does not contain {READY_MESSAGE:?}").into());
         }
-        let mut caller = H2Client::connect(&self.url()).await?;
+        let mut caller = H2Client::connect(&self.address()).await?;
         self.grant_lease(&mut caller, STARTUP_TIMEOUT).await.map(drop)
     }
 

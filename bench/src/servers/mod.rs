@@ -3,22 +3,27 @@
 //! Servers that the load generator starts are killed when it exits, even if it crashes.
 //!
 //! - [`proxy`] and [`etcd`] start those servers.
-//! - [`redis_admin`] queries Redis directly.
+//! - [`redis_admin`] queries Redis directly, with the credentials in [`redis_access`].
 //! - [`redis_cluster`] manages a Redis Cluster whose slots are the lock nodes.
 //! - [`fault`] stops, kills or slows Redis nodes.
 //! - [`process_stats`] reads the servers' resource use, and [`machine`] describes the host.
-//! - [`external`] validates external servers that the user specifies.
+//! - [`external`] validates external servers that the user specifies. [`survey`] reads their
+//!   state, and [`cleanup`] restores it.
 //! - `redlockd::dev::process` ties child processes and directories to the lifetime of this process.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use futures::future::try_join_all;
 use nix::unistd::Pid;
+use redlockd::config::{KEYS, Layers, Origin};
 use redlockd::dev::{self, Cluster, Server};
 
-use crate::Error;
+use crate::transport::ServerAddress;
+use crate::{Error, output};
 
+mod cleanup;
 pub mod delay_relay;
 pub mod etcd;
 pub mod external;
@@ -27,22 +32,27 @@ pub mod machine;
 mod ports;
 pub mod process_stats;
 pub mod proxy;
+pub mod redis_access;
 pub mod redis_admin;
 pub mod redis_cluster;
+mod survey;
 
+use cleanup::Cleanup;
 use delay_relay::DelayRelay;
 use external::ExternalServerArgs;
 use process_stats::{ServerKind, ServerProcess};
 use proxy::{ProxyLauncher, ProxyProcess};
-use redis_admin::{RedisAdminClient, RedisCounters};
+use redis_access::RedisAccess;
+use redis_admin::{QUERY_TIMEOUT, RedisAdminClient, RedisCounters};
 use redis_cluster::BenchCluster;
 use redis_cluster::local::{ClusterLayout, LocalCluster};
+use survey::{NodeLocation, Survey};
 
 /// The default number of Redis lock nodes.
 pub const DEFAULT_NODE_COUNT: u8 = 5;
 
 /// The maximum time to wait for a server to become ready.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum time for lock keys to disappear after their release. A release returns once a quorum
 /// has replied, so other nodes can lag. Must be below the lock TTL, or expiry would hide leaked
@@ -68,6 +78,34 @@ pub struct ServersArgs {
 }
 
 impl ServersArgs {
+    /// Returns the settings in the `serve` arguments and in their configuration file.
+    ///
+    /// Ignores unknown flags, because `--redlockd` can select another version.
+    pub fn serve_settings(&self) -> Layers {
+        let mut settings = Layers::default();
+        if let Some(file) = self.serve_flag("config") {
+            settings.add_file(Path::new(file));
+        }
+
+        for key in KEYS.iter() {
+            if let Some(flag) = key.flag()
+                && let Some(value) = self.serve_flag(&flag)
+            {
+                settings.set(key.path, value.to_owned(), Origin::Flag(flag));
+            }
+        }
+        settings
+    }
+
+    fn serve_flag(&self, name: &str) -> Option<&str> {
+        self.serve.iter().enumerate().find_map(|(index, word)| {
+            match word.strip_prefix("--")?.strip_prefix(name)? {
+                "" => self.serve.get(index + 1).map(String::as_str),
+                rest => rest.strip_prefix('='),
+            }
+        })
+    }
+
     /// Returns the Redis server executable that was specified, or else the usual name.
     pub fn redis_program(&self) -> &Path {
         self.redis_server.as_deref().unwrap_or(Path::new("redis-server"))
@@ -95,6 +133,12 @@ impl Default for ClusterSize {
     }
 }
 
+/// The number of nodes that were scanned for leftover keys, and of the keys found.
+pub struct KeyScan {
+    pub nodes: u64,
+    pub keys: u64,
+}
+
 /// The proxies and Redis servers that a benchmark runs against, either temporary or external.
 pub struct BenchServers {
     /// The temporary proxies. Declared first so that they stop before Redis and log no connection
@@ -106,13 +150,35 @@ pub struct BenchServers {
     cluster: Option<Cluster>,
     /// The Redis Cluster, or `None` if the nodes are plain servers.
     redis_cluster: Option<BenchCluster>,
-    /// The URLs of the external proxies.
-    external_proxies: Vec<String>,
+    external_proxies: Vec<ServerAddress>,
+    /// The state of the external nodes before the run, or `None` for temporary ones.
+    survey: Option<Survey>,
+    /// The guard for external nodes that this run bootstraps. Declared after the proxies, which must
+    /// stop first.
+    cleanup: Option<Cleanup>,
+    node_access: RedisAccess,
+    counter_access: RedisAccess,
     launcher: ProxyLauncher,
     key_prefix: String,
 }
 
 impl BenchServers {
+    fn new(launcher: ProxyLauncher) -> Self {
+        Self {
+            proxies: vec![],
+            _relays: vec![],
+            cluster: None,
+            redis_cluster: None,
+            external_proxies: vec![],
+            survey: None,
+            cleanup: None,
+            node_access: RedisAccess::default(),
+            counter_access: RedisAccess::default(),
+            launcher,
+            key_prefix: "lock:".to_owned(),
+        }
+    }
+
     /// Starts temporary Redis servers and proxies. Must be called from the main thread; see
     /// [`dev::start`].
     pub fn start(args: &ServersArgs, size: ClusterSize) -> Result<Self, Error> {
@@ -151,15 +217,7 @@ impl BenchServers {
             serve: args.serve.clone(),
         };
         let proxies = (0..size.proxies).map(|_| launcher.start()).collect::<Result<_, _>>()?;
-        Ok(Self {
-            proxies,
-            _relays: relays,
-            cluster: Some(cluster),
-            redis_cluster: None,
-            external_proxies: vec![],
-            launcher,
-            key_prefix: "lock:".to_owned(),
-        })
+        Ok(Self { proxies, _relays: relays, cluster: Some(cluster), ..Self::new(launcher) })
     }
 
     /// Starts a temporary Redis Cluster and proxies with the quorum counter. Must be called from
@@ -179,63 +237,111 @@ impl BenchServers {
         };
         Ok(Self {
             proxies: (0..proxies).map(|_| launcher.start()).collect::<Result<_, _>>()?,
-            _relays: vec![],
-            cluster: None,
             redis_cluster: Some(BenchCluster::temporary(local)?),
-            external_proxies: vec![],
-            launcher,
-            key_prefix: "lock:".to_owned(),
+            ..Self::new(launcher)
         })
     }
 
-    /// Validates and uses external servers, with the Redis Cluster at `cluster_url` if it is set.
-    /// Starts a temporary proxy if none was specified. Must be called from the main thread.
+    /// Reads the state of external servers, with the Redis Cluster at `cluster_url` if it is set.
+    /// Must be called outside a runtime.
     pub fn external(
         args: &ServersArgs,
         external: &ExternalServerArgs,
         cluster_url: Option<&str>,
     ) -> Result<Self, Error> {
-        external.check(args.quorum_counter)?;
-        let redis_cluster = cluster_url.map(BenchCluster::external).transpose()?;
-        let launcher = ProxyLauncher {
+        let mut servers = Self::new(ProxyLauncher {
             program: args.program()?,
             nodes: cluster_url.map_or_else(|| external.nodes.clone(), |url| vec![url.to_owned()]),
-            bootstraps: cluster_url.is_none(),
+            bootstraps: false,
             fencing_url: external.fencing_url.clone(),
             serve: [
                 vec!["--nodes-key-prefix".to_owned(), external.key_prefix.clone()],
                 args.serve.clone(),
             ]
             .concat(),
-        };
-        let proxies = if external.server.is_empty() { vec![launcher.start()?] } else { vec![] };
-        Ok(Self {
-            proxies,
-            _relays: vec![],
-            cluster: None,
-            redis_cluster,
-            external_proxies: external.server.clone(),
-            launcher,
-            key_prefix: external.key_prefix.clone(),
-        })
+        });
+        servers.external_proxies = external.proxies()?;
+        servers.key_prefix = external.key_prefix.clone();
+
+        let settings = args.serve_settings();
+        servers.node_access = RedisAccess::from_settings(&settings, "nodes");
+        servers.counter_access = RedisAccess::from_settings(&settings, "fencing");
+        if let Some(url) = cluster_url {
+            let cluster = BenchCluster::external(url, servers.node_access)?;
+            servers.node_access = cluster.url.access.clone();
+            servers.redis_cluster = Some(cluster);
+        }
+
+        let survey = block_on(async { Ok(Survey::of(&servers.lock_nodes().await?).await) })?;
+        survey.check_responses()?;
+        if cluster_url.is_some() && survey.is_unused() {
+            return Err(
+                "the Redis Cluster is not bootstrapped for redlockd. If no proxy has ever \
+                used it, run `redlockd bootstrap --nodes-urls URL` once, with the URL that you \
+                passed to --cluster"
+                    .into(),
+            );
+        }
+        for failure in &survey.failures {
+            output::note(&format!("Starting without a Redis node: {failure}."));
+        }
+
+        servers.survey = Some(survey);
+        Ok(servers)
     }
 
-    /// Returns the URL of the first proxy.
-    pub fn proxy(&self) -> String {
+    /// Prepares the external nodes for a coordinator of this run, and starts a temporary proxy if
+    /// there is no external one. Must be called from the main thread, outside a runtime.
+    ///
+    /// Unused nodes are bootstrapped, and cleaned up on drop. `run_prefix` starts the lock names.
+    pub fn join_nodes(&mut self, args: &ServersArgs, run_prefix: &str) -> Result<(), Error> {
+        if let Some(survey) = &self.survey
+            && !survey.is_unused()
+        {
+            survey.adopt_settings(&mut self.launcher, &args.serve_settings())?;
+        } else if self.has_external_proxies() {
+            return Err("no proxy uses the servers in --nodes; list the nodes of --server".into());
+        } else {
+            self.cleanup = Some(block_on(async {
+                let mut servers = self.lock_nodes().await?;
+                servers.extend(self.counter_server());
+                Cleanup::prepare(servers, &self.key_prefix, run_prefix).await
+            })?);
+            self.launcher.bootstraps = true;
+        }
+
+        if !self.has_external_proxies() {
+            self.proxies.push(self.launcher.start()?);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the run uses servers that it has not started.
+    pub fn is_external(&self) -> bool {
+        self.survey.is_some()
+    }
+
+    /// Returns whether the load goes to proxies that the run has not started.
+    pub fn has_external_proxies(&self) -> bool {
+        !self.external_proxies.is_empty()
+    }
+
+    /// Returns the address of the first proxy.
+    pub fn proxy(&self) -> ServerAddress {
         self.proxies().swap_remove(0)
     }
 
-    /// Returns the URLs of all proxies. The list is never empty.
-    pub fn proxies(&self) -> Vec<String> {
-        let started = self.proxies.iter().map(|proxy| proxy.url().to_owned());
-        self.external_proxies.iter().cloned().chain(started).collect()
+    /// Returns the addresses of all proxies. The list is never empty.
+    pub fn proxies(&self) -> Vec<ServerAddress> {
+        let started = self.proxies.iter().map(ProxyProcess::address);
+        self.external_proxies.iter().chain(started).cloned().collect()
     }
 
     /// Starts an additional proxy, which runs until it is dropped, and waits until it is ready.
     /// Must be called from the main thread.
     pub async fn start_extra_proxy(&self) -> Result<ProxyProcess, Error> {
         let proxy = self.launcher.start()?;
-        proxy::wait_until_ready(proxy.url()).await?;
+        proxy::wait_until_ready(proxy.address()).await?;
         Ok(proxy)
     }
 
@@ -271,22 +377,41 @@ impl BenchServers {
         &self.key_prefix
     }
 
-    /// Returns the URLs of the lock nodes, or of all primaries of the Redis Cluster.
-    async fn server_urls(&self) -> Result<Vec<String>, Error> {
-        match &self.redis_cluster {
-            Some(cluster) => cluster.primary_urls().await,
-            None => Ok(self.urls()),
+    /// Returns the credentials for the lock nodes.
+    pub fn node_access(&self) -> &RedisAccess {
+        &self.node_access
+    }
+
+    /// Returns the current locations of the lock nodes that the run has not killed.
+    async fn lock_nodes(&self) -> Result<Vec<NodeLocation>, Error> {
+        if let Some(cluster) = &self.redis_cluster {
+            return cluster.lock_nodes().await;
         }
+
+        let alive = self.launcher.nodes.iter().filter(|url| !self.is_dead(url));
+        Ok(alive.map(|url| NodeLocation::plain(url, &self.node_access)).collect())
+    }
+
+    fn counter_server(&self) -> Option<NodeLocation> {
+        Some(NodeLocation::plain(self.fencing_url()?, &self.counter_access))
     }
 
     /// Opens a direct connection to each lock node, or to each primary of the Redis Cluster.
     pub async fn connect_to_nodes(&self) -> Result<Vec<RedisAdminClient>, Error> {
-        open(self.server_urls().await?.iter()).await
+        let urls = match &self.redis_cluster {
+            Some(cluster) => cluster.primary_urls().await?,
+            None => self.urls(),
+        };
+        try_join_all(urls.iter().map(|url| RedisAdminClient::open(url, &self.node_access))).await
     }
 
-    /// Opens a direct connection to each lock node and to the designated token counter.
-    pub async fn connect_to_all_redis(&self) -> Result<Vec<RedisAdminClient>, Error> {
-        open(self.server_urls().await?.iter().chain(&self.launcher.fencing_url)).await
+    /// Returns the product name and the version of a lock node, or `None` if they are unknown.
+    pub async fn redis_version(&self) -> Option<(String, String)> {
+        let node = match &self.survey {
+            Some(survey) => survey.nodes.first()?.location.clone(),
+            None => self.lock_nodes().await.ok()?.pop()?,
+        };
+        node.connect().await.ok()?.version().await.ok()
     }
 
     /// Returns the proxy and Redis processes that the load generator started.
@@ -308,22 +433,26 @@ impl BenchServers {
         proxies.chain(nodes).chain(fences).chain(members).collect()
     }
 
-    /// Waits until every proxy reports all Redis servers as up, with empty send queues.
+    /// Waits until every temporary proxy reports all Redis servers as up, with empty send queues.
+    ///
+    /// Does not wait for a cluster that existed before the run, because it may have a node down.
     pub async fn wait_until_ready(&self) -> Result<(), Error> {
-        for proxy in self.proxies() {
-            proxy::wait_until_ready(&proxy).await?;
+        if self.launcher.bootstraps {
+            for proxy in &self.proxies {
+                proxy::wait_until_ready(proxy.address()).await?;
+            }
         }
         Ok(())
     }
 
     /// Returns whether any proxy reports an unoptimized build.
-    pub async fn has_unoptimized_proxy(&self) -> Result<bool, Error> {
+    pub async fn has_unoptimized_proxy(&self) -> bool {
         for proxy in self.proxies() {
-            if proxy::is_unoptimized(&proxy).await? {
-                return Ok(true);
+            if proxy::status(&proxy).await.is_some_and(|status| status.unoptimized_build) {
+                return true;
             }
         }
-        Ok(false)
+        false
     }
 
     /// Returns the process IDs of the first `count` lock nodes for fault injection. Fails if the
@@ -350,7 +479,19 @@ impl BenchServers {
     /// Returns the sum of the counters of all Redis servers, or `None` if any of them cannot be
     /// queried.
     pub async fn counters(&self) -> Option<RedisCounters> {
-        let mut links = self.connect_to_all_redis().await.ok()?;
+        match &self.survey {
+            None => self.read_counters().await,
+            Some(survey) if !survey.failures.is_empty() => None,
+            Some(_) => tokio::time::timeout(QUERY_TIMEOUT, self.read_counters()).await.ok()?,
+        }
+    }
+
+    async fn read_counters(&self) -> Option<RedisCounters> {
+        let mut links = self.connect_to_nodes().await.ok()?;
+        if let Some(server) = self.counter_server() {
+            links.push(server.connect().await.ok()?);
+        }
+
         let mut sum: Option<RedisCounters> = None;
         for link in &mut links {
             let counters = link.counters().await.ok()?;
@@ -361,31 +502,28 @@ impl BenchServers {
 
     /// Counts the keys of locks with the given name prefix on all running nodes. Polls until none
     /// remain or the cleanup timeout elapses. All those locks must have been released.
-    pub async fn count_leftover_keys(&self, prefix: &str) -> Result<u64, Error> {
-        let mut links = match &self.redis_cluster {
-            Some(cluster) => cluster.connect_to_lock_slots().await?,
-            None => {
-                let alive = self.launcher.nodes.iter().filter(|url| !self.is_dead(url));
-                open(alive).await?.into_iter().map(|link| (String::new(), link)).collect()
-            }
-        };
+    pub async fn count_leftover_keys(&self, prefix: &str) -> Result<KeyScan, Error> {
+        let mut nodes = self.lock_nodes().await?;
+        if let Some(before) = &self.survey {
+            // A node that was down, has restarted or has failed over can have missed a release.
+            let mut current = Survey::of(&nodes).await.nodes;
+            current.retain(|node| before.has_same_process(node));
+            nodes = current.into_iter().map(|node| node.location).collect();
+        }
+        let mut links = try_join_all(nodes.iter().map(NodeLocation::connect)).await?;
+
         let started = Instant::now();
         loop {
-            let mut left = 0;
-            for (slot_prefix, link) in &mut links {
-                let pattern = format!("{slot_prefix}{}{prefix}*", self.key_prefix);
-                left += link.count_keys(&pattern).await?;
+            let mut keys = 0;
+            for (node, link) in nodes.iter().zip(&mut links) {
+                let prefix = format!("{}{}{prefix}", node.slot_prefix, self.key_prefix);
+                keys += link.keys(&prefix).await?.len() as u64;
             }
-            if left == 0 || started.elapsed() > KEY_CLEANUP_TIMEOUT {
-                return Ok(left);
+            if keys == 0 || started.elapsed() > KEY_CLEANUP_TIMEOUT {
+                return Ok(KeyScan { nodes: nodes.len() as u64, keys });
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    }
-
-    /// Returns the number of lock nodes that have not been killed.
-    pub fn nodes_alive(&self) -> usize {
-        self.node_count() - self.launcher.nodes.iter().filter(|url| self.is_dead(url)).count()
     }
 
     fn is_dead(&self, url: &str) -> bool {
@@ -406,12 +544,9 @@ fn is_zombie(stat: &str) -> bool {
     stat.rsplit_once(')').is_none_or(|(_, fields)| fields.trim_start().starts_with(['Z', 'X']))
 }
 
-async fn open(urls: impl Iterator<Item = &String>) -> Result<Vec<RedisAdminClient>, Error> {
-    let mut links = Vec::new();
-    for url in urls {
-        links.push(RedisAdminClient::open(url).await?);
-    }
-    Ok(links)
+/// Runs `work` on a runtime of its own, whose connections close on return.
+fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 
 #[cfg(test)]

@@ -6,13 +6,17 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use redlockd::dev::child_process::ChildGuard;
-use redlockd::proto::{ListNodesRequest, ListNodesResponse, NodeState, NodeStatus};
+use redlockd::proto::{
+    ListNodesRequest, ListNodesResponse, NodeState, NodeStatus, WhoAmIRequest, WhoAmIResponse,
+};
 
 use super::STARTUP_TIMEOUT;
 use crate::Error;
 use crate::rpc_client::{H2Client, RpcClient};
+use crate::transport::{CONNECT_TIMEOUT, ServerAddress};
 
 const LIST_NODES: &str = "/redlock.v1.OperatorService/ListNodes";
+const WHO_AM_I: &str = "/redlock.v1.OperatorService/WhoAmI";
 
 /// The executable and arguments used to start a redlockd proxy.
 #[derive(Clone, Debug)]
@@ -31,7 +35,7 @@ pub struct ProxyLauncher {
 /// A running redlockd proxy, which is killed when dropped.
 pub struct ProxyProcess {
     process: ChildGuard,
-    url: String,
+    address: ServerAddress,
     /// The proxy's standard output, kept open so that its writes do not fail.
     _stdout: BufReader<ChildStdout>,
 }
@@ -41,14 +45,14 @@ impl ProxyLauncher {
     /// [`ChildGuard::spawn_server`].
     pub fn start(&self) -> Result<ProxyProcess, Error> {
         let mut process = ChildGuard::spawn_server(&mut self.command())?;
-        let Some((url, stdout)) = read_listen_url(&mut process) else {
+        let Some((address, stdout)) = read_listen_address(&mut process) else {
             return Err(format!(
                 "`{} serve` failed to start; see its error output above",
                 self.program.display()
             )
             .into());
         };
-        Ok(ProxyProcess { process, url, _stdout: stdout })
+        Ok(ProxyProcess { process, address, _stdout: stdout })
     }
 
     fn command(&self) -> Command {
@@ -92,9 +96,9 @@ impl ProxyLauncher {
 }
 
 impl ProxyProcess {
-    /// Returns the URL of the proxy's gRPC endpoint.
-    pub fn url(&self) -> &str {
-        &self.url
+    /// Returns the address of the proxy's gRPC endpoint.
+    pub fn address(&self) -> &ServerAddress {
+        &self.address
     }
 
     /// Returns the proxy's process ID.
@@ -103,27 +107,33 @@ impl ProxyProcess {
     }
 }
 
-/// Waits until the proxy at `url` reports all Redis servers as up, with empty send queues.
-pub async fn wait_until_ready(url: &str) -> Result<(), Error> {
-    wait_until_up(url, |nodes| nodes.iter().all(|node| node.queued == 0)).await
+/// Waits until `proxy` reports all Redis servers as up, with empty send queues.
+pub async fn wait_until_ready(proxy: &ServerAddress) -> Result<(), Error> {
+    wait_until_up(proxy, |nodes| nodes.iter().all(|node| node.queued == 0)).await
 }
 
-/// Waits until the proxy at `url` reports all Redis servers as up, and one of them has `run_id`.
-pub async fn wait_until_using(url: &str, run_id: &str) -> Result<(), Error> {
-    wait_until_up(url, |nodes| nodes.iter().any(|node| node.run_id == run_id)).await
+/// Waits until `proxy` reports all Redis servers as up, and one of them has `run_id`.
+pub async fn wait_until_using(proxy: &ServerAddress, run_id: &str) -> Result<(), Error> {
+    wait_until_up(proxy, |nodes| nodes.iter().any(|node| node.run_id == run_id)).await
 }
 
-async fn wait_until_up(url: &str, is_ready: impl Fn(&[NodeStatus]) -> bool) -> Result<(), Error> {
-    let mut caller = H2Client::connect(url).await?;
+async fn wait_until_up(
+    proxy: &ServerAddress,
+    is_ready: impl Fn(&[NodeStatus]) -> bool,
+) -> Result<(), Error> {
+    let mut caller = H2Client::connect(proxy).await?;
     let started = Instant::now();
     loop {
-        let nodes: ListNodesResponse = caller.call(LIST_NODES, ListNodesRequest {}).await?;
+        let nodes: ListNodesResponse =
+            caller.call(LIST_NODES, ListNodesRequest {}).await.map_err(|status| {
+                format!("cannot list the nodes of proxy {proxy}: {}", status.message())
+            })?;
         if nodes.nodes.iter().all(|node| node.state() == NodeState::Up) && is_ready(&nodes.nodes) {
             return Ok(());
         }
         if started.elapsed() > STARTUP_TIMEOUT {
             return Err(format!(
-                "proxy {url} still has Redis nodes that are not ready after {STARTUP_TIMEOUT:?}: \
+                "proxy {proxy} still has Redis nodes that are not ready after {STARTUP_TIMEOUT:?}: \
                  {}",
                 describe_nodes(&nodes)
             )
@@ -134,19 +144,24 @@ async fn wait_until_up(url: &str, is_ready: impl Fn(&[NodeStatus]) -> bool) -> R
 }
 
 /// Returns the number of Redis servers that the proxy reports as up, and their total number.
-/// Returns `None` if the request fails.
-pub async fn nodes_up(url: &str) -> Option<(usize, usize)> {
-    let mut caller = H2Client::connect(url).await.ok()?;
-    let ListNodesResponse { nodes, .. } =
-        caller.call(LIST_NODES, ListNodesRequest {}).await.ok()?;
+/// Returns `None` if there is no [`status`].
+pub async fn nodes_up(proxy: &ServerAddress) -> Option<(usize, usize)> {
+    let nodes = status(proxy).await?.nodes;
     Some((nodes.iter().filter(|node| node.state() == NodeState::Up).count(), nodes.len()))
 }
 
-/// Returns whether the proxy at `url` reports an unoptimized build.
-pub async fn is_unoptimized(url: &str) -> Result<bool, Error> {
-    let mut caller = H2Client::connect(url).await?;
-    let response: ListNodesResponse = caller.call(LIST_NODES, ListNodesRequest {}).await?;
-    Ok(response.unoptimized_build)
+/// Returns the proxy's status, or `None` if the request fails or needs the `operate` permission.
+pub async fn status(proxy: &ServerAddress) -> Option<ListNodesResponse> {
+    let query = async {
+        let mut caller = H2Client::connect(proxy).await.ok()?;
+        // A denied request would appear in the proxy's audit log.
+        let identity: WhoAmIResponse = caller.call(WHO_AM_I, WhoAmIRequest {}).await.ok()?;
+        if !identity.operate {
+            return None;
+        }
+        caller.call(LIST_NODES, ListNodesRequest {}).await.ok()
+    };
+    tokio::time::timeout(CONNECT_TIMEOUT, query).await.ok()?
 }
 
 fn describe_nodes(nodes: &ListNodesResponse) -> String {
@@ -156,13 +171,15 @@ fn describe_nodes(nodes: &ListNodesResponse) -> String {
 }
 
 /// Reads the proxy's listen address from the first line of its standard output.
-fn read_listen_url(process: &mut ChildGuard) -> Option<(String, BufReader<ChildStdout>)> {
+fn read_listen_address(
+    process: &mut ChildGuard,
+) -> Option<(ServerAddress, BufReader<ChildStdout>)> {
     let mut stdout = BufReader::new(process.stdout.take()?);
     let mut line = String::new();
     stdout.read_line(&mut line).ok()?;
     let address: std::net::SocketAddr =
         line.split_whitespace().find_map(|word| word.parse().ok())?;
-    Some((format!("http://{address}"), stdout))
+    Some((ServerAddress::plain(address), stdout))
 }
 
 /// Returns the version reported by `redlockd --version`, or `None` if it cannot be determined.

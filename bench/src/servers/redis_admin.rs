@@ -4,12 +4,16 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, InfoDict, Value};
+use redis::{Cmd, FromRedisValue, InfoDict, Value};
 
+use super::redis_access::RedisAccess;
 use crate::Error;
 
 /// The timeout for connecting to Redis and for each response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timeout for a short query to a server that may be down, including the connection.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The `COUNT` for each `SCAN` call. Small enough not to block a server that has other users.
 const SCAN_COUNT: u32 = 1000;
@@ -92,14 +96,10 @@ impl RedisCounters {
 
 impl RedisAdminClient {
     /// Connects to the Redis server at `url`.
-    pub async fn open(url: &str) -> Result<Self, Error> {
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(REQUEST_TIMEOUT))
-            .set_response_timeout(Some(REQUEST_TIMEOUT));
-        let client = redis::Client::open(url)
-            .map_err(|error| format!("invalid Redis URL {}: {error}", mask_passwords(url)))?;
-        let connection = client.get_multiplexed_async_connection_with_config(&config).await;
-        let connection = connection
+    pub async fn open(url: &str, access: &RedisAccess) -> Result<Self, Error> {
+        let connection = access
+            .connect(url, REQUEST_TIMEOUT)
+            .await
             .map_err(|error| format!("{}: cannot connect: {error}", mask_passwords(url)))?;
         Ok(Self { url: mask_passwords(url), connection })
     }
@@ -134,9 +134,22 @@ impl RedisAdminClient {
         self.query(redis::cmd("CLUSTER").arg("SLOTS")).await
     }
 
-    /// Returns whether the string `key` exists. Uses `GET`, because the proxy's ACL lacks `EXISTS`.
-    pub async fn has_string(&mut self, key: &str) -> Result<bool, Error> {
-        Ok(self.query::<Option<Vec<u8>>>(redis::cmd("GET").arg(key)).await?.is_some())
+    /// Returns the value of the string `key`, or `None` if it does not exist.
+    pub async fn get(&mut self, key: &[u8]) -> Result<Option<String>, Error> {
+        self.query(redis::cmd("GET").arg(key)).await
+    }
+
+    /// Deletes `keys` at once.
+    pub async fn delete(&mut self, keys: &[Vec<u8>]) -> Result<(), Error> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        self.query(redis::cmd("DEL").arg(keys)).await
+    }
+
+    /// Returns a field of a section of `INFO`, or `None` if the server omits it.
+    pub async fn info(&mut self, section: &str, field: &str) -> Result<Option<String>, Error> {
+        Ok(self.query::<InfoDict>(redis::cmd("INFO").arg(section)).await?.get(field))
     }
 
     /// Returns the server's product name (`redis` or `valkey`) and its version.
@@ -155,14 +168,17 @@ impl RedisAdminClient {
         self.query(&redis::cmd("DBSIZE")).await
     }
 
-    /// Returns the number of keys that match the glob `pattern`.
-    pub async fn count_keys(&mut self, pattern: &str) -> Result<u64, Error> {
+    /// Returns the keys that start with `prefix`.
+    pub async fn keys(&mut self, prefix: &str) -> Result<HashSet<Vec<u8>>, Error> {
+        let mut pattern: String = prefix.chars().flat_map(|character| ['\\', character]).collect();
+        pattern.push('*');
+
         let (mut cursor, mut found) = (0, HashSet::new());
         loop {
             let step = redis::cmd("SCAN")
                 .arg(cursor)
                 .arg("MATCH")
-                .arg(pattern)
+                .arg(&pattern)
                 .arg("COUNT")
                 .arg(SCAN_COUNT)
                 .clone();
@@ -170,7 +186,7 @@ impl RedisAdminClient {
             // `SCAN` can return a key more than once, so collect the keys in a set.
             found.extend(keys);
             if next == 0 {
-                return Ok(found.len() as u64);
+                return Ok(found);
             }
             cursor = next;
         }

@@ -27,7 +27,7 @@ use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationEr
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The Redis key of this target's token counter, separate from the key that the proxies use.
-const COUNTER_KEY: &str = "bench:tokens";
+const COUNTER_KEY: &str = "redlockd:bench:tokens";
 
 /// The number of fencing tokens in each token block.
 const TOKEN_BLOCK_SIZE: u64 = 1_000_000;

@@ -91,10 +91,11 @@ pub fn check_environment() -> Result<(), Error> {
     }
 }
 
-/// Returns whether an environment variable configures `redlockd serve`. `REDLOCKD_SERVER` affects
-/// only client commands.
+/// Returns whether an environment variable configures `redlockd serve`, and not only its clients.
 fn configures_proxy(variable: &str) -> bool {
-    variable.starts_with("REDLOCKD_") && variable != "REDLOCKD_SERVER"
+    const CLIENT_SETTINGS: [&str; 6] =
+        ["SERVER", "SERVER_NAME", "CA_FILE", "CERT_FILE", "KEY_FILE", "TOKEN_FILE"];
+    variable.strip_prefix("REDLOCKD_").is_some_and(|name| !CLIENT_SETTINGS.contains(&name))
 }
 
 /// Resolves `redlockd serve` arguments to a configuration.
@@ -223,5 +224,6 @@ mod tests {
     fn only_proxy_configuration_variables_are_rejected() {
         assert!(configures_proxy("REDLOCKD_NODES_TIMEOUT") && configures_proxy("REDLOCKD_CONFIG"));
         assert!(!configures_proxy("REDLOCKD_SERVER") && !configures_proxy("PATH"));
+        assert!(!configures_proxy("REDLOCKD_TOKEN_FILE"));
     }
 }

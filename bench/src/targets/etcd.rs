@@ -30,7 +30,7 @@ pub struct EtcdLockClient {
 /// etcd's lock API has no wait timeout.
 pub async fn clients(etcd: &EtcdServer, count: usize) -> Result<Vec<EtcdLockClient>, Error> {
     let mut clients = Vec::new();
-    for mut caller in connect_clients::<H2Client>(&etcd.url(), count).await? {
+    for mut caller in connect_clients::<H2Client>(&etcd.address(), count).await? {
         let ends = Instant::now() + LEASE_TTL;
         clients.push(EtcdLockClient {
             lease: etcd.grant_lease(&mut caller, LEASE_TTL).await?,

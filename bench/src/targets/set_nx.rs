@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, RedisError, RedisResult, Value};
+use redis::{Cmd, RedisError, RedisResult, Value};
 use tokio::time::Instant;
 
 use crate::Error;
+use crate::servers::redis_access::RedisAccess;
 use crate::servers::redis_cluster::topology::{ClusterUrl, member_address};
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 
@@ -49,14 +50,20 @@ pub async fn cluster_clients(
     options: LockOptions,
 ) -> Result<Vec<SetNxClient>, Error> {
     let seed = cluster.seeds.first().ok_or("the cluster URL has no host")?;
-    let router = Router::new(&cluster.member_url(&seed.to_string()), Some(cluster.clone()));
+    let router =
+        Router::new(&cluster.member_url(&seed.to_string()), &cluster.access, Some(cluster.clone()));
     router.load_slots(cluster).await?;
     Ok(router.into_clients(count, options))
 }
 
 /// Creates `count` clients that share one connection to the plain server at `url`.
-pub fn node_clients(url: &str, count: usize, options: LockOptions) -> Vec<SetNxClient> {
-    Router::new(url, None).into_clients(count, options)
+pub fn node_clients(
+    url: &str,
+    access: &RedisAccess,
+    count: usize,
+    options: LockOptions,
+) -> Vec<SetNxClient> {
+    Router::new(url, access, None).into_clients(count, options)
 }
 
 impl LockClient for SetNxClient {
@@ -108,6 +115,7 @@ fn unavailable(operation: &str, error: &RedisError) -> OperationError {
 struct Router {
     /// The cluster, or `None` for a plain server.
     cluster: Option<ClusterUrl>,
+    access: RedisAccess,
     routes: Mutex<Routes>,
 }
 
@@ -125,10 +133,10 @@ impl Routes {
 
 impl Router {
     /// Creates a router that sends everything to the server at `url`.
-    fn new(url: &str, cluster: Option<ClusterUrl>) -> Self {
+    fn new(url: &str, access: &RedisAccess, cluster: Option<ClusterUrl>) -> Self {
         let by_slot = std::iter::repeat_n(ServerLink::new(url), SLOT_COUNT).collect();
         let routes = Routes { by_slot, by_url: HashMap::new(), loaded_at: Instant::now() };
-        Self { cluster, routes: Mutex::new(routes) }
+        Self { cluster, access: access.clone(), routes: Mutex::new(routes) }
     }
 
     fn into_clients(self, count: usize, options: LockOptions) -> Vec<SetNxClient> {
@@ -168,7 +176,7 @@ impl Router {
     async fn send(&self, key: &str, command: &Cmd) -> RedisResult<Value> {
         let slot = key_slot(key);
         let link = self.routes().by_slot[slot].clone();
-        let mut reply = link.send(command, false).await;
+        let mut reply = link.send(&self.access, command, false).await;
         let Some(cluster) = &self.cluster else { return reply };
         for _ in 0..MAX_REDIRECTS {
             let Err(error) = &reply else { break };
@@ -182,7 +190,7 @@ impl Router {
                 self.reload_slots(cluster).await;
                 self.routes().by_slot[slot] = link.clone();
             }
-            reply = link.send(command, is_ask).await;
+            reply = link.send(&self.access, command, is_ask).await;
         }
         reply
     }
@@ -206,21 +214,17 @@ impl ServerLink {
         Arc::new(Self { url: url.to_owned(), connection: futures::lock::Mutex::default() })
     }
 
-    async fn connection(&self) -> RedisResult<MultiplexedConnection> {
+    async fn connection(&self, access: &RedisAccess) -> RedisResult<MultiplexedConnection> {
         let mut open = self.connection.lock().await;
         if let Some(connection) = &*open {
             return Ok(connection.clone());
         }
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(REQUEST_TIMEOUT))
-            .set_response_timeout(Some(REQUEST_TIMEOUT));
-        let client = redis::Client::open(self.url.as_str())?;
-        Ok(open.insert(client.get_multiplexed_async_connection_with_config(&config).await?).clone())
+        Ok(open.insert(access.connect(&self.url, REQUEST_TIMEOUT).await?).clone())
     }
 
     /// Sends `command`, directly after `ASKING` if `is_ask` is set.
-    async fn send(&self, command: &Cmd, is_ask: bool) -> RedisResult<Value> {
-        let mut connection = self.connection().await?;
+    async fn send(&self, access: &RedisAccess, command: &Cmd, is_ask: bool) -> RedisResult<Value> {
+        let mut connection = self.connection(access).await?;
         let reply = if is_ask {
             let mut both = redis::pipe();
             both.cmd("ASKING").add_command(command.clone());
@@ -259,7 +263,8 @@ mod tests {
     #[tokio::test]
     async fn a_release_deletes_only_the_holders_own_key() {
         let servers = redlockd::dev::start(1, false, None).unwrap();
-        let client = &mut node_clients(&servers.nodes[0].url(), 1, OPTIONS)[0];
+        let client =
+            &mut node_clients(&servers.nodes[0].url(), &RedisAccess::default(), 1, OPTIONS)[0];
         let (held, _) = client.acquire("a").await.unwrap();
         let stale = HeldKey { key: held.key.clone(), value: "another".to_owned() };
         assert_eq!(client.release(stale).await.unwrap_err().kind, "release: not held");
@@ -271,7 +276,7 @@ mod tests {
     #[tokio::test]
     async fn a_lock_is_followed_through_a_slot_migration() {
         let cluster = RedisCluster::start(None, 3, 0, |_| vec![]).unwrap();
-        let url = ClusterUrl::parse(&cluster.url()).unwrap();
+        let url = ClusterUrl::parse(&cluster.url(), RedisAccess::default()).unwrap();
         let client = &mut cluster_clients(&url, 1, OPTIONS).await.unwrap()[0];
         let (held, _) = client.acquire("a").await.unwrap();
         let slot = key_slot(&held.key) as u16;

@@ -5,6 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use redlockd::client::address::Calls;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::session_granted::Fencing;
 use redlockd::proto::session_request::Message as ClientMessage;
@@ -15,43 +16,61 @@ use redlockd::proto::{
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::unary::{check_released, check_validity, request};
 use crate::Error;
-use crate::rpc_client::channel;
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
+use crate::transport::ServerAddress;
 
 /// The number of keep-alives sent per TTL. The proxy needs a message at least every sixth of the
 /// TTL to keep renewing a session's leases.
 const KEEP_ALIVES_PER_TTL: u32 = 7;
 
 /// A benchmark client that acquires locks over a session, which other clients may share.
+#[derive(Clone)]
 pub struct SessionClient {
+    channel: Calls,
     session: Arc<SharedSession>,
+    /// The latest session of this client and its clones.
+    newest: Arc<tokio::sync::Mutex<Arc<SharedSession>>>,
     options: LockOptions,
 }
 
 /// Opens one session per proxy and distributes `count` clients among them.
 pub async fn clients(
-    proxies: &[String],
+    proxies: &[ServerAddress],
     count: usize,
     options: LockOptions,
 ) -> Result<Vec<SessionClient>, Error> {
     let mut sessions = Vec::new();
     for proxy in proxies {
-        sessions.push(SharedSession::open(channel(proxy).await?, options).await?);
+        sessions.push(SessionClient::open(proxy.channel().await?, options).await?);
     }
-    Ok((0..count)
-        .map(|i| SessionClient { session: sessions[i % sessions.len()].clone(), options })
-        .collect())
+    Ok(sessions.iter().cycle().take(count).cloned().collect())
 }
 
 impl SessionClient {
     /// Creates a client with its own session on `channel`.
-    pub async fn open(channel: Channel, options: LockOptions) -> Result<Self, Error> {
-        Ok(Self { session: SharedSession::open(channel, options).await?, options })
+    pub async fn open(channel: Calls, options: LockOptions) -> Result<Self, Error> {
+        let session = SharedSession::open(channel.clone(), options).await?;
+        let newest = Arc::new(tokio::sync::Mutex::new(session.clone()));
+        Ok(Self { channel, session, newest, options })
+    }
+
+    /// Replaces the session if it accepts no more acquires.
+    async fn reconnect_if_needed(&mut self) -> Result<(), OperationError> {
+        if self.session.accepts_acquires() {
+            return Ok(());
+        }
+
+        let mut newest = self.newest.lock().await;
+        // Another clone may have reconnected already.
+        if !newest.accepts_acquires() {
+            *newest = SharedSession::open(self.channel.clone(), self.options).await?;
+        }
+        self.session = newest.clone();
+        Ok(())
     }
 }
 
@@ -73,6 +92,8 @@ struct SessionState {
     keep_alives: VecDeque<(u64, Instant)>,
     /// The reason why the session ended, or `None` while it is open.
     ended: Option<OperationError>,
+    /// Whether the proxy has announced its shutdown.
+    is_draining: bool,
 }
 
 /// A request that awaits its response, with its sequence number and reply channel.
@@ -82,17 +103,26 @@ struct PendingRequest {
 }
 
 impl SharedSession {
-    async fn open(channel: Channel, options: LockOptions) -> Result<Arc<Self>, Error> {
+    async fn open(channel: Calls, options: LockOptions) -> Result<Arc<Self>, OperationError> {
         let (requests, messages) = mpsc::unbounded_channel();
         let next = async |mut messages: mpsc::UnboundedReceiver<_>| {
             Some((messages.recv().await?, messages))
         };
         let messages = futures::stream::unfold(messages, next);
-        let responses = LockServiceClient::new(channel).session(messages).await?.into_inner();
+        let responses = LockServiceClient::new(channel)
+            .session(messages)
+            .await
+            .map_err(|status| OperationError::from_status("session", &status))?
+            .into_inner();
         let session = Arc::new(Self(Mutex::new(SessionState::new(requests))));
         tokio::spawn(read_responses(responses, Arc::downgrade(&session)));
         tokio::spawn(keep_alive(Arc::downgrade(&session), options.ttl / KEEP_ALIVES_PER_TTL));
         Ok(session)
+    }
+
+    fn accepts_acquires(&self) -> bool {
+        let state = self.lock();
+        state.ended.is_none() && !state.is_draining
     }
 
     fn lock(&self) -> MutexGuard<'_, SessionState> {
@@ -147,6 +177,7 @@ impl SessionState {
             renewed,
             keep_alives: VecDeque::new(),
             ended: None,
+            is_draining: false,
         }
     }
 
@@ -210,8 +241,11 @@ impl SessionState {
             Some(ProxyMessage::Renewed(renewed)) => {
                 return self.renew(response.acked_seq, since_ack(&response), renewed);
             }
-            Some(ProxyMessage::Opened(_) | ProxyMessage::AtRisk(_) | ProxyMessage::Draining(_))
-            | None => return,
+            Some(ProxyMessage::Draining(_)) => {
+                self.is_draining = true;
+                return;
+            }
+            Some(ProxyMessage::Opened(_) | ProxyMessage::AtRisk(_)) | None => return,
         };
 
         let Some(waiting) = self.pending.remove(&lease) else { return };
@@ -265,6 +299,8 @@ impl LockClient for SessionClient {
     type Held = u64;
 
     async fn acquire(&mut self, name: &str) -> Result<(u64, ObservedLease), OperationError> {
+        self.reconnect_if_needed().await?;
+
         let sent = Instant::now();
         let acquire = SessionAcquire { request: Some(request(name, self.options)), max_hold: None };
         let (lease, answer) = self.session.acquire(acquire).await?;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::Error;
 use crate::rpc_client::{H2Client, RpcClient};
 use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
+use crate::transport::ServerAddress;
 
 /// The number of clients that share an HTTP/2 connection, as the tasks of one application process
 /// would.
@@ -29,7 +30,7 @@ pub struct UnaryClient<C = H2Client> {
 
 /// Connects `count` clients and distributes them evenly among the proxies.
 pub async fn clients<C: RpcClient>(
-    proxies: &[String],
+    proxies: &[ServerAddress],
     count: usize,
     options: LockOptions,
 ) -> Result<Vec<UnaryClient<C>>, Error> {
@@ -44,11 +45,14 @@ pub async fn clients<C: RpcClient>(
         .collect())
 }
 
-/// Creates `clients` RPC clients for the server at `url`, with one connection for every 64 of them.
-pub async fn connect_clients<C: RpcClient>(url: &str, clients: usize) -> Result<Vec<C>, Error> {
+/// Creates `clients` RPC clients for `server`, with one connection for every 64 of them.
+pub async fn connect_clients<C: RpcClient>(
+    server: &ServerAddress,
+    clients: usize,
+) -> Result<Vec<C>, Error> {
     let mut connections = Vec::new();
     while connections.len() < clients {
-        let shared = C::connect(url).await?;
+        let shared = C::connect(server).await?;
         connections.resize(clients.min(connections.len() + CLIENTS_PER_CONNECTION), shared);
     }
     Ok(connections)

@@ -46,7 +46,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     let servers = bench.servers;
     let other = servers.start_extra_proxy().await?;
     let waiter_clients =
-        [H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.url()).await?];
+        [H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.address()).await?];
     let name = "contended/holder".to_owned();
     let mut scene = HolderCrashTest {
         name,

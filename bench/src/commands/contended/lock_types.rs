@@ -5,17 +5,16 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
+use redlockd::client::address::Calls;
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest, proto_duration};
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use super::ContentionRunner;
 use super::report::{ResultTable, number};
 use crate::Error;
 use crate::driver::contenders::LOCK_OPTIONS;
-use crate::rpc_client::channel;
 use crate::servers::process_stats::{CpuTime, ServerKind};
 use crate::stats::{LatencySamples, micros};
 
@@ -79,7 +78,7 @@ fn scenarios() -> [Vec<ClientGroup>; 2] {
 
 /// Runs the contention scenarios and the semaphore comparison, and reports the results.
 pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
-    let client = LockServiceClient::new(channel(&bench.servers.proxy()).await?);
+    let client = LockServiceClient::new(bench.servers.proxy().channel().await?);
     let mut rows = Vec::new();
     for scenario in scenarios() {
         eprintln!(
@@ -145,7 +144,7 @@ type ClientFuture = Pin<Box<dyn Future<Output = Result<Vec<u32>, String>>>>;
 /// Runs the client groups concurrently and returns each group's wait times in microseconds.
 async fn run_groups(
     bench: &mut ContentionRunner<'_>,
-    client: &LockServiceClient<Channel>,
+    client: &LockServiceClient<Calls>,
     groups: &[ClientGroup],
 ) -> Vec<Vec<u32>> {
     let ends = Instant::now() + run_duration(bench);
@@ -171,7 +170,7 @@ async fn run_groups(
 }
 
 async fn run_client(
-    mut client: LockServiceClient<Channel>,
+    mut client: LockServiceClient<Calls>,
     request: AcquireRequest,
     hold_time: Duration,
     ends: Instant,

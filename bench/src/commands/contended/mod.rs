@@ -108,7 +108,7 @@ impl ContendedArgs {
 /// Must be called from the main thread, because it starts server processes.
 pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<Vec<String>, Error> {
     servers.wait_until_ready().await?;
-    let warning = build_warning(!cfg!(debug_assertions), servers.has_unoptimized_proxy().await?);
+    let warning = build_warning(!cfg!(debug_assertions), servers.has_unoptimized_proxy().await);
     let mut bench = ContentionRunner {
         servers,
         window: args.window(),
@@ -164,7 +164,7 @@ impl ContentionRunner<'_> {
 
     /// Reports a failure if any lock key remains on the nodes. All locks must have been released.
     async fn check_no_leftover_keys(&mut self) -> Result<(), Error> {
-        let left = self.servers.count_leftover_keys("").await?;
+        let left = self.servers.count_leftover_keys("").await?.keys;
         if left > 0 {
             self.report.record_failure(format!(
                 "{left} lock keys remained on the Redis nodes after all locks were released"

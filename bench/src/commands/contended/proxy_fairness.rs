@@ -26,7 +26,12 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
     for _ in 1..PROXIES {
         let proxy = bench.servers.start_extra_proxy().await?;
         clients.extend(
-            unary::clients::<H2Client>(&[proxy.url().to_owned()], WAITERS, LOCK_OPTIONS).await?,
+            unary::clients::<H2Client>(
+                std::slice::from_ref(proxy.address()),
+                WAITERS,
+                LOCK_OPTIONS,
+            )
+            .await?,
         );
         others.push(proxy);
     }

@@ -35,7 +35,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     let other = servers.start_extra_proxy().await?;
     let mut links = servers.connect_to_nodes().await?;
     let (holder, waiter) =
-        (H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.url()).await?);
+        (H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.address()).await?);
     let mut clients = [holder, waiter].map(|rpc_client| UnaryClient::new(rpc_client, LOCK_OPTIONS));
     eprintln!(
         "timing {trials} releases on another proxy with pub/sub notifications, and {trials} without"

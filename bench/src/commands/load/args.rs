@@ -13,12 +13,13 @@ use crate::commands::arguments::{
 use crate::commands::completion;
 use crate::commands::verdict::Requirements;
 use crate::driver::arrivals::ArrivalProcess;
-use crate::driver::lock_names::NameDistribution;
+use crate::driver::lock_names::{DEFAULT_NAME_PREFIX, NameDistribution, run_prefix};
 use crate::driver::runner::{RatePlan, RunSettings};
 use crate::results::FaultKind;
 use crate::servers::etcd::EtcdArgs;
 use crate::servers::external::ExternalServerArgs;
 use crate::servers::fault::{FaultPlan, FaultTiming};
+use crate::servers::redis_access::RedisAccess;
 use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT, ServersArgs};
 use crate::stats::saturation::ESTIMATED_SEARCH_WINDOWS;
 use crate::targets::client::LockOptions;
@@ -105,6 +106,10 @@ pub struct LoadArgs {
     /// clients use the same lock), `uniform:COUNT`, `zipf:COUNT` or `zipf:COUNT:EXPONENT`
     #[arg(long, default_value = "distinct")]
     pub names: NameDistribution,
+    /// Start all lock names with this prefix, such as one that your token may lock. A random ID
+    /// follows it
+    #[arg(long, value_name = "TEXT", default_value = DEFAULT_NAME_PREFIX)]
+    pub name_prefix: String,
     /// Hold each lock for this duration before releasing it
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = hold)]
     pub hold: Duration,
@@ -272,6 +277,28 @@ fn rates(text: &str) -> Result<RatePlan, String> {
 }
 
 impl LoadArgs {
+    /// Splits the address lists, and applies `REDLOCKD_SERVER`.
+    pub fn resolve_addresses(&mut self) {
+        // Without `--yes-load`, the variable must not redirect a local benchmark to a deployment.
+        let names_servers = self.external.any() || self.cluster.is_used();
+        if !names_servers
+            && !self.external.yes_load.is_empty()
+            && let Ok(list) = std::env::var("REDLOCKD_SERVER")
+            && !list.is_empty()
+        {
+            self.external.server.push(list);
+        }
+
+        self.external.split_lists();
+    }
+
+    /// Returns whether every Redis server can be reached with its URL alone, and without TLS.
+    fn has_plain_nodes(&self) -> bool {
+        let access = RedisAccess::from_settings(&self.servers.serve_settings(), "nodes");
+        let urls = self.external.nodes.iter().chain(&self.external.fencing_url);
+        urls.map(String::as_str).chain(self.cluster.url()).all(|url| access.is_plain(url))
+    }
+
     /// Returns whether the run uses servers that it does not start.
     pub(super) fn is_external(&self) -> bool {
         self.external.any() || self.cluster.url().is_some()
@@ -330,6 +357,7 @@ impl LoadArgs {
         let window = self.window();
         RunSettings {
             names: self.names,
+            run_prefix: run_prefix(&self.name_prefix),
             options: LockOptions { ttl: self.ttl, wait: self.wait },
             hold: self.hold,
             window,
@@ -345,6 +373,11 @@ impl LoadArgs {
             return self.targets.clone();
         }
         let mut targets = vec![BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream];
+        if !self.has_plain_nodes() {
+            // The ACL of such servers usually denies the keys of other lock implementations.
+            return targets;
+        }
+
         if self.cluster.is_used() {
             targets.push(BenchTarget::SetNx);
             return targets;
@@ -364,9 +397,8 @@ impl LoadArgs {
     /// Returns whether the token counter configuration is known, so that the `direct` target can
     /// use the same counter as the proxies.
     fn token_counter_is_known(&self) -> bool {
-        let external = !self.external.nodes.is_empty()
-            && (self.external.fencing_url.is_some() || self.servers.quorum_counter);
-        !self.external.any() || external
+        let is_specified = self.external.fencing_url.is_some() || self.servers.quorum_counter;
+        self.external.server.is_empty() || (is_specified && !self.external.nodes.is_empty())
     }
 
     /// Returns whether the workload needs a non-blocking attempt on a contended lock, which etcd's
@@ -430,7 +462,7 @@ impl LoadArgs {
         if !self.is_external() {
             return Ok(());
         }
-        self.external.check(self.servers.quorum_counter)?;
+        self.external.check()?;
         let length = self.estimated_duration();
         if length <= self.external.at_most {
             return Ok(());
@@ -483,6 +515,10 @@ impl LoadArgs {
                 )
                 .into());
             }
+            BenchTarget::Rslock | BenchTarget::Bare if !self.has_plain_nodes() => {
+                "the targets rslock and bare need redis:// URLs that contain any password; remove \
+                 them from --targets"
+            }
             BenchTarget::Direct if !self.token_counter_is_known() => {
                 "target direct needs the fencing token counter for --nodes; specify its Redis \
                  server with --fencing-url, or pass --quorum-counter if the lock nodes issue the \
@@ -531,7 +567,12 @@ impl LoadArgs {
     pub fn start(&self) -> Result<BenchServers, Error> {
         completion::check_output_file(self.json.as_deref())?;
         if self.is_external() {
-            BenchServers::external(&self.servers, &self.external, self.cluster.url())
+            let mut servers =
+                BenchServers::external(&self.servers, &self.external, self.cluster.url())?;
+            if !servers.has_external_proxies() || self.targets().contains(&BenchTarget::Direct) {
+                servers.join_nodes(&self.servers, &run_prefix(&self.name_prefix))?;
+            }
+            Ok(servers)
         } else if self.cluster.is_used() {
             let proxies = self.start_proxies.into();
             BenchServers::start_redis_cluster(&self.servers, self.cluster.layout(), proxies)

@@ -9,6 +9,7 @@ use crate::commands::arguments::parse_duration_in_range;
 use crate::results::FaultKind;
 use crate::servers::external::ExternalServerArgs;
 use crate::servers::fault::{FaultPlan, FaultTiming};
+use crate::servers::redis_access::RedisAccess;
 use crate::servers::redis_cluster::local::ClusterLayout;
 use crate::servers::redis_cluster::topology::ClusterUrl;
 
@@ -30,7 +31,7 @@ const DEFAULT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ClusterArgs {
     /// Use a Redis Cluster instead of plain nodes. Without a URL, start a temporary one with three
     /// shards. With `redis+cluster://[user:password@]host[:port],..`, use your own, which must be
-    /// bootstrapped; the load reaches all its primaries
+    /// bootstrapped; the load reaches all its primaries. For TLS, use `rediss+cluster://`
     #[arg(
         long,
         value_name = "URL",
@@ -145,7 +146,7 @@ impl ClusterArgs {
                  remove them or the URL"
             }
             Some(Some(url)) => {
-                let seeds = ClusterUrl::parse(url)?.seeds;
+                let seeds = ClusterUrl::parse(url, RedisAccess::default())?.seeds;
                 return seeds
                     .iter()
                     .try_for_each(|seed| external.check_confirmed(&seed.host, &seed.to_string()));

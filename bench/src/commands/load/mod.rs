@@ -3,6 +3,7 @@
 
 mod args;
 mod cluster_args;
+mod trial;
 
 use crate::Error;
 use crate::commands::completion::{self, EarlyExit, Signals};
@@ -45,13 +46,27 @@ async fn measure(
 ) -> Result<(), Error> {
     servers.wait_until_ready().await?;
     let targets = args.targets();
+    if servers.is_external() && targets.iter().any(|target| target.uses_proxy()) {
+        for proxy in servers.proxies() {
+            trial::wait_until_serving(&proxy, bench).await?;
+        }
+    }
+
     if targets.contains(&BenchTarget::Etcd) {
         bench.etcd = Some(EtcdServer::start(&args.etcd).await?);
     }
-    bench.record_versions(&args.servers, &args.etcd, servers).await?;
+    bench.record_versions(&args.servers, &args.etcd, servers).await;
     if let Some(cluster) = servers.redis_cluster() {
         cluster.sample().await?;
     }
+
+    let may_fail_over = args.fault().is_some_and(|plan| plan.kind.needs_cluster());
+    if (may_fail_over || servers.is_external()) && !args.names.is_contended() {
+        bench.log(
+            "Each client has its own lock. To look for double grants, set --names and --hold.",
+        );
+    }
+
     match (args.fault(), &args.rate) {
         (Some(plan), _) => faults(args, servers, bench, &plan).await?,
         (None, Some(rates)) => {
@@ -90,12 +105,6 @@ async fn faults(
         }),
         _ => None,
     };
-    if plan.kind.needs_cluster() && !args.names.is_contended() {
-        bench.log(
-            "no two clients request the same lock, so no double grant can occur; to look for one, \
-             set --names and --hold",
-        );
-    }
     for clients in args.clients() {
         for target in args.targets() {
             if plan.is_temporary() || bench.results.faults.is_empty() {

@@ -35,7 +35,7 @@ use crate::Error;
 use crate::commands::arguments::{MAX_THREADS, parse_window_length};
 use crate::commands::completion::{self, EarlyExit, Signals};
 use crate::commands::verdict::Requirements;
-use crate::driver::lock_names::NameDistribution;
+use crate::driver::lock_names::{DEFAULT_NAME_PREFIX, NameDistribution, run_prefix};
 use crate::driver::runner::{BenchRunner, RunSettings};
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
 use crate::servers::{BenchServers, ServersArgs};
@@ -197,6 +197,7 @@ impl SuiteArgs {
     fn settings(&self) -> RunSettings {
         RunSettings {
             names: NameDistribution::Distinct,
+            run_prefix: run_prefix(DEFAULT_NAME_PREFIX),
             options: LockOptions { ttl: DEFAULT_TTL, wait: Duration::ZERO },
             hold: Duration::ZERO,
             window: self.window,
@@ -288,7 +289,7 @@ impl SuiteRunner<'_> {
         if parts.contains(&SuiteBenchmark::Compare) {
             self.bench.etcd = Some(EtcdServer::start(&self.args.etcd).await?);
         }
-        self.bench.record_versions(&self.args.servers, &self.args.etcd, &servers).await?;
+        self.bench.record_versions(&self.args.servers, &self.args.etcd, &servers).await;
         if parts.contains(&SuiteBenchmark::Compare) {
             compare::measure(self, &servers).await?;
         }

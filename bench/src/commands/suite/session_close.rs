@@ -12,6 +12,7 @@ use crate::rpc_client::H2Client;
 use crate::servers::BenchServers;
 use crate::targets::client::{LockClient, LockOptions};
 use crate::targets::{DEFAULT_TTL, unary};
+use crate::transport::ServerAddress;
 
 /// The pause between two cycles of the client whose latency is measured.
 const CYCLE_PAUSE: Duration = Duration::from_millis(2);
@@ -95,7 +96,7 @@ async fn time_cycles_during(
 }
 
 async fn run_probe_client(
-    proxy: String,
+    proxy: ServerAddress,
     started_tx: oneshot::Sender<()>,
     running_tx: oneshot::Sender<()>,
 ) -> Result<Vec<Duration>, Error> {

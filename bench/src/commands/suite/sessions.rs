@@ -11,11 +11,11 @@ use super::long_ttl::{LONG_TTL, with_long_ttl};
 use super::memory::{SETTLE_TIME, megabytes};
 use super::session_close::measure_close_slowdown;
 use crate::Error;
-use crate::rpc_client::channel;
 use crate::servers::process_stats::proxy_resident_kib;
 use crate::servers::{BenchServers, ClusterSize};
 use crate::targets::client::{LockClient, LockOptions};
 use crate::targets::stream::SessionClient;
+use crate::transport::ServerAddress;
 
 /// The minimum number of sessions at which the goals are evaluated.
 const MIN_SESSIONS_FOR_GOAL: u64 = 100_000;
@@ -63,11 +63,11 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 }
 
 async fn open_sessions(
-    proxy: &str,
+    proxy: &ServerAddress,
     numbers: std::ops::Range<u64>,
 ) -> Result<Vec<SessionClient>, Error> {
     let (channel, options) =
-        (channel(proxy).await?, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO });
+        (proxy.channel().await?, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO });
     let mut sessions = Vec::new();
     for number in numbers {
         let mut session = SessionClient::open(channel.clone(), options).await?;

@@ -7,6 +7,7 @@ use crate::results::ServerSetup;
 use crate::rpc_client::{H2Client, JsonClient, TonicClient};
 use crate::servers::BenchServers;
 use crate::targets::{BenchTarget, bare, direct, etcd, rslock, set_nx, stream, unary};
+use crate::transport::ServerAddress;
 
 impl BenchRunner {
     /// Connects `clients` clients for `target`, distributed over all proxies.
@@ -24,11 +25,11 @@ impl BenchRunner {
         &mut self,
         target: BenchTarget,
         servers: &'a BenchServers,
-        proxies: &[String],
+        proxies: &[ServerAddress],
         clients: usize,
     ) -> Result<TargetRun<'a>, Error> {
         if target.uses_proxy() {
-            self.results.run.unoptimized_proxy |= servers.has_unoptimized_proxy().await?;
+            self.results.run.unoptimized_proxy |= servers.has_unoptimized_proxy().await;
         }
         self.pools_created += 1;
         let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
@@ -69,7 +70,9 @@ impl BenchRunner {
                     (Some(cluster), _) => {
                         set_nx::cluster_clients(&cluster.url, clients, options).await?
                     }
-                    (None, Some(node)) => set_nx::node_clients(node, clients, options),
+                    (None, Some(node)) => {
+                        set_nx::node_clients(node, servers.node_access(), clients, options)
+                    }
                     (None, None) => return Err("target set-nx needs a Redis node".into()),
                 };
                 Box::new(WorkerPool::new(clients, &workload))

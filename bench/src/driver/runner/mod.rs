@@ -24,7 +24,7 @@ use crate::servers::etcd::{self, EtcdArgs, EtcdServer};
 use crate::servers::process_stats::{ServerKind, ServerProcess, proxy_resident_kib};
 use crate::servers::proxy::version;
 use crate::servers::redis_admin::mask_passwords;
-use crate::servers::{BenchServers, ServersArgs, machine};
+use crate::servers::{BenchServers, KeyScan, ServersArgs, machine};
 use crate::targets::BenchTarget;
 use crate::targets::client::LockOptions;
 pub use fault::FixedRate;
@@ -38,6 +38,8 @@ const MIN_STOPPED_WINDOW: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct RunSettings {
     pub names: NameDistribution,
+    /// The prefix of all lock names in this run.
+    pub run_prefix: String,
     pub options: LockOptions,
     pub hold: Duration,
     pub window: Duration,
@@ -57,8 +59,8 @@ pub struct BenchRunner {
     pub stop: StopSwitch,
     progress: ProgressReporter,
     began: Instant,
-    /// A random ID that keeps this run's lock names distinct from those of other runs.
-    run_id: String,
+    /// Whether a request of a finished target has failed.
+    has_failures: bool,
     pools_created: u32,
     pub etcd: Option<EtcdServer>,
 }
@@ -102,7 +104,7 @@ impl BenchRunner {
             stop: StopSwitch::default(),
             progress: ProgressReporter::new(),
             began: Instant::now(),
-            run_id: format!("{:08x}", rand::random::<u32>()),
+            has_failures: false,
             pools_created: 0,
             etcd: None,
         }
@@ -119,15 +121,16 @@ impl BenchRunner {
         args: &ServersArgs,
         etcd: &EtcdArgs,
         servers: &BenchServers,
-    ) -> Result<(), Error> {
+    ) {
         let mut versions = Vec::new();
         let mut note = |name: &str, version: Option<String>| {
             versions
                 .extend(version.map(|version| SoftwareVersion { name: name.to_owned(), version }));
         };
-        note("redlockd", args.program().ok().and_then(|program| version(&program)));
-        if let Some(link) = servers.connect_to_nodes().await?.first_mut() {
-            let (name, version) = link.version().await?;
+        if !servers.has_external_proxies() {
+            note("redlockd", args.program().ok().and_then(|program| version(&program)));
+        }
+        if let Some((name, version)) = servers.redis_version().await {
             note(&name, Some(version));
         }
         note("rslock", machine::dependency_version("rslock"));
@@ -135,7 +138,6 @@ impl BenchRunner {
             note("etcd", etcd::version(etcd));
         }
         self.results.run.versions = versions;
-        Ok(())
     }
 
     /// Returns the local server processes whose CPU time can be measured.
@@ -149,8 +151,8 @@ impl BenchRunner {
     }
 
     /// Returns the prefix of all lock names in this run.
-    pub fn prefix(&self) -> String {
-        format!("bench/{}/", self.run_id)
+    pub fn prefix(&self) -> &str {
+        &self.settings.run_prefix
     }
 
     fn window_spec(&self, length: Duration) -> WindowSpec {
@@ -295,6 +297,7 @@ impl BenchRunner {
     /// Adds a finished target's safety checks to the results. The caller must already have
     /// recorded any measurements it needs.
     pub fn finish_target(&mut self, run: TargetRun<'_>) {
+        self.has_failures |= run.driver.monitor().has_failures();
         self.results.checks.add(&run.checks());
     }
 
@@ -320,10 +323,16 @@ impl BenchRunner {
         if servers.urls().is_empty() {
             return Ok(());
         }
-        let left = servers.count_leftover_keys(&self.prefix()).await?;
+        if servers.is_external() && self.has_failures {
+            self.log("Not checking for leftover keys, because a failed request can leave one.");
+            return Ok(());
+        }
+
+        let KeyScan { nodes, keys: left } = servers.count_leftover_keys(self.prefix()).await?;
         let checks = &mut self.results.checks;
-        (checks.sweeps, checks.keys_left) = (checks.sweeps + 1, checks.keys_left + left);
-        checks.servers_swept += servers.nodes_alive() as u64;
+        checks.sweeps += 1;
+        checks.servers_swept += nodes;
+        checks.keys_left += left;
         if left > 0 {
             checks.lies.push(format!(
                 "{left} lock keys remained on the Redis nodes after all locks were released"

@@ -12,6 +12,7 @@ use crate::Error;
 use crate::results::{FaultKind, ShardFault};
 use crate::servers::fault::FaultPlan;
 use crate::servers::proxy;
+use crate::transport::ServerAddress;
 
 /// How long before the end of a replication lag the primary's counters are read.
 const LAST_SAMPLE_LEAD: Duration = Duration::from_millis(50);
@@ -20,8 +21,8 @@ const LAST_SAMPLE_LEAD: Duration = Duration::from_millis(50);
 pub struct FaultContext<'a> {
     /// The name of the target under load.
     pub target: &'a str,
-    /// The URLs of the proxies that must recover before the next fault.
-    pub proxies: &'a [String],
+    /// The proxies that must recover before the next fault.
+    pub proxies: &'a [ServerAddress],
     pub run_started: Instant,
     pub window_started: Instant,
     /// The function that prints a progress message.
@@ -140,14 +141,18 @@ async fn primary_of(local: &LocalCluster, slot: u16) -> Result<(usize, String), 
 }
 
 /// Waits until every proxy uses the member `primary` and reports all nodes as up.
-async fn recover(local: &LocalCluster, primary: usize, proxies: &[String]) -> Result<(), Error> {
+async fn recover(
+    local: &LocalCluster,
+    primary: usize,
+    proxies: &[ServerAddress],
+) -> Result<(), Error> {
     let run_id = move |cluster: &mut RedisCluster| {
         let info = cluster.command(primary, &["INFO", "server"])?.concat();
         Ok(redis::InfoDict::new(&info).get::<String>("run_id").unwrap_or_default())
     };
     let run_id = local.run(run_id).await?;
-    for url in proxies {
-        proxy::wait_until_using(url, &run_id).await?;
+    for address in proxies {
+        proxy::wait_until_using(address, &run_id).await?;
     }
     Ok(())
 }

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 
-use super::topology::{ClusterUrl, QUERY_TIMEOUT, Shard};
+use super::topology::{ClusterUrl, Shard};
 use crate::Error;
 use crate::results::{ShardFault, ShardResult};
-use crate::servers::redis_admin::{RedisAdminClient, ServerUsage};
+use crate::servers::redis_admin::{QUERY_TIMEOUT, ServerUsage};
 
 /// The work and the faults of every shard since the first sample.
 #[derive(Default)]
@@ -32,9 +32,7 @@ impl ShardMeter {
         self.update_layout(url.shards().await?, &url.lock_slots);
         join_all(self.shards.iter_mut().map(async |shard| {
             for address in shard.members.keys().cloned().collect::<Vec<_>>() {
-                let query = async {
-                    RedisAdminClient::open(&url.member_url(&address)).await?.usage().await
-                };
+                let query = async { url.connect(&address).await?.usage().await };
                 if let Ok(Ok(usage)) = tokio::time::timeout(QUERY_TIMEOUT, query).await {
                     shard.add_usage(address, usage);
                 }

@@ -5,9 +5,9 @@
 
 use futures::lock::Mutex;
 use redlockd_cluster::node::discovery::slot_prefix;
-use redlockd_cluster::node::lua_scripts::RECORD_KEY;
 
-use super::redis_admin::RedisAdminClient;
+use super::redis_access::RedisAccess;
+use super::survey::NodeLocation;
 use crate::Error;
 use crate::results::ShardResult;
 
@@ -31,41 +31,28 @@ pub struct BenchCluster {
 impl BenchCluster {
     /// Uses a temporary cluster.
     pub fn temporary(local: LocalCluster) -> Result<Self, Error> {
-        let url = ClusterUrl::parse(local.url())?;
+        let url = ClusterUrl::parse(local.url(), RedisAccess::default())?;
         Ok(Self { url, local: Some(local), meter: Mutex::default() })
     }
 
-    /// Uses an external cluster, and fails if it was never bootstrapped. Only reads from it. Must
-    /// be called outside a runtime.
-    ///
-    /// The check comes before any proxy starts, because a proxy would quarantine the empty nodes.
-    pub fn external(url: &str) -> Result<Self, Error> {
-        let cluster = Self { url: ClusterUrl::parse(url)?, local: None, meter: Mutex::default() };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        if runtime.block_on(cluster.has_membership_record())? {
-            return Ok(cluster);
-        }
-        Err("the Redis Cluster is not bootstrapped for redlockd. If no proxy has ever used it, run \
-             `redlockd bootstrap --nodes-urls URL` once, with the URL that you passed to --cluster"
-            .into())
+    /// Uses an external cluster.
+    pub fn external(url: &str, access: RedisAccess) -> Result<Self, Error> {
+        Ok(Self { url: ClusterUrl::parse(url, access)?, local: None, meter: Mutex::default() })
     }
 
-    async fn has_membership_record(&self) -> Result<bool, Error> {
-        for (prefix, mut primary) in self.connect_to_lock_slots().await? {
-            if primary.has_string(&format!("{prefix}{RECORD_KEY}")).await? {
-                return Ok(true);
+    /// Returns the current location of each lock slot that has a primary.
+    pub async fn lock_nodes(&self) -> Result<Vec<NodeLocation>, Error> {
+        let mut nodes = Vec::new();
+        for shard in self.url.shards().await? {
+            for &slot in self.url.lock_slots.iter().filter(|slot| shard.owns(**slot)) {
+                nodes.push(NodeLocation {
+                    url: self.url.member_url(&shard.primary),
+                    access: self.url.access.clone(),
+                    slot_prefix: slot_prefix(slot),
+                });
             }
         }
-        Ok(false)
-    }
-
-    /// Returns the key prefix of each lock slot, with a connection to its current primary.
-    pub async fn connect_to_lock_slots(&self) -> Result<Vec<(String, RedisAdminClient)>, Error> {
-        let mut links = Vec::new();
-        for &slot in &self.url.lock_slots {
-            links.push((slot_prefix(slot), self.url.connect_to_slot(slot).await?));
-        }
-        Ok(links)
+        Ok(nodes)
     }
 
     /// Returns the URLs of the current primaries.

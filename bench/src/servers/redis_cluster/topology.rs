@@ -1,23 +1,24 @@
 //! Parses a `redis+cluster://` URL, and asks the cluster which members serve which slots.
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use redis::Value;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::{HostPort, Topology};
 
 use crate::Error;
-use crate::servers::redis_admin::RedisAdminClient;
-
-/// How long one member may take to accept a connection and answer a query.
-pub const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::servers::redis_access::RedisAccess;
+use crate::servers::redis_admin::{QUERY_TIMEOUT, RedisAdminClient};
 
 /// A parsed cluster URL. It has no `Debug` output, because it can contain a password.
 #[derive(Clone)]
 pub struct ClusterUrl {
-    /// The `user:password@` part as written, or an empty string.
-    credentials: String,
+    /// The start of a member's URL: the scheme, and any `user:password@` part as written.
+    url_prefix: String,
+    pub access: RedisAccess,
+    /// The primaries in the latest response, which are queried if all seeds are down.
+    known_primaries: Arc<Mutex<Vec<String>>>,
     pub seeds: Vec<HostPort>,
     /// The slots that redlockd uses as its nodes.
     pub lock_slots: Vec<u16>,
@@ -40,10 +41,10 @@ impl Shard {
 
 impl ClusterUrl {
     /// Parses the URL as the proxy does. Errors never quote it.
-    pub fn parse(url: &str) -> Result<Self, Error> {
+    pub fn parse(url: &str, mut access: RedisAccess) -> Result<Self, Error> {
         let invalid = |why: &str| format!("invalid --cluster URL: {why}");
-        let Some(rest) = url.strip_prefix("redis+cluster://") else {
-            return Err(invalid("it must start with redis+cluster://; TLS is not supported").into());
+        let Some((scheme @ ("redis" | "rediss"), rest)) = url.split_once("+cluster://") else {
+            return Err(invalid("it must start with redis+cluster:// or rediss+cluster://").into());
         };
         let nodes = RedisAddress::parse_nodes(url).map_err(|why| invalid(&why))?;
         let Some(Topology::Slot { slots, seeds, .. }) =
@@ -51,39 +52,48 @@ impl ClusterUrl {
         else {
             return Err(invalid("it names no slot").into());
         };
-        let credentials = rest.rfind('@').map_or("", |at| &rest[..=at]).to_owned();
-        Ok(Self { credentials, seeds, lock_slots: slots })
+
+        let credentials = rest.rfind('@').map_or("", |at| &rest[..=at]);
+        let url_prefix = format!("{scheme}://{credentials}");
+        access.seed_hosts = seeds.iter().map(|seed| seed.host.clone()).collect();
+        Ok(Self { url_prefix, access, known_primaries: Arc::default(), seeds, lock_slots: slots })
     }
 
-    /// Returns a `redis://` URL with the cluster's credentials for the member at `address`.
+    /// Returns a URL with the cluster's credentials for the member at `address`.
     pub fn member_url(&self, address: &str) -> String {
-        format!("redis://{}{address}", self.credentials)
+        format!("{}{address}", self.url_prefix)
     }
 
-    /// Returns the shards in slot order, as reported by the first seed that answers.
+    /// Returns the shards in slot order, as reported by the first member that responds.
     pub async fn shards(&self) -> Result<Vec<Shard>, Error> {
+        let known = || self.known_primaries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members: Vec<String> = self.seeds.iter().map(ToString::to_string).collect();
+        members.extend_from_slice(&known());
+
         let mut failures = Vec::new();
-        for seed in &self.seeds {
-            let query = async {
-                let url = self.member_url(&seed.to_string());
-                let ranges = RedisAdminClient::open(&url).await?.cluster_slots().await?;
-                parse_shards(&ranges, &seed.host)
-                    .ok_or_else(|| Error::from(format!("{seed}: invalid CLUSTER SLOTS response")))
-            };
-            match tokio::time::timeout(QUERY_TIMEOUT, query).await {
-                Ok(Ok(shards)) => return Ok(shards),
+        for member in members {
+            match tokio::time::timeout(QUERY_TIMEOUT, self.query_shards(&member)).await {
+                Ok(Ok(shards)) => {
+                    *known() = shards.iter().map(|shard| shard.primary.clone()).collect();
+                    return Ok(shards);
+                }
                 Ok(Err(error)) => failures.push(error.to_string()),
-                Err(_) => failures.push(format!("{seed}: no response in {QUERY_TIMEOUT:?}")),
+                Err(_) => failures.push(format!("{member}: no response in {QUERY_TIMEOUT:?}")),
             }
         }
         Err(format!("cannot read the slots of the Redis Cluster: {}", failures.join("; ")).into())
     }
 
-    /// Opens a direct connection to the current primary of `slot`.
-    pub async fn connect_to_slot(&self, slot: u16) -> Result<RedisAdminClient, Error> {
-        let shard = self.shards().await?.into_iter().find(|shard| shard.owns(slot));
-        let shard = shard.ok_or_else(|| format!("no cluster member serves slot {slot}"))?;
-        RedisAdminClient::open(&self.member_url(&shard.primary)).await
+    async fn query_shards(&self, member: &str) -> Result<Vec<Shard>, Error> {
+        let ranges = self.connect(member).await?.cluster_slots().await?;
+        let host = member.rsplit_once(':').map_or(member, |(host, _)| host);
+        parse_shards(&ranges, host.trim_matches(['[', ']']))
+            .ok_or_else(|| format!("{member}: invalid CLUSTER SLOTS response").into())
+    }
+
+    /// Opens a direct connection to the member at `address`.
+    pub async fn connect(&self, address: &str) -> Result<RedisAdminClient, Error> {
+        RedisAdminClient::open(&self.member_url(address), &self.access).await
     }
 }
 
@@ -128,17 +138,20 @@ mod tests {
 
     #[test]
     fn members_get_the_credentials_of_the_url() {
-        let url = ClusterUrl::parse("redis+cluster://u:secret@a,b:7000?slots=1,2,3").unwrap();
-        assert_eq!(url.member_url("c:1"), "redis://u:secret@c:1");
+        let url = ClusterUrl::parse(
+            "rediss+cluster://u:secret@a,b:7000?slots=1,2,3",
+            RedisAccess::default(),
+        )
+        .unwrap();
+        assert_eq!(url.member_url("c:1"), "rediss://u:secret@c:1");
         assert_eq!((url.seeds.len(), url.lock_slots), (2, vec![1, 2, 3]));
     }
 
     #[test]
     fn errors_do_not_show_the_password() {
-        for url in
-            ["redis://:secret@a", "rediss+cluster://:secret@a", "redis+cluster://:secret@a/1"]
+        for url in ["redis://:secret@a", "http+cluster://:secret@a", "redis+cluster://:secret@a/1"]
         {
-            let error = ClusterUrl::parse(url).err().unwrap().to_string();
+            let error = ClusterUrl::parse(url, RedisAccess::default()).err().unwrap().to_string();
             assert!(error.contains("--cluster") && !error.contains("secret"), "{error}");
         }
     }
