@@ -16,6 +16,7 @@ use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::dev::{self, Cluster, Server};
 use results::{BenchResults, FaultKind, TimelineEventKind};
 
+mod deployments;
 #[allow(dead_code)]
 #[path = "../src/results.rs"]
 mod results;
@@ -267,9 +268,13 @@ fn open_loop_accounts_for_every_scheduled_cycle() {
         (vec![20.0, 40.0], "steady", true)
     );
     for step in &open.steps {
-        // Every scheduled cycle is counted as completed, failed or never started.
+        // Every scheduled cycle is counted as completed, contended, failed or never started.
         let failed: u64 = step.errors.iter().map(|error| error.count).sum();
-        assert_eq!((step.latency.count + failed) as f64, step.offered_per_s - 1.0, "{step:?}");
+        assert_eq!(
+            (step.latency.count + step.contended + failed) as f64,
+            step.offered_per_s - 1.0,
+            "{step:?}"
+        );
     }
 }
 

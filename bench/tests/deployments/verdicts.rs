@@ -1,0 +1,94 @@
+//! Checks the exit code and the report of healthy, failing and interrupted runs.
+
+use super::stand_in::StandIn;
+use super::*;
+
+#[test]
+fn a_held_lock_is_no_failure_for_any_target() {
+    let cluster = dev::start(1, true, None).unwrap();
+    let results = Load::start(&format!(
+        "--nodes {} --fencing-url {} --targets unary,json,tonic,stream,direct,bare,rslock,set-nx \
+         --names one --clients 3 --hold 700ms --window 700ms --rounds 1 --ttl 1m --strict",
+        urls(&cluster.nodes),
+        cluster.fence.as_ref().unwrap().url(),
+    ))
+    .expect_success();
+
+    assert_eq!(results.rows.len(), 8);
+    for row in results.rows {
+        assert!(row.contended > 0 && row.errors.is_empty(), "{row:?}");
+    }
+}
+
+#[test]
+fn a_held_lock_is_no_saturation() {
+    let cluster = start_nodes(1);
+    let results = Load::start(&format!(
+        "--nodes {} --targets unary --names one --hold 1s --rate 20 --arrivals steady \
+         --duration 2s --strict --p99 1m --fail-on-p99",
+        urls(&cluster.nodes),
+    ))
+    .expect_success();
+
+    let step = &results.open_loop[0].steps[0];
+    assert!(step.contended > 0 && step.saturated.is_none(), "{step:?}");
+    assert_eq!(step.latency.count + step.contended, 39);
+}
+
+#[test]
+fn a_proxy_that_grants_twice_fails_the_run() {
+    let proxy = StandIn::start(u64::MAX);
+    let flags = format!("--server {} --names one --hold 1s --duration 1s", proxy.address);
+
+    for load in ["--targets unary --clients 4", "--targets tonic --rate 20 --arrivals steady"] {
+        Load::start(&format!("{flags} {load}")).expect_failure("TWO HOLDERS");
+    }
+}
+
+#[test]
+fn errors_and_latency_fail_a_fixed_rate_only_on_request() {
+    // The trial lock and 4 of the 19 cycles are granted.
+    let proxies = [5; 3].map(StandIn::start);
+    let flags = "--targets unary --rate 10 --arrivals steady --duration 2s --p99 1ns --server";
+    let lenient = Load::start(&format!("{flags} {}", proxies[0].address));
+    let strict = Load::start(&format!("{flags} {} --strict", proxies[1].address));
+    let fast = Load::start(&format!("{flags} {} --fail-on-p99", proxies[2].address));
+
+    lenient.expect_success();
+    let text = strict.expect_failure("15 requests failed (acquire: unavailable): no quorum.");
+    assert!(!text.contains("violation"), "{text}");
+    fast.expect_failure("exceeds --p99");
+}
+
+#[test]
+fn an_interrupted_first_window_is_reported() {
+    let cluster = start_nodes(1);
+    let proxy = Proxy::start(&urls(&cluster.nodes), "--nodes-on-data-loss resume");
+    let flags = format!("--server {} --clients 2 {ENDLESS}", proxy.address);
+
+    let closed = Load::start(&format!("{flags} --hold 20ms"));
+    proxy.wait_for_more_grants(10);
+    let results = closed.interrupt();
+    assert_eq!((results.rows.len(), results.timelines.len()), (1, 1));
+    assert!(results.rows[0].pairs > 0, "{results:?}");
+
+    let open = Load::start(&format!("{flags} --rate 50 --arrivals steady"));
+    proxy.wait_for_more_grants(10);
+    let results = open.interrupt();
+    let step = &results.open_loop[0].steps[0];
+    assert!(step.achieved_per_s > 0.0 && step.window_s <= results.run.took_s, "{step:?}");
+    assert!(step.backlog as f64 <= 50.0 * step.window_s, "later cycles are no backlog: {step:?}");
+}
+
+#[test]
+fn an_interrupted_run_releases_its_locks() {
+    let cluster = start_nodes(1);
+    let proxy = Proxy::start(&urls(&cluster.nodes), "--nodes-on-data-loss resume");
+    let lock_count = || query::<Vec<String>>(&cluster.nodes[0], "KEYS lock:*/unary-*").len();
+
+    let flags = format!("--targets unary --clients 2 --hold 4m --ttl 5m {ENDLESS}");
+    let load = Load::start(&format!("--server {} {flags}", proxy.address));
+    wait_until("the locks", || lock_count() == 2);
+    load.interrupt();
+    wait_until("the releases", || lock_count() == 0);
+}
