@@ -264,7 +264,7 @@ test-compose:
 
 test-production:
 	@tools/need openssl=openssl redis-server=redis-server redis-cli=redis-tools
-	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
 	tests/deployment/production/run $(BUILT)/redlockd
 
 # The earlier name of `test-systemd`.
