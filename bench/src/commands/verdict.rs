@@ -96,7 +96,7 @@ fn no_cycle(place: &str) -> String {
     format!("{place}: no cycle completed")
 }
 
-/// Returns whether a fault test completed no cycle while the nodes were healthy. On a Redis Cluster,
+/// Returns whether a fault test completed no cycle while the nodes were healthy. On a cluster,
 /// later phases count too, because a lock must be held through a failover to be granted twice.
 fn is_idle(fault: &FaultResult) -> bool {
     let later = fault.during.pairs + fault.after.as_ref().map_or(0, |after| after.pairs);

@@ -28,7 +28,7 @@ use crate::targets::client::{ErrorClass, LockClient, ObservedLease, OperationErr
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The time after which a request counts as failed. An acquire also gets its wait timeout.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The minimum interval between checks for the renewal of a held lease.
 const MIN_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -195,8 +195,9 @@ fn errors(results: &BenchResults) -> String {
 }
 
 fn error_sentence(error: &ErrorCount) -> String {
+    // Further lines describe single nodes, and remain in the JSON results.
+    let mut cause = error.example.lines().next().unwrap_or_default();
     // A message starts by repeating a part of its category.
-    let mut cause = error.example.as_str();
     for part in error.kind.split(": ") {
         cause = cause.strip_prefix(&format!("{part}: ")).unwrap_or(cause);
     }

@@ -37,7 +37,7 @@ pub struct ExternalServerArgs {
     #[arg(long, value_name = "TEXT", default_value = "lock:")]
     pub key_prefix: String,
     /// Confirm that these hosts may be put under heavy load. Required for every host in --server,
-    /// --nodes, --fencing-url and --cluster, including localhost, which also stands for a Unix socket
+    /// --nodes, --fencing-url and --cluster, including localhost, which also covers Unix sockets
     #[arg(long, value_delimiter = ',', value_name = "HOSTS")]
     pub yes_load: Vec<String>,
     /// Limit the duration of a run against external servers. A run is rejected if its estimated

@@ -153,8 +153,8 @@ pub struct BenchServers {
     external_proxies: Vec<ServerAddress>,
     /// The state of the external nodes before the run, or `None` for temporary ones.
     survey: Option<Survey>,
-    /// The guard for external nodes that this run bootstraps. Declared after the proxies, which must
-    /// stop first.
+    /// The guard for external nodes that this run bootstraps. Declared after the proxies, which
+    /// must stop first.
     cleanup: Option<Cleanup>,
     node_access: RedisAccess,
     counter_access: RedisAccess,

@@ -170,10 +170,11 @@ fn check_node_list(
     }
 
     Err(format!(
-        "the Redis servers belong to a redlockd cluster with the nodes {}; list exactly those, name \
-         them with `-- --nodes-names`, or load the cluster's proxies with --server",
+        "the Redis servers belong to a redlockd cluster with the nodes {}; list exactly those, \
+         name them with `-- --nodes-names`, or load the cluster's proxies with --server",
         record.nodes.join(",")
-    ).into())
+    )
+    .into())
 }
 
 fn check_counter(record: &MembershipRecord, launcher: &ProxyLauncher) -> Result<(), Error> {
