@@ -30,7 +30,8 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
     };
     match runtime(1).block_on(until_all_vote(&config, args.wait)) {
         Ok(nodes) => output_exit_code(output::lines(&format!(
-            "{nodes} of {nodes} nodes can vote: the cluster is ready to grant locks"
+            "{nodes} of {nodes} {} can vote: the cluster is ready to grant locks",
+            if nodes == 1 { "node" } else { "nodes" }
         ))),
         Err(error) => {
             error.to_string().lines().for_each(output::note);

@@ -16,7 +16,7 @@ use crate::json::{JsonObject, millis};
 use crate::output;
 use crate::settings::{SetNodesArgs, set_nodes};
 use redlockd_format::duration::{format_proto_duration, from_proto};
-use redlockd_format::health::{state_name, word};
+use redlockd_format::health::{loss_history, state_name, word};
 use redlockd_format::settings;
 
 /// Arguments of `redlockd nodes`.
@@ -126,7 +126,8 @@ fn table<'a>(
         group.and_then(|group| group.settings.as_ref()).into_iter().flat_map(settings::lines),
     );
     let listed = group.map_or(nodes.len(), |group| group.nodes as usize);
-    lines.push(format!("{voting} of {listed} nodes can vote (quorum: {quorum})"));
+    let noun = if listed == 1 { "node" } else { "nodes" };
+    lines.push(format!("{voting} of {listed} {noun} can vote (quorum: {quorum})"));
     lines.join("\n")
 }
 
@@ -176,6 +177,8 @@ fn node_json(node: &NodeStatus) -> JsonObject {
         .unless_default("name", node.name.clone())
         .unless_default("standby", node.standby)
         .unless_default("recovering", node.recovering)
+        .unless_default("evicted_ago_ms", node.evicted_ago.map(millis))
+        .unless_default("resumed_ago_ms", node.resumed_ago.map(millis))
 }
 
 /// Converts the settings that are in effect in a node group to JSON.
@@ -212,7 +215,7 @@ fn rows(node: &NodeStatus) -> String {
     let primary = (!node.primary.is_empty()).then(|| format!("primary {}", node.primary));
     let detail = Some(detail(node)).filter(|detail| !detail.is_empty());
     let name = (!["", &node.node].contains(&&*node.name)).then(|| format!("name: {}", node.name));
-    let more = name.into_iter().chain(primary).chain(detail).chain(seen);
+    let more = name.into_iter().chain(primary).chain(detail).chain(seen).chain(loss_history(node));
     more.fold(row, |row, more| row + "\n  " + &wrapped(&more, 2))
 }
 
@@ -250,13 +253,15 @@ mod tests {
             name: "m".into(),
             standby: true,
             recovering: false,
+            evicted_ago: ms(7),
+            resumed_ago: None,
         };
         assert_json(
             node_json(&node),
             r#"{"node":"n","role":"lock","state":"up","detail":"d","version":"7","run_id":"r","uptime_ms":5,
                 "round_trip_ms":2.0,"queued":1,"in_flight":2,"restarts":3,"quarantine_left_ms":6,
                 "clock_offset_ms":-1.5,"clock_drift_ratio":0.25,"votes_lost":4,"group":"g","primary":"p",
-                "name":"m","standby":true}"#,
+                "name":"m","standby":true,"evicted_ago_ms":7}"#,
         );
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 pub use redlock_types::owner::owner_without_pid;
 
 use super::lease::{LockName, NamePrefix, OwnerLabel};
+use super::lease_identity::is_minimum_hold;
 use super::lock_listing::LockListingEntry;
 use super::permissions::{Permission, PermissionSet};
 use super::reply::StoredLock;
@@ -65,6 +66,8 @@ pub struct LockSummary {
     first: BTreeMap<LockName, LockListingEntry>,
     /// The longest-held locks, ordered by the time of their grant.
     longest: BTreeMap<(u64, LockName), LockListingEntry>,
+    /// The oldest locks whose lease was released. They last for days, and would fill `longest`.
+    oldest_holds: BTreeMap<(u64, LockName), LockListingEntry>,
     owners: HashMap<String, u64>,
 }
 
@@ -76,6 +79,7 @@ impl LockSummary {
             locks: 0,
             first: BTreeMap::new(),
             longest: BTreeMap::new(),
+            oldest_holds: BTreeMap::new(),
             owners: HashMap::new(),
         }
     }
@@ -109,7 +113,9 @@ impl LockSummary {
         };
         insert_bounded(&mut self.first, MAX_FIRST_LOCKS, name.clone(), listed);
         if let Some(since_ms) = since_ms {
-            insert_bounded(&mut self.longest, MAX_OLDEST_LOCKS, (*since_ms, name.clone()), listed);
+            let oldest =
+                if is_minimum_hold(value) { &mut self.oldest_holds } else { &mut self.longest };
+            insert_bounded(oldest, MAX_OLDEST_LOCKS, (*since_ms, name.clone()), listed);
         }
     }
 
@@ -139,9 +145,15 @@ impl LockSummary {
         self.first.values()
     }
 
-    /// Returns the longest-held locks, oldest first.
+    /// Returns the longest-held locks whose lease was not released, oldest first.
     pub fn longest(&self) -> impl Iterator<Item = &LockListingEntry> {
         self.longest.values()
+    }
+
+    /// Returns the oldest locks that only a hold keeps locked, oldest first.
+    #[doc(hidden)]
+    pub fn oldest_holds(&self) -> impl Iterator<Item = &LockListingEntry> {
+        self.oldest_holds.values()
     }
 
     /// Returns up to `most` owners with the most locks, in descending order. Each count is a lower

@@ -1,17 +1,24 @@
 //! Summarises cluster health: whether locks can be granted, which nodes have problems, and the
 //! first troubleshooting step.
 
+use std::fmt;
+use std::time::Duration;
+
 use redlock_proto::{ListNodesResponse, NodeRole, NodeState, NodeStatus, OverviewResponse};
 
+use super::counts::count;
 use super::duration::{format_duration, from_proto};
+
+/// The time for which a possible loss of locks lowers the health level. The alerts last as long.
+const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(600);
 
 /// Overall health of the cluster as one proxy sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealthLevel {
     /// Locks can be granted, and all Redis nodes can take part in quorums.
     Good,
-    /// Locks can be granted, but a Redis node cannot take part in quorums or a group of nodes is
-    /// not ready.
+    /// Locks can be granted, but a Redis node cannot take part in quorums or may have lost locks
+    /// recently, or a group of nodes is not ready.
     Fair,
     /// No locks can be granted.
     Bad,
@@ -38,6 +45,7 @@ pub fn summarize_health(
 ) -> HealthSummary {
     let OverviewResponse { not_ready, voting, quorum, nodes: all, groups_not_ready, .. } = overview;
     let is_granting = not_ready.is_empty();
+    let listed = count(u64::from(*all), "node");
     let sentence = match is_granting {
         true if !groups_not_ready.is_empty() => {
             format!(
@@ -47,11 +55,11 @@ pub fn summarize_health(
         }
         true if nodes.is_some_and(|nodes| nodes.groups.len() > 1) => {
             format!(
-                "Locks are granted. In the least healthy node group, {voting} of {all} nodes can \
+                "Locks are granted. In the least healthy node group, {voting} of {listed} can \
                  vote (quorum: {quorum})."
             )
         }
-        true => format!("Locks are granted. {voting} of {all} nodes can vote (quorum: {quorum})."),
+        true => format!("Locks are granted. {voting} of {listed} can vote (quorum: {quorum})."),
         false => format!("No locks are granted: {}.", not_ready.join("; ")),
     };
     let mood = match (is_granting, voting == all && groups_not_ready.is_empty()) {
@@ -76,7 +84,61 @@ pub fn summarize_health(
             nodes.iter().flat_map(|nodes| &nodes.groups).flat_map(|group| &group.settings);
         wrong.extend(settings.flat_map(|settings| settings.differences.clone()));
     }
-    HealthSummary { mood, sentence, wrong, step }
+
+    let mut summary = HealthSummary { mood, sentence, wrong, step };
+    for node in nodes.iter().flat_map(|nodes| &nodes.nodes) {
+        summary.add_recent_losses(node);
+    }
+    summary
+}
+
+impl HealthSummary {
+    fn add_recent_losses(&mut self, node: &NodeStatus) {
+        for loss in PossibleLoss::of(node).filter(|loss| loss.age < LOSS_WARNING_PERIOD) {
+            self.wrong.push(format!("{} {loss}, and may have lost locks", node.node));
+            self.step.get_or_insert_with(|| loss.advice.to_owned());
+            if self.mood == HealthLevel::Good {
+                self.mood = HealthLevel::Fair;
+            }
+        }
+    }
+}
+
+/// An event in which a node may have lost locks.
+struct PossibleLoss {
+    event: &'static str,
+    age: Duration,
+    advice: &'static str,
+}
+
+impl PossibleLoss {
+    fn of(node: &NodeStatus) -> impl Iterator<Item = Self> {
+        let eviction = from_proto(node.evicted_ago).map(|age| Self {
+            event: "evicted keys",
+            age,
+            advice: "Give Redis more memory, or move the locks to a server with \
+                     `maxmemory-policy noeviction`.",
+        });
+        let resumption = from_proto(node.resumed_ago).map(|age| Self {
+            event: "resumed without a resync",
+            age,
+            advice: "Check whether a job ran twice. The Redis log shows whether the server \
+                     restarted or failed over.",
+        });
+        eviction.into_iter().chain(resumption)
+    }
+}
+
+impl fmt::Display for PossibleLoss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} ago", self.event, format_duration(self.age))
+    }
+}
+
+/// Describes a node's latest eviction and resumption, such as `evicted keys 5m ago`.
+#[doc(hidden)]
+pub fn loss_history(node: &NodeStatus) -> Vec<String> {
+    PossibleLoss::of(node).map(|loss| loss.to_string()).collect()
 }
 
 /// The reason that a proxy gives for not being ready while it shuts down.
@@ -156,6 +218,7 @@ fn wrong(node: &NodeStatus) -> String {
 /// Returns the first troubleshooting step for an unhealthy server. Keep it consistent with
 /// `docs/troubleshooting.md`.
 fn step(node: &NodeStatus) -> String {
+    let address = if node.primary.is_empty() { &node.node } else { &node.primary };
     match (node.state(), node.role()) {
         (NodeState::Down, NodeRole::Fence) => {
             format!(
@@ -164,23 +227,28 @@ fn step(node: &NodeStatus) -> String {
                 node.node
             )
         }
+        (NodeState::Down, _) if !node.primary.is_empty() => format!(
+            "Start the primary of {}, last found at {address}, or promote one of its replicas. If \
+             it is running, fix the reported error.",
+            node.node
+        ),
+        // A slot or a Sentinel service has a name instead of a `host:port` or a socket path.
+        (NodeState::Down, _) if !address.contains([':', '/']) => format!(
+            "No primary of {address} was found. Check that the servers in `nodes.urls` are \
+             running, or fix the reported error."
+        ),
         (NodeState::Down | NodeState::Unspecified | NodeState::Up, _) => {
-            format!(
-                "Start the Redis server at {}, or fix the reported connection error.",
-                node.node
-            )
+            format!("Start the Redis server at {address}, or fix the reported connection error.")
         }
         (NodeState::Silent | NodeState::Suspended, _) => {
             format!(
-                "Find out why the Redis server at {} responds slowly or not at all: check \
-                 `redis-cli SLOWLOG GET`, background saves and disk space.",
-                node.node
+                "Find out why the Redis server at {address} responds slowly or not at all: check \
+                 `redis-cli SLOWLOG GET`, background saves and disk space."
             )
         }
-        (NodeState::Unfit, _) => format!(
-            "Run `redlockd check` for advice on how to fix the Redis server at {}.",
-            node.node
-        ),
+        (NodeState::Unfit, _) => {
+            format!("Run `redlockd check` for advice on how to fix the Redis server at {address}.")
+        }
         (NodeState::Quarantined, _) => match from_proto(node.quarantine_left) {
             Some(left) => format!(
                 "Wait for node {} to recover. It will vote again automatically within {}.",
@@ -229,6 +297,33 @@ mod tests {
                 .unwrap()
                 .contains("another proxy")
         );
+    }
+
+    fn summarize_node(node: NodeStatus) -> HealthSummary {
+        let nodes = ListNodesResponse { nodes: vec![node], ..ListNodesResponse::default() };
+        summarize_health(&overview(&[], 5), Some(&nodes))
+    }
+
+    #[test]
+    fn a_possible_loss_lowers_the_health_level_for_ten_minutes() {
+        for (seconds, level) in [(599, HealthLevel::Fair), (600, HealthLevel::Good)] {
+            let ago = Some(redlock_proto::proto_duration(Duration::from_secs(seconds)));
+            let up = node(1, NodeState::Up, "");
+            assert_eq!(summarize_node(NodeStatus { evicted_ago: ago, ..up.clone() }).mood, level);
+            assert_eq!(summarize_node(NodeStatus { resumed_ago: ago, ..up }).mood, level);
+        }
+    }
+
+    #[test]
+    fn advice_for_a_slot_names_its_primary() {
+        let slot = NodeStatus { node: "slot-5000".into(), ..node(1, NodeState::Down, "") };
+        assert!(step(&slot).starts_with("No primary of slot-5000"));
+
+        for state in [NodeState::Down, NodeState::Silent, NodeState::Unfit] {
+            let found =
+                NodeStatus { primary: "r7:6379".into(), state: state.into(), ..slot.clone() };
+            assert!(step(&found).contains("at r7:6379"), "{state:?}");
+        }
     }
 
     #[test]

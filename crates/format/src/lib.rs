@@ -17,6 +17,8 @@ pub mod duration;
 pub mod health;
 pub mod history;
 pub mod holder;
+#[doc(hidden)]
+pub mod lock_tables;
 pub mod settings;
 
 /// Formats the UTC time at which `left` will have passed, such as `2026-12-22T03:00:00Z`.

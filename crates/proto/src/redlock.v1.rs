@@ -3420,6 +3420,13 @@ pub struct NodeStatus {
     /// Whether the node is recovering without a quarantine. `state` is then NODE_STATE_QUARANTINED.
     #[prost(bool, tag = "20")]
     pub recovering: bool,
+    /// Time since this proxy last observed the node evict keys. Absent if it never has.
+    #[prost(message, optional, tag = "21")]
+    pub evicted_ago: ::core::option::Option<::prost_types::Duration>,
+    /// Time since the node last resumed after earlier use, under the `resume` policy. It may have lost
+    /// locks then. Absent if this proxy has observed no such resumption.
+    #[prost(message, optional, tag = "22")]
+    pub resumed_ago: ::core::option::Option<::prost_types::Duration>,
 }
 /// Request for a summary of the held locks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3476,7 +3483,7 @@ pub struct OverviewResponse {
     #[prost(message, repeated, tag = "11")]
     pub at_risk: ::prost::alloc::vec::Vec<LeaseAtRisk>,
     /// Up to 20 locks that have been held the longest, oldest first. Only includes locks held for more
-    /// than one to two seconds.
+    /// than one to two seconds. Locks whose lease was released are in `oldest_holds` instead.
     #[prost(message, repeated, tag = "12")]
     pub longest_held: ::prost::alloc::vec::Vec<HeldLock>,
     /// Reasons why some node groups cannot grant locks while others can. With several groups,
@@ -3502,6 +3509,9 @@ pub struct OverviewResponse {
     /// lacks the `operate` permission.
     #[prost(string, repeated, tag = "18")]
     pub node_list: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Up to 20 locks that only a hold keeps locked, such as those of finished jobs, oldest first.
+    #[prost(message, repeated, tag = "19")]
+    pub oldest_holds: ::prost::alloc::vec::Vec<HeldLock>,
 }
 /// A lease that has not been renewed and may expire soon.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

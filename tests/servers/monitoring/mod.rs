@@ -1,5 +1,6 @@
 //! Tests observability: metrics, health probes, logs, traces and the status page.
 mod dashboard;
+mod finished_jobs;
 
 use std::collections::BTreeSet;
 
@@ -126,7 +127,7 @@ async fn readiness_reflects_whether_locks_can_be_granted() {
         (status == 503).then_some(text)
     })
     .await;
-    assert!(text.contains("1 nodes can vote, 2 are needed"), "{text}");
+    assert!(text.contains("1 node can vote, 2 are needed"), "{text}");
     assert!(text.contains(&format!("node {}: down", cluster.nodes[0].address())), "{text}");
     assert_eq!(proxy.http_get("/livez").await.0, 200, "the process turns all the same");
     assert_eq!(proxy.metric("redlock_quorum_margin").await, -1.0);

@@ -200,7 +200,7 @@ async fn page_explains_an_outage_and_suggests_a_next_step() {
     .await;
     assert_contains(
         &page.body,
-        &["1 nodes can vote, 2 are needed", "is down", "Next step: ", "Start "],
+        &["1 node can vote, 2 are needed", "is down", "Next step: ", "Start "],
     );
     assert_eq!(get_page(&proxy, "/lock?name=a").await.status, 503);
 }

@@ -168,11 +168,15 @@ impl Api {
         response.unfinished = !is_complete || (is_partial && digest.locks() == 0);
         response.age = Some(proto_duration(self.coordinator.now() - since));
         response.locks = digest.locks();
-        let held = self.coordinator.to_listed_locks(digest.longest().chain(digest.first()), since);
+
+        let entries = digest.oldest_holds().chain(digest.longest()).chain(digest.first());
+        let held = self.coordinator.to_listed_locks(entries, since);
         let mut held: Vec<proto::HeldLock> = held.into_iter().map(convert::held_lock).collect();
         self.add_lock_metadata(&mut held).await;
+        response.oldest_holds = held.drain(..digest.oldest_holds().count()).collect();
         response.first = held.split_off(digest.longest().count());
         response.longest_held = held;
+
         let share =
             |(owner, locks): (&str, u64)| proto::OwnerShare { owner: owner.to_owned(), locks };
         response.owners = digest.owners(MAX_OWNERS).into_iter().map(share).collect();

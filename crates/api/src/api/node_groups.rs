@@ -23,7 +23,7 @@ use super::settings::{check_reason, stored_settings};
 use super::unavailable_cause::UnavailableCause;
 use crate::admission::LimitedResource;
 use crate::build_profile::IS_OPTIMIZED;
-use crate::proto;
+use crate::proto::{self, proto_duration};
 
 /// Returns the status of every Redis server, ordered by node group, and the table that routes lock
 /// names to groups.
@@ -35,14 +35,16 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
             ..node_status(node, role)
         };
         let labels = group.node_names().into_iter().zip(group.primaries());
-        nodes.extend(group.nodes().into_iter().zip(labels).map(|(node, (name, primary))| {
-            let primary = primary.as_deref().unwrap_or_default().to_owned();
-            proto::NodeStatus {
-                primary,
+        for (index, (node, (name, primary))) in group.nodes().into_iter().zip(labels).enumerate() {
+            let losses = group.loss_history(index);
+            nodes.push(proto::NodeStatus {
+                primary: primary.as_deref().unwrap_or_default().to_owned(),
                 name: name.to_string(),
+                evicted_ago: losses.evicted_at.map(|at| proto_duration(groups.now() - at)),
+                resumed_ago: losses.resumed_at.map(|at| proto_duration(groups.now() - at)),
                 ..status(node, proto::NodeRole::Lock)
-            }
-        }));
+            });
+        }
         nodes.extend(group.fence().map(|fence| status(fence, proto::NodeRole::Fence)));
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.
         let [quorum, voting, all] =

@@ -236,6 +236,8 @@ pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto
         recovering: condition == ServerHealth::Quarantined
             && matches!(status.vote_status, Some(VoteStatus::Seating { .. })),
         standby,
+        evicted_ago: None,
+        resumed_ago: None,
     }
 }
 

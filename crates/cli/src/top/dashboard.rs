@@ -1,8 +1,6 @@
 //! Renders the `redlockd top` dashboard for a given terminal width, with the most important
 //! information first.
 
-use std::collections::BTreeMap;
-
 use redlock_proto::{
     Deadlock, DeadlockMember, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse,
     NodeRole, NodeState, NodeStatus, OverviewResponse, OwnerShare, WaitingLine,
@@ -17,6 +15,7 @@ use redlockd_format::health::{
     HealthLevel, cluster_label, failing_nodes_first, state_name, summarize_health,
 };
 use redlockd_format::holder::{contested_subtree, holders_cell, reason_suffix};
+use redlockd_format::lock_tables::LockTables;
 
 /// Maximum number of rows per table.
 const MAX_TABLE_ROWS: usize = 8;
@@ -107,23 +106,18 @@ impl Dashboard {
         );
         board.gap();
         board.wrapped(LineStyle::Plain, &lock_count_summary(overview));
+        let LockTables { leases, holds, .. } = LockTables::new(overview);
         // Very recent leases have no recorded age yet.
-        let is_lease = |lock: &&HeldLock| lock.hold_left.is_none();
-        let (first, longest) =
-            (overview.first.iter().filter(is_lease), overview.longest_held.iter().filter(is_lease));
-        match longest.clone().next() {
-            None => board.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], first.map(held)),
-            Some(_) => {
-                board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest.map(long_held))
-            }
+        if overview.longest_held.is_empty() {
+            board.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], leases.iter().map(held));
+        } else {
+            let longest = overview.longest_held.iter().map(long_held);
+            board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest);
         }
-        let holds =
-            overview.longest_held.iter().chain(&overview.first).filter(|lock| !is_lease(lock));
-        let holds = BTreeMap::from_iter(holds.map(|lock| (&lock.name, lock))).into_values();
         board.table(
             &[owner_width, rest - 1 - owner_width],
             ["HOLD", "SET BY", "ENDS IN"],
-            holds.map(hold),
+            holds.iter().map(hold),
         );
         board.table(&[rest], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
         let nodes = nodes.iter().flat_map(failing_nodes_first).map(node);
@@ -211,7 +205,7 @@ fn hold(lock: &HeldLock) -> [String; 3] {
     [
         text::name(&lock.name).to_string(),
         by.clone() + &reason_suffix(&lock.reason),
-        format_proto_duration(lock.hold_ends_in),
+        format_proto_duration(lock.hold_ends_in.or(lock.time_left)),
     ]
 }
 

@@ -24,7 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::metrics::Metrics;
 use crate::node::Key;
-use crate::node::link::{LinkStatus, NodeLink};
+use crate::node::link::{LinkStatus, LossHistory, NodeLink};
 use crate::node::operation_queue::Reachability;
 use crate::node::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
@@ -348,6 +348,10 @@ impl Coordinator {
         self.links.iter().map(|link| link.primary())
     }
 
+    pub(crate) fn loss_history(&self, node: usize) -> LossHistory {
+        self.links[node].loss_history()
+    }
+
     /// Returns the status of each node in configuration order.
     pub fn nodes(&self) -> Vec<ServerStatusSnapshot> {
         self.links.iter().map(ServerStatusSnapshot::from_link).collect()
@@ -414,7 +418,9 @@ impl Coordinator {
                 Some(left) => format!("; a quorum can vote again in {:.1} s", left.as_secs_f64()),
                 None => String::new(),
             };
-            reasons.push(format!("{voting} nodes can vote, {needed} are needed{waits}"));
+            let nodes = if voting == 1 { "node" } else { "nodes" };
+            let are = if needed == 1 { "is" } else { "are" };
+            reasons.push(format!("{voting} {nodes} can vote, {needed} {are} needed{waits}"));
             reasons.extend(self.links.iter().filter(|link| link.is_up()).find_map(|link| {
                 Some(format!(
                     "{} rejects writes: {}",

@@ -114,6 +114,14 @@ impl LinkObserver for NodeObserver {
         report_resumption(&self.metrics);
     }
 
+    fn on_resumed_after_use(&self) {
+        self.metrics.resumed_after_use();
+    }
+
+    fn on_evictions(&self, keys: u64) {
+        self.metrics.evicted(keys);
+    }
+
     fn on_reach(&self, reach: &Reachability) {
         let node = self.metrics.address();
         match reach {

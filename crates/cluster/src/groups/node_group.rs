@@ -13,6 +13,7 @@ use redlockd_engine::quorum::Quorum;
 use redlockd_engine::routing_table::affinity_key;
 
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
+use crate::node::link::LossHistory;
 use crate::node::membership::SharedMembershipState;
 use crate::node::routing::SharedRoutingTable;
 
@@ -89,6 +90,12 @@ impl NodeGroup {
     #[doc(hidden)]
     pub fn primaries(&self) -> Vec<Option<Arc<str>>> {
         self.coordinators().next().map(|first| first.primaries().collect()).unwrap_or_default()
+    }
+
+    /// Returns the latest events in which the node at index `node` may have lost locks.
+    #[doc(hidden)]
+    pub fn loss_history(&self, node: usize) -> LossHistory {
+        self.first().loss_history(node)
     }
 
     /// Returns the status of each node in configuration order, merged over the connections of all

@@ -230,6 +230,17 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Times that this proxy let the node vote without a resync or a quarantine.",
     ),
     (
+        "redlock_node_resumptions_after_use_total",
+        MetricKind::Counter,
+        "Resumptions, by any proxy, of a node that is known to have been used, and so may have \
+         lost locks.",
+    ),
+    (
+        "redlock_node_evicted_keys_total",
+        MetricKind::Counter,
+        "Keys of any application that the node has evicted since this proxy first connected to it.",
+    ),
+    (
         "redlock_node_lossless_failovers_total",
         MetricKind::Counter,
         "Failovers of the node that this proxy proved to have lost no data.",

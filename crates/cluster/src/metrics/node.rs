@@ -20,6 +20,8 @@ pub struct NodeMetrics {
     votes_lost: Counter,
     holds_restored: Counter,
     resumptions: Counter,
+    resumptions_after_use: Counter,
+    evicted_keys: Counter,
     lossless_failovers: Counter,
     awaits_old_server: Gauge,
     clock_offset: Gauge,
@@ -87,6 +89,11 @@ impl NodeMetrics {
             votes_lost: counter!("redlock_node_votes_lost_total", vec![label()]),
             holds_restored: counter!("redlock_node_holds_restored_total", vec![label()]),
             resumptions: counter!("redlock_node_resumptions_total", vec![label()]),
+            resumptions_after_use: counter!(
+                "redlock_node_resumptions_after_use_total",
+                vec![label()]
+            ),
+            evicted_keys: counter!("redlock_node_evicted_keys_total", vec![label()]),
             lossless_failovers: counter!("redlock_node_lossless_failovers_total", vec![label()]),
             awaits_old_server: gauge!("redlock_node_awaiting_old_server", vec![label()]),
             clock_offset: gauge!("redlock_node_clock_offset_seconds", vec![label()]),
@@ -142,6 +149,14 @@ impl NodeMetrics {
 
     pub(crate) fn resumed(&self) {
         self.resumptions.increment(1);
+    }
+
+    pub(crate) fn resumed_after_use(&self) {
+        self.resumptions_after_use.increment(1);
+    }
+
+    pub(crate) fn evicted(&self, keys: u64) {
+        self.evicted_keys.increment(keys);
     }
 
     pub(crate) fn lossless_failover(&self) {

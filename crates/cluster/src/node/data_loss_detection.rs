@@ -119,6 +119,10 @@ impl DataLossDetector {
         }
     }
 
+    pub(super) fn evicted_keys(&self) -> Option<u64> {
+        self.evictions().latest
+    }
+
     pub(super) fn tolerate_evictions(&self, is_tolerated: bool) {
         self.tolerates_evictions.store(is_tolerated, Ordering::Relaxed);
     }
@@ -196,9 +200,7 @@ impl DataLossDetector {
                 "the server's run_id has changed, so the connection now reaches a different Redis process".into(),
             ));
         }
-        if self.endpoint.checks_eviction {
-            self.note_evictions(info);
-        }
+        self.note_evictions(info);
         Ok(())
     }
 
@@ -208,6 +210,10 @@ impl DataLossDetector {
         };
         let mut evictions = self.evictions();
         evictions.latest = Some(count);
+        if !self.endpoint.checks_eviction {
+            return;
+        }
+
         let commands = field(info, "total_commands_processed")
             .and_then(|count| count.parse().ok())
             .unwrap_or_default();
@@ -243,7 +249,7 @@ impl DataLossDetector {
     /// Returns whether the proxy must check the server for newly evicted keys before counting its
     /// replies as votes.
     pub(super) fn needs_eviction_check(&self) -> bool {
-        if self.tolerates_evictions() {
+        if !self.endpoint.checks_eviction || self.tolerates_evictions() {
             return false;
         }
         let evictions = self.evictions();

@@ -13,7 +13,7 @@ use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::{
     ClusterConfig, FencingCounterHandoff, MembershipProof, MembershipRecordChange, MembershipView,
-    RecoveringNode, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
+    RecoveringNode, ResumptionDetector, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
 };
 use redlockd_engine::node_identity::{
     ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, InUseEntry,
@@ -280,6 +280,11 @@ impl SharedMembershipState {
     /// Returns the wait before a token block is reserved. See [`MembershipView::token_block_delay`].
     pub(crate) fn token_block_delay(&self, end: u64, now: Instant) -> Option<Duration> {
         self.members().token_block_delay(end, self.since_epoch(now))
+    }
+
+    /// Returns the previously used nodes that have resumed since `detector` was last passed.
+    pub(crate) fn detect_resumptions(&self, detector: &mut ResumptionDetector) -> NodeSet {
+        detector.observe(&self.members())
     }
 
     /// Returns whether the policy is `resume`, and a node has begun to vote in a new incarnation

@@ -158,6 +158,12 @@ pub trait Connection: Send + Sync {
     #[doc(hidden)]
     fn tolerate_evictions(&self, _is_tolerated: bool) {}
 
+    /// Returns the server's latest `evicted_keys` statistic, or `None` if it has reported none.
+    #[doc(hidden)]
+    fn evicted_keys(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in
     /// flight.
     fn allows_overlap(&self) -> bool {

@@ -334,6 +334,10 @@ impl Connection for RedisConnection {
         *self.backlog_ttl.lock()
     }
 
+    fn evicted_keys(&self) -> Option<u64> {
+        self.planner.monitor.evicted_keys()
+    }
+
     fn tolerate_evictions(&self, is_tolerated: bool) {
         self.planner.monitor.tolerate_evictions(is_tolerated);
     }

@@ -53,6 +53,7 @@ mod record_updates;
 mod recovery;
 mod redis_failover;
 mod replaced_server;
+mod resumption_detector;
 mod servers_in_use;
 mod settings;
 mod standby;
@@ -71,6 +72,8 @@ pub use redis_failover::ReplicationInfo;
 use redis_failover::{MAX_PROBE_GAP, ReplicationHistory};
 #[doc(hidden)]
 pub use replaced_server::DEFAULT_FAILOVER_MARGIN;
+#[doc(hidden)]
+pub use resumption_detector::ResumptionDetector;
 pub use settings::{SettingChangeBlocker, SettingFlags, SettingsError, StoredSettings};
 use stored_list::NodeLists;
 pub use vote_status::VoteStatus;

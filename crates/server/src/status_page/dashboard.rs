@@ -2,15 +2,16 @@
 
 use redlockd_format::counts::{lock_count_summary, number};
 use redlockd_format::duration::{format_proto_duration, from_proto};
-use redlockd_format::health::{HealthSummary, failing_nodes_first, state_name};
+use redlockd_format::health::{HealthSummary, failing_nodes_first, loss_history, state_name};
+use redlockd_format::lock_tables::LockTables;
 use redlockd_format::settings;
 
 use super::components::{heads, held, lock, number_cell, owner};
 use super::wait_queues::{self, SlowQueue};
 use crate::html_builder::HtmlBuilder;
 use crate::proto::{
-    Deadlock, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState,
-    NodeStatus, OverviewResponse, OwnerShare,
+    Deadlock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState, NodeStatus,
+    OverviewResponse, OwnerShare,
 };
 
 /// Maximum number of rows per table.
@@ -116,15 +117,18 @@ fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[L
 fn locks(section: &mut HtmlBuilder, overview: &OverviewResponse) {
     section.leaf("h2", &[], "Longest-held locks");
     section.leaf("p", &[("class", &"soft")], lock_count_summary(overview));
-    let longest = &overview.longest_held;
-    // Very recent leases have no recorded age yet, so fill the table with other held locks.
-    let others =
-        overview.first.iter().filter(|lock| longest.iter().all(|known| known.name != lock.name));
-    let locks: Vec<HeldLock> = longest.iter().chain(others).take(MAX_TABLE_ROWS).cloned().collect();
-    if locks.is_empty() {
-        return;
+
+    let LockTables { mut leases, mut holds, .. } = LockTables::new(overview);
+    leases.truncate(MAX_TABLE_ROWS);
+    holds.truncate(MAX_TABLE_ROWS);
+    if !leases.is_empty() {
+        held(section, &leases);
     }
-    held(section, &locks);
+    if !holds.is_empty() {
+        section.leaf("h2", &[], "Finished jobs and other holds");
+        held(section, &holds);
+    }
+
     if overview.locks > MAX_TABLE_ROWS as u64 {
         section.tag("p", &[], |line| line.leaf("a", &[("href", &"./locks")], "List locks by name"));
     }
@@ -195,6 +199,9 @@ fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
         } else if !node.name.is_empty() && node.name != node.node {
             cell.leaf("small", &[], format!("name: {}", node.name));
         }
+        if !node.primary.is_empty() {
+            cell.leaf("small", &[], format!("primary: {}", node.primary));
+        }
     });
     row.tag("td", &[], |cell| {
         let class = match node.state() {
@@ -204,6 +211,9 @@ fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
             _ => "bad-text",
         };
         cell.leaf("span", &[("class", &class)], state_name(node));
+        for loss in loss_history(node) {
+            cell.leaf("small", &[], loss);
+        }
     });
     let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
     let micros = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3));

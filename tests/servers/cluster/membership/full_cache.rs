@@ -4,7 +4,7 @@ use super::address_reload::wait_for_log;
 use super::*;
 
 /// Starts servers with this eviction policy, each of which has already evicted a key.
-fn caches(nodes: usize, policy: &str) -> Cluster {
+pub(super) fn caches(nodes: usize, policy: &str) -> Cluster {
     let cluster = fresh_cluster(nodes);
     for node in &cluster.nodes {
         node.cli(&["CONFIG", "SET", "maxmemory-policy", policy]);
@@ -14,7 +14,7 @@ fn caches(nodes: usize, policy: &str) -> Cluster {
 }
 
 /// Makes the server evict a large key. Under `volatile-ttl`, it keeps every `long_lease`.
-fn evict_a_cache_key(node: &Redis) {
+pub(super) fn evict_a_cache_key(node: &Redis) {
     node.cli(&["CONFIG", "SET", "maxmemory", "0"]);
     node.cli(&["CONFIG", "SET", "maxmemory-samples", "64"]);
     node.cli(&["SETRANGE", "cache", "16000000", "x"]);

@@ -10,6 +10,7 @@ mod full_cache;
 mod hold_costs;
 mod identity;
 mod key_prefixes;
+mod loss_reports;
 mod moved_hostname;
 mod only_node;
 mod quarantine;

@@ -13,7 +13,9 @@ use futures::future::{BoxFuture, join3, try_join3};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
-use redlockd_engine::membership::{FencingCounterKind, RecoveringNode, RecoveryAction};
+use redlockd_engine::membership::{
+    FencingCounterKind, RecoveringNode, RecoveryAction, ResumptionDetector,
+};
 use redlockd_engine::migration::CommitVoteCounters;
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
@@ -131,7 +133,12 @@ impl NodeRecovery {
 
     async fn recover_nodes(self: &Arc<Self>) {
         let mut last_error = None;
+        let mut detector = ResumptionDetector::default();
         loop {
+            for node in self.membership.detect_resumptions(&mut detector).iter() {
+                self.links[node].on_resumed_after_use();
+            }
+
             for recovering in self.membership.recovering_nodes(self.env.now()) {
                 if !self.nodes[recovering.node].busy.swap(true, Ordering::Relaxed) {
                     spawn_boxed(self.clone().recover_node(recovering));

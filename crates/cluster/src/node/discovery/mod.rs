@@ -221,6 +221,10 @@ impl Connection for DiscoveredConnection {
         self.socket.backlog_ttl()
     }
 
+    fn evicted_keys(&self) -> Option<u64> {
+        self.socket.evicted_keys()
+    }
+
     fn tolerate_evictions(&self, is_tolerated: bool) {
         self.socket.tolerate_evictions(is_tolerated);
     }

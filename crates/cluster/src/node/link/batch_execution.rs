@@ -258,7 +258,19 @@ impl NodeLink {
         if !matches!(outcome, Err(ConnectionError::Closed(_))) {
             self.record_response(stage);
         }
+        self.report_evictions(connection, sent_at);
         outcome
+    }
+
+    /// Reports the evictions that the connection's `INFO` replies have revealed.
+    pub(super) fn report_evictions(&self, connection: &dyn Connection, now: Instant) {
+        // The counter server stores no locks.
+        if self.membership.is_some()
+            && let Some(total) = connection.evicted_keys()
+        {
+            let keys = self.state().losses.on_evicted_keys(total, now);
+            self.observer.on_evictions(keys);
+        }
     }
 
     fn apply_data_loss_policy(&self, connection: &dyn Connection) {

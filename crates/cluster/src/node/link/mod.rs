@@ -30,8 +30,12 @@ mod concurrent_batches;
 mod dispatch;
 mod failover_proof;
 mod identity_check;
+mod loss_history;
 mod opening;
 mod reply_delivery;
+
+#[doc(hidden)]
+pub use loss_history::LossHistory;
 
 /// The default maximum number of operations queued for one node.
 ///
@@ -114,6 +118,12 @@ pub trait LinkObserver: Send + Sync + 'static {
     /// Reports that this proxy has let the node vote without a resync or a quarantine.
     #[doc(hidden)]
     fn on_resumed(&self) {}
+    /// Reports that any proxy has resumed the node after earlier use, so it may have lost locks.
+    #[doc(hidden)]
+    fn on_resumed_after_use(&self) {}
+    /// Reports the number of keys that the server has evicted since the last report.
+    #[doc(hidden)]
+    fn on_evictions(&self, _keys: u64) {}
 }
 
 /// A snapshot of a node's connection, queue and vote status.
@@ -161,6 +171,7 @@ struct LinkState {
     /// The reason why the node's latest replies did not count as votes, or `None` if they counted.
     no_vote: Option<VoteStatus>,
     votes_lost: u64,
+    losses: LossHistory,
 }
 
 /// The managed connection to one Redis node, with its operation queue and subscriptions.
@@ -438,6 +449,15 @@ impl NodeLink {
 
     pub(crate) fn on_resumed(&self) {
         self.observer.on_resumed();
+    }
+
+    pub(crate) fn on_resumed_after_use(&self) {
+        self.state().losses.resumed_at = Some(self.env.now());
+        self.observer.on_resumed_after_use();
+    }
+
+    pub(crate) fn loss_history(&self) -> LossHistory {
+        self.state().losses
     }
 
     /// Returns the current quorum of the node's group, or `None` for the counter server.

@@ -46,6 +46,7 @@ impl NodeLink {
         self.verify_identity(&*connection, &probe).await?;
         self.register_server(&probe)?;
         connection.on_accepted();
+        self.report_evictions(&*connection, started);
         Ok(connection)
     }
 
@@ -73,6 +74,9 @@ impl NodeLink {
             let mut state = self.state();
             let restarted = state.probe.as_ref().is_some_and(|old| old.run_id != probe.run_id);
             state.restarts += u64::from(restarted);
+            if restarted {
+                state.losses.on_new_process();
+            }
             state.probe = Some(probe.clone());
             (state.probed, state.last_reply) = (Some(self.env.now()), None);
             restarted

@@ -1,0 +1,67 @@
+//! Detects the resumptions that may have lost locks, for metrics and the status page.
+//!
+//! Only one proxy completes a resumption, and the record does not show how its node has recovered.
+//! Every proxy therefore infers it: a resync needs a quorum that has kept its incarnations.
+
+use std::collections::BTreeMap;
+
+use super::MembershipView;
+use crate::membership_record::{IncarnationId, RecoveryReason};
+use crate::node_identity::DataLossPolicy;
+use crate::node_incarnation::NodeSet;
+use crate::quorum::NodeIndex;
+
+/// An observer of a [`MembershipView`]. No protocol decision depends on it.
+#[derive(Debug, Default)]
+pub struct ResumptionDetector {
+    /// The incarnation in which each node last voted, or [`IncarnationId::NONE`] if that was before
+    /// this proxy started. A node without known earlier use has no entry.
+    used: BTreeMap<NodeIndex, IncarnationId>,
+}
+
+impl ResumptionDetector {
+    /// Returns the previously used nodes that have resumed since the last call.
+    pub fn observe(&mut self, view: &MembershipView) -> NodeSet {
+        for node in view.members() {
+            self.observe_recovery(view, node);
+        }
+
+        let quorum = view.list_quorum();
+        if !quorum.reached(view.voters_in(quorum).count()) {
+            return NodeSet::default();
+        }
+
+        let mut recovered = NodeSet::default();
+        let mut intact = NodeSet::default();
+        for node in view.voters_in(quorum) {
+            let Some(record) = view.record(node) else { continue };
+            match self.used.insert(node, record.id) {
+                Some(previous) if previous != record.id => recovered = recovered.with(node),
+                _ => intact = intact.with(node),
+            }
+        }
+
+        if view.data_loss_policy() != DataLossPolicy::Resume || view.are_enough_sources(intact) {
+            return NodeSet::default();
+        }
+        recovered
+    }
+
+    fn observe_recovery(&mut self, view: &MembershipView, node: NodeIndex) {
+        let Some(record) = view.record(node) else { return };
+        let Some(recovery) = &record.joining else { return };
+
+        if recovery.ahead_ms.is_some() {
+            // The recovery from a clock step extends the locks, and loses none.
+            self.used.insert(node, record.id);
+            return;
+        }
+
+        // An empty node looks new, unless a voter has listed an earlier incarnation of it.
+        let was_listed =
+            view.numbers[node].iter().any(|id| IncarnationId::NONE < *id && *id < record.id);
+        if was_listed || recovery.because != RecoveryReason::Missing {
+            self.used.entry(node).or_insert(IncarnationId::NONE);
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Selects the locks that the status page and `redlockd top` show.
+
+use redlock_proto::{HeldLock, OverviewResponse};
+
+/// The locks of an overview, divided so that finished jobs do not hide a stuck one.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct LockTables {
+    /// The locks that have a holder, oldest first.
+    pub leases: Vec<HeldLock>,
+    /// The locks that only a hold keeps locked, oldest first.
+    pub holds: Vec<HeldLock>,
+}
+
+impl LockTables {
+    /// Divides the locks of `overview`. Each lock appears once.
+    pub fn new(overview: &OverviewResponse) -> Self {
+        let mut leases = overview.longest_held.clone();
+        let mut holds = overview.oldest_holds.clone();
+
+        // Very recent leases have no recorded age yet, so they are only in the list by name.
+        for lock in &overview.first {
+            if leases.iter().chain(&holds).any(|listed| listed.name == lock.name) {
+                continue;
+            }
+            let table = if lock.hold_left.is_some() { &mut holds } else { &mut leases };
+            table.push(lock.clone());
+        }
+        Self { leases, holds }
+    }
+}
