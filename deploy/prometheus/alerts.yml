@@ -9,6 +9,10 @@
 # The node rules compare with `offset 30s`, so that the resync of a newly added node does not make
 # them pending.
 #
+# A rate stays high for its whole window after a problem has ended, while `for` keeps counting. Rates
+# therefore cover only 2 minutes, which needs a scrape interval of at most 1 minute. Critical rules
+# also end as soon as the last minute shows a recovery.
+#
 # Severities: critical means that locks are being refused or lost now, warning needs attention
 # today, and info needs no action.
 
@@ -189,24 +193,55 @@ groups:
             difference. Compare nodes.urls, nodes.names, fencing.counter and the version with those
             of the other proxies.
 
-      # Take the maximum, because every proxy counts the same restart.
+      # Every proxy counts the same new Redis process, but only one counts a lossless failover. The
+      # delay lets Prometheus scrape that proxy.
       - alert: RedlockNodeRestarted
-        expr: max by (job, node) (increase(redlock_node_restarts_total[10m])) > 0
-        for: 0m
+        expr: >-
+          max by (job, node) (increase(redlock_node_restarts_total[10m])) > 0
+          unless max by (job, node) (round(increase(redlock_node_restarts_total[10m])))
+          <= sum by (job, node) (round(increase(redlock_node_lossless_failovers_total[11m])))
+        for: 1m
         labels:
           severity: info
         annotations:
-          summary: Redis server {{ $labels.node }} has restarted
+          summary: Node {{ $labels.node }} has a new Redis process
           description: >-
-            {{ $labels.node }} restarted in the last 10 minutes. A restarted lock node cannot vote
-            until it has been resynced, or for limits.max_ttl if a resync is not possible. First
-            step: do not restart another node until `redlockd nodes` shows this one as up. If the
-            restart was unplanned, read the logs of the server and its host.
+            {{ $labels.node }} restarted, failed over or moved in the last 10 minutes, and had to
+            recover. First step: do not restart another node until `redlockd nodes` shows this one
+            as up. If the event was unplanned, read the logs of the server and its host.
+
+      # increase() misses a resumption that precedes the first scrape of a new proxy.
+      - alert: RedlockNodeResumed
+        expr: >-
+          max by (job, node) (increase(redlock_node_resumptions_after_use_total[10m]) > 0
+          or (redlock_node_resumptions_after_use_total > 0
+          and on (job, instance) time() - process_start_time_seconds < 600))
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.node }} may have lost locks
+          description: >-
+            {{ $labels.node }} restarted, failed over or was emptied in the last 10 minutes. Locking
+            continued under the resume policy, so a held lock may have been granted again. First
+            step: check whether a job ran twice, and read the Redis log for the cause.
+
+      - alert: RedlockNodeEvicting
+        expr: max by (job, node) (increase(redlock_node_evicted_keys_total[10m])) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.node }} is evicting keys, which can include locks
+          description: >-
+            {{ $labels.node }} evicted keys in the last 10 minutes. Under the resume policy, an
+            evicted lock can be granted again. Under wait, the node loses its vote. First step: give
+            Redis more memory, or move the locks to a server with maxmemory-policy noeviction.
 
       - alert: RedlockNodeSlow
         expr: >-
-          1 - rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}[5m])
-          / ignoring (le) rate(redlock_node_request_duration_seconds_count{op="batch"}[5m])
+          1 - rate(redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}[2m])
+          / ignoring (le) rate(redlock_node_request_duration_seconds_count{op="batch"}[2m])
           > 0.05
         for: 10m
         labels:
@@ -224,7 +259,7 @@ groups:
       # burst from making the alert pending.
       - alert: RedlockNodeErrors
         expr: >-
-          rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[5m]) > 0
+          rate(redlock_node_errors_total{kind=~"server_error|mailbox_full"}[2m]) > 0
           and rate(redlock_node_errors_total[4m] offset 5m) > 0
           and rate(redlock_node_errors_total[5m] offset 9m) > 0
         for: 1m
@@ -270,7 +305,10 @@ groups:
   - name: redlockd-tokens
     rules:
       - alert: RedlockTokensUnavailable
-        expr: increase(redlock_fencing_unavailable_total[2m]) > 0
+        expr: >-
+          increase(redlock_fencing_unavailable_total[2m]) > 0
+          unless (increase(redlock_fencing_unavailable_total[1m]) == 0
+          and increase(redlock_fencing_tokens_total[1m]) > 0)
         for: 3m
         labels:
           severity: critical
@@ -288,9 +326,12 @@ groups:
     rules:
       - alert: RedlockUnavailable
         expr: >-
-          sum without (outcome) (rate(redlock_requests_total{outcome="unavailable"}[5m]))
-          / sum without (outcome) (rate(redlock_requests_total[5m]))
+          sum without (outcome) (rate(redlock_requests_total{outcome="unavailable"}[2m]))
+          / sum without (outcome) (rate(redlock_requests_total[2m]))
           > 0.05
+          unless sum without (outcome) (rate(redlock_requests_total{outcome="unavailable"}[1m]))
+          / sum without (outcome) (rate(redlock_requests_total[1m]))
+          == 0
         for: 5m
         labels:
           severity: critical
@@ -304,7 +345,7 @@ groups:
             acquire` through it. The error lists the reply of each node.
 
       - alert: RedlockOverloaded
-        expr: rate(redlock_requests_total{outcome="resource_exhausted"}[5m]) > 0
+        expr: rate(redlock_requests_total{outcome="resource_exhausted"}[2m]) > 0
         for: 10m
         labels:
           severity: warning
@@ -317,29 +358,26 @@ groups:
             redlock_inflight_requests with limits.max_inflight. Then add proxies, raise the limit,
             or find the source of the load.
 
-      # This counts only a client's first attempt, so a standby job that waits does not trigger it.
-      # Clients that poll without `wait` do. Rates of up to 6 attempts per minute are ignored.
+      # Callers that skip a held lock do not wait, so they do not count. Up to 6 waits per minute are
+      # ignored, such as those of standby jobs.
       - alert: RedlockContention
         expr: >-
-          (sum without (outcome) (rate(redlock_attempts_total{outcome="contended"}[5m]))
-          - rate(redlock_wait_retries_total[5m]))
-          / (sum without (outcome) (rate(redlock_attempts_total[5m]))
-          - rate(redlock_wait_retries_total[5m]) > 0.1)
+          rate(redlock_wait_duration_seconds_sum[2m])
+          / (rate(redlock_wait_duration_seconds_count[2m]) > 0.1)
           > 0.5
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: Most acquire attempts at {{ $labels.instance }} find the lock held
+          summary: Clients at {{ $labels.instance }} wait long for locks
           description: >-
-            {{ $value | humanizePercentage }} of the acquire attempts at {{ $labels.instance }}
-            found the lock held by another client. First step: find out which jobs have slowed down,
-            since metrics contain no lock names. `redlockd get NAME` shows a lock's holder and
-            number of waiters. Check redlock_hold_duration_seconds for longer hold times.
+            The average wait for a lock at {{ $labels.instance }} takes
+            {{ $value | humanizeDuration }}. First step: run `redlockd waits` to find the locks, and
+            check redlock_hold_duration_seconds for longer hold times.
 
       - alert: RedlockWaitsInVain
         expr: >-
-          rate(redlock_waits_given_up_total[10m]) / rate(redlock_wait_duration_seconds_count[10m])
+          rate(redlock_waits_given_up_total[2m]) / rate(redlock_wait_duration_seconds_count[2m])
           > 0.1
         for: 15m
         labels:
@@ -354,9 +392,12 @@ groups:
 
       - alert: RedlockRenewalsFailing
         expr: >-
-          sum without (outcome) (rate(redlock_requests_total{rpc="Renew",outcome!~"renewed|invalid_argument"}[5m]))
-          / sum without (outcome) (rate(redlock_requests_total{rpc="Renew"}[5m]))
+          sum without (outcome) (rate(redlock_requests_total{rpc="Renew",outcome!~"renewed|invalid_argument"}[2m]))
+          / sum without (outcome) (rate(redlock_requests_total{rpc="Renew"}[2m]))
           > 0.05
+          unless sum without (outcome) (rate(redlock_requests_total{rpc="Renew",outcome!~"renewed|invalid_argument"}[1m]))
+          / sum without (outcome) (rate(redlock_requests_total{rpc="Renew"}[1m]))
+          == 0
         for: 5m
         labels:
           severity: critical
@@ -401,8 +442,8 @@ groups:
 
       - alert: RedlockReleasedTooLate
         expr: >-
-          sum without (outcome) (rate(redlock_requests_total{rpc="Release",outcome="not_held"}[5m]))
-          / sum without (outcome) (rate(redlock_requests_total{rpc="Release"}[5m]))
+          sum without (outcome) (rate(redlock_requests_total{rpc="Release",outcome="not_held"}[2m]))
+          / sum without (outcome) (rate(redlock_requests_total{rpc="Release"}[2m]))
           > 0.05
         for: 15m
         labels:

@@ -502,7 +502,7 @@ tests:
       - { eval_time: 10m, alertname: RedlockNodeForeign, exp_alerts: [] }
       - { eval_time: 15m, alertname: RedlockNodeForeign, exp_alerts: [] }
 
-  - name: "RedlockNodeRestarted: fires once for a restart that two proxies report, for 10 minutes"
+  - name: "RedlockNodeRestarted: fires once for a restart that two proxies report"
     interval: 1m
     input_series:
       - series: 'redlock_node_restarts_total{job="redlockd",instance="p1:9464",node="r1:6379"}'
@@ -511,7 +511,7 @@ tests:
         values: '2x5 3x15'
     alert_rule_test:
       - { eval_time: 5m, alertname: RedlockNodeRestarted, exp_alerts: [] }
-      - eval_time: 6m
+      - eval_time: 7m
         alertname: RedlockNodeRestarted
         exp_alerts:
           - exp_labels:
@@ -519,27 +519,39 @@ tests:
               node: r1:6379
               severity: info
             exp_annotations:
-              summary: Redis server r1:6379 has restarted
+              summary: Node r1:6379 has a new Redis process
               description: >-
-                r1:6379 restarted in the last 10 minutes. A restarted lock node cannot vote until it
-                has been resynced, or for limits.max_ttl if a resync is not possible. First step: do
-                not restart another node until `redlockd nodes` shows this one as up. If the restart
-                was unplanned, read the logs of the server and its host.
-      - eval_time: 15m
-        alertname: RedlockNodeRestarted
-        exp_alerts:
-          - exp_labels:
-              job: redlockd
-              node: r1:6379
-              severity: info
-            exp_annotations:
-              summary: Redis server r1:6379 has restarted
-              description: >-
-                r1:6379 restarted in the last 10 minutes. A restarted lock node cannot vote until it
-                has been resynced, or for limits.max_ttl if a resync is not possible. First step: do
-                not restart another node until `redlockd nodes` shows this one as up. If the restart
-                was unplanned, read the logs of the server and its host.
+                r1:6379 restarted, failed over or moved in the last 10 minutes, and had to recover.
+                First step: do not restart another node until `redlockd nodes` shows this one as up.
+                If the event was unplanned, read the logs of the server and its host.
       - { eval_time: 16m, alertname: RedlockNodeRestarted, exp_alerts: [] }
+
+  - name: "RedlockNodeRestarted: ignores a lossless failover, but not a restart after it"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_restarts_total{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '0x10 1x4 2x5'
+      - series: 'redlock_node_lossless_failovers_total{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '0x21'
+      - series: 'redlock_node_lossless_failovers_total{job="redlockd",instance="p2:9464",node="r1:6379"}'
+        values: '0x11 1x9'
+    alert_rule_test:
+      - { eval_time: 11m, alertname: RedlockNodeRestarted, exp_alerts: [] }
+      - { eval_time: 12m, alertname: RedlockNodeRestarted, exp_alerts: [] }
+      - { eval_time: 15m, alertname: RedlockNodeRestarted, exp_alerts: [] }
+      - eval_time: 17m
+        alertname: RedlockNodeRestarted
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              node: r1:6379
+              severity: info
+            exp_annotations:
+              summary: Node r1:6379 has a new Redis process
+              description: >-
+                r1:6379 restarted, failed over or moved in the last 10 minutes, and had to recover.
+                First step: do not restart another node until `redlockd nodes` shows this one as up.
+                If the event was unplanned, read the logs of the server and its host.
 
   - name: "RedlockNodeRestarted: ignores old restarts and counter resets"
     interval: 1m
@@ -553,6 +565,75 @@ tests:
       - { eval_time: 6m, alertname: RedlockNodeRestarted, exp_alerts: [] }
       - { eval_time: 10m, alertname: RedlockNodeRestarted, exp_alerts: [] }
       - { eval_time: 20m, alertname: RedlockNodeRestarted, exp_alerts: [] }
+
+  - name: "RedlockNodeResumed: fires once for 10 minutes"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_resumptions_after_use_total{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '0x5 1x15'
+      - series: 'redlock_node_resumptions_after_use_total{job="redlockd",instance="p2:9464",node="r1:6379"}'
+        values: '2x5 3x15'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RedlockNodeResumed, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: RedlockNodeResumed
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              node: r1:6379
+              severity: warning
+            exp_annotations:
+              summary: Node r1:6379 may have lost locks
+              description: >-
+                r1:6379 restarted, failed over or was emptied in the last 10 minutes. Locking
+                continued under the resume policy, so a held lock may have been granted again. First
+                step: check whether a job ran twice, and read the Redis log for the cause.
+      - { eval_time: 16m, alertname: RedlockNodeResumed, exp_alerts: [] }
+
+  - name: "RedlockNodeResumed: fires for a resumption before the first scrape"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_resumptions_after_use_total{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '1x15'
+      - series: 'process_start_time_seconds{job="redlockd",instance="p1:9464"}'
+        values: '0x15'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: RedlockNodeResumed
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              node: r1:6379
+              severity: warning
+            exp_annotations:
+              summary: Node r1:6379 may have lost locks
+              description: >-
+                r1:6379 restarted, failed over or was emptied in the last 10 minutes. Locking
+                continued under the resume policy, so a held lock may have been granted again. First
+                step: check whether a job ran twice, and read the Redis log for the cause.
+      - { eval_time: 11m, alertname: RedlockNodeResumed, exp_alerts: [] }
+
+  - name: "RedlockNodeEvicting: fires for 10 minutes after a new eviction"
+    interval: 1m
+    input_series:
+      - series: 'redlock_node_evicted_keys_total{job="redlockd",instance="p1:9464",node="r1:6379"}'
+        values: '7x5 8x15'
+    alert_rule_test:
+      - { eval_time: 5m, alertname: RedlockNodeEvicting, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: RedlockNodeEvicting
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              node: r1:6379
+              severity: warning
+            exp_annotations:
+              summary: Node r1:6379 is evicting keys, which can include locks
+              description: >-
+                r1:6379 evicted keys in the last 10 minutes. Under the resume policy, an evicted
+                lock can be granted again. Under wait, the node loses its vote. First step: give
+                Redis more memory, or move the locks to a server with maxmemory-policy noeviction.
+      - { eval_time: 16m, alertname: RedlockNodeEvicting, exp_alerts: [] }
 
   - name: "RedlockNodeSlow: fires when 4 of 60 calls take longer than 500 ms"
     interval: 1m
@@ -876,15 +957,13 @@ tests:
       - { eval_time: 15m, alertname: RedlockOverloaded, exp_alerts: [] }
       - { eval_time: 18m, alertname: RedlockOverloaded, exp_alerts: [] }
 
-  - name: "RedlockContention: fires when 60 of 100 attempts are contended"
+  - name: "RedlockContention: fires when waits take 2 seconds"
     interval: 1m
     input_series:
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="contended"}'
+      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p1:9464"}'
+        values: '0+120x20'
+      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
         values: '0+60x20'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
-        values: '0+40x20'
-      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
-        values: '0x25'
     alert_rule_test:
       - { eval_time: 15m, alertname: RedlockContention, exp_alerts: [] }
       - eval_time: 16m
@@ -895,74 +974,31 @@ tests:
               instance: p1:9464
               severity: warning
             exp_annotations:
-              summary: Most acquire attempts at p1:9464 find the lock held
+              summary: Clients at p1:9464 wait long for locks
               description: >-
-                60% of the acquire attempts at p1:9464 found the lock held by another client. First
-                step: find out which jobs have slowed down, since metrics contain no lock names.
-                `redlockd get NAME` shows a lock's holder and number of waiters. Check
-                redlock_hold_duration_seconds for longer hold times.
+                The average wait for a lock at p1:9464 takes 2s. First step: run `redlockd waits` to
+                find the locks, and check redlock_hold_duration_seconds for longer hold times.
 
-  - name: "RedlockContention: fires when all attempts are contended at a low but sufficient rate"
+  - name: "RedlockContention: ignores short waits, rare waits and callers that skip"
     interval: 1m
     input_series:
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="contended"}'
-        values: '0+7x25'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
-        values: '0x25'
-      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
-        values: '0x25'
-    alert_rule_test:
-      - { eval_time: 14m, alertname: RedlockContention, exp_alerts: [] }
-      - eval_time: 25m
-        alertname: RedlockContention
-        exp_alerts:
-          - exp_labels:
-              job: redlockd
-              instance: p1:9464
-              severity: warning
-            exp_annotations:
-              summary: Most acquire attempts at p1:9464 find the lock held
-              description: >-
-                100% of the acquire attempts at p1:9464 found the lock held by another client. First
-                step: find out which jobs have slowed down, since metrics contain no lock names.
-                `redlockd get NAME` shows a lock's holder and number of waiters. Check
-                redlock_hold_duration_seconds for longer hold times.
-
-  - name: "RedlockContention: ignores 49 of 100 attempts, a 10-minute peak, and a very low rate"
-    interval: 1m
-    input_series:
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="contended"}'
-        values: '0+49x20'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="granted"}'
-        values: '0+51x20'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="contended"}'
-        values: '0+60x10 600x10'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p2:9464",outcome="granted"}'
-        values: '0x11 60+60x9'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="contended"}'
+      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p1:9464"}'
+        values: '0+24x20'
+      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p1:9464"}'
+        values: '0+60x20'
+      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p2:9464"}'
+        values: '0+300x20'
+      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p2:9464"}'
         values: '0+5x20'
-      - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="granted"}'
+      - series: 'redlock_wait_duration_seconds_sum{job="redlockd",instance="p3:9464"}'
         values: '0x20'
-      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
-        values: '0x25'
-      - series: 'redlock_wait_retries_total{job="redlockd",instance="p2:9464"}'
-        values: '0x25'
-      - series: 'redlock_wait_retries_total{job="redlockd",instance="p3:9464"}'
-        values: '0x25'
+      - series: 'redlock_wait_duration_seconds_count{job="redlockd",instance="p3:9464"}'
+        values: '0x20'
+      - series: 'redlock_attempts_total{job="redlockd",instance="p3:9464",outcome="contended"}'
+        values: '0+60x20'
     alert_rule_test:
-      - { eval_time: 14m, alertname: RedlockContention, exp_alerts: [] }
       - { eval_time: 16m, alertname: RedlockContention, exp_alerts: [] }
       - { eval_time: 20m, alertname: RedlockContention, exp_alerts: [] }
-
-  - name: "RedlockContention: ignores a standby job that keeps waiting"
-    interval: 1m
-    input_series:
-      - series: 'redlock_attempts_total{job="redlockd",instance="p1:9464",outcome="contended"}'
-        values: '1+60x25'
-      - series: 'redlock_wait_retries_total{job="redlockd",instance="p1:9464"}'
-        values: '0+60x25'
-    alert_rule_test:
-      - { eval_time: 25m, alertname: RedlockContention, exp_alerts: [] }
 
   - name: "RedlockWaitsInVain: fires when 11 of 100 waits fail"
     interval: 1m
