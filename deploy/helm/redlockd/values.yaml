@@ -1,0 +1,58 @@
+# See "Running on Kubernetes" in docs/deployment.md. The chart creates no Redis server and no Secret.
+
+image:
+  # Required. Build the image from the repository's Dockerfile.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+replicaCount: 2
+
+redis:
+  # Required, without passwords: one server, several independent ones, or one redis+cluster:// or
+  # redis+sentinel:// URL.
+  urls: []
+  # `resume` continues at once after Redis has lost data, and can grant a lost lock twice. `wait`
+  # stops locking for limits.max_ttl. Empty follows the stored policy, which starts as `wait`.
+  onDataLoss: ""
+  passwordSecret: {name: "", key: password}
+  sentinelPasswordSecret: {name: "", key: password}
+  # The CAs that verify rediss:// servers, instead of those in the image.
+  caSecret: {name: "", key: ca.crt}
+
+tls:
+  # A Secret of type kubernetes.io/tls, which enables TLS on the API port.
+  secretName: ""
+
+# The access file (docs/access-control.md). Without it, every pod can take every lock.
+accessSecret: {name: "", key: access.toml}
+
+# Further keys of redlockd.toml (docs/configuration.md). They are stored in a ConfigMap.
+config:
+  # Together, these two must be less than terminationGracePeriodSeconds.
+  drain_delay: 10s
+  drain_timeout: 15s
+  limits:
+    # Change this together with the memory limit ("Memory" in docs/deployment.md).
+    max_waiters: 10000
+  log:
+    format: json
+
+terminationGracePeriodSeconds: 30
+
+# There is no CPU limit, because a throttled proxy renews leases late.
+resources:
+  requests: {cpu: 250m, memory: 64Mi}
+  limits: {memory: 2Gi}
+
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+
+# These two need the Prometheus Operator. Set the labels that your Prometheus selects.
+podMonitor: {enabled: false, labels: {}}
+# The rules cover all proxies that a Prometheus scrapes, so enable them in only one release.
+prometheusRule: {enabled: false, labels: {}}
