@@ -25,11 +25,14 @@ x-proxy: &proxy
     REDLOCKD_LISTEN: 0.0.0.0:50051
     REDLOCKD_METRICS_LISTEN: 0.0.0.0:9464
     REDLOCKD_NODES_URLS: redis://redis-1:6379,redis://redis-2:6379,redis://redis-3:6379,redis://redis-4:6379,redis://redis-5:6379
-    REDLOCKD_NODES_BOOTSTRAP: now
+    # `down` and `up` restart all nodes at once, after which `wait` would grant nothing for 5 minutes.
+    REDLOCKD_NODES_ON_DATA_LOSS: resume
     REDLOCKD_FENCING_URL: redis://redis-fence:6379
     # Six servers sync to one disk here. Nodes on separate machines can use the default timeouts.
     REDLOCKD_NODES_TIMEOUT: 1s
     REDLOCKD_FENCING_TIMEOUT: 1s
+    # Change this together with mem_limit ("Memory" in docs/deployment.md).
+    REDLOCKD_LIMITS_MAX_WAITERS: "10000"
   depends_on: [redis-1, redis-2, redis-3, redis-4, redis-5, redis-fence]
   restart: unless-stopped
   # Longer than drain_delay and drain_timeout together.
@@ -38,7 +41,7 @@ x-proxy: &proxy
   cap_drop: [ALL]
   # Docker's default seccomp profile still applies.
   security_opt: ["no-new-privileges:true"]
-  mem_limit: 1g
+  mem_limit: 2g
   pids_limit: 128
   # A core dump would contain passwords and lock IDs.
   ulimits: {core: 0}

@@ -7,11 +7,18 @@
 #
 #   kubectl exec -n locks deployment/redlockd -- redlockd bootstrap --config /etc/redlockd/redlockd.toml
 #
+# The Redis pods need three machines. To upgrade from 0.1.4 or older, follow docs/upgrading.md.
+#
 # This setup has no TLS, passwords or access file. Every pod in the namespace can take any lock, and
 # a network policy blocks all other pods.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../kubernetes, redis.yaml]
-patches: [{path: proxies.yaml}]
+patches:
+  - path: proxies.yaml
+  # Pods of 0.1.4 mount the ConfigMap `redlockd`, and must never start with these Redis addresses.
+  - target: {kind: ConfigMap, name: redlockd}
+    patch: |
+      - {op: replace, path: /metadata/name, value: redlockd-small}
 images:
   - {name: registry.example/redlockd, newTag: 0.1.5}

@@ -11,10 +11,18 @@ data:
     drain_timeout = "15s"
 
     [nodes]
-    urls = ["redis://redis-0.redis:6379", "redis://redis-1.redis:6379", "redis://redis-2.redis:6379"]
+    urls = [
+      "redis://redlockd-redis-0.redlockd-redis:6379",
+      "redis://redlockd-redis-1.redlockd-redis:6379",
+      "redis://redlockd-redis-2.redlockd-redis:6379",
+    ]
 
     [fencing]
     counter = "quorum"
+
+    [limits]
+    # Change this together with the memory limit ("Memory" in docs/deployment.md).
+    max_waiters = 10000
 
     [log]
     format = "json"
@@ -25,7 +33,13 @@ metadata:
   name: redlockd
 spec:
   replicas: 2
+  # A selector is immutable, so this label makes `kubectl apply` reject a Deployment of 0.1.4. That
+  # version uses other Redis servers, and a rolling update would run two lock services at once.
+  selector:
+    matchLabels: {app.kubernetes.io/component: proxy}
   template:
+    metadata:
+      labels: {app.kubernetes.io/component: proxy}
     spec:
       containers:
         - name: redlockd

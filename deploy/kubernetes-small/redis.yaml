@@ -1,13 +1,13 @@
-# Three independent Redis primaries, on different machines if possible. They have no persistence,
+# Three independent Redis primaries, each on its own machine. They have no persistence,
 # because a restarted node is resynced from the others.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: redis
-  labels: {app.kubernetes.io/name: redis}
+  name: redlockd-redis
+  labels: {app.kubernetes.io/name: redlockd-redis}
 spec:
   replicas: 3
-  serviceName: redis
+  serviceName: redlockd-redis
   # A pod becomes ready only with a quorum, so the pods must not wait for each other to start.
   podManagementPolicy: Parallel
   # A rolling update would ignore the disruption budget, and replace a pod while another one is down.
@@ -17,10 +17,10 @@ spec:
     # Removes the default of an existing StatefulSet, which is invalid with OnDelete.
     rollingUpdate: null
   selector:
-    matchLabels: {app.kubernetes.io/name: redis}
+    matchLabels: {app.kubernetes.io/name: redlockd-redis}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: redis}
+      labels: {app.kubernetes.io/name: redlockd-redis}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -29,12 +29,14 @@ spec:
         runAsUser: 999
         runAsGroup: 999
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {app.kubernetes.io/name: redis}
+      # An evicted pod waits for a free machine. If it joined another Redis pod, it would stay there,
+      # and the failure of that machine would stop all locking.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: redlockd-redis}
       containers:
         - name: redis
           image: redis:7
@@ -65,35 +67,35 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: redis
-  labels: {app.kubernetes.io/name: redis}
+  name: redlockd-redis
+  labels: {app.kubernetes.io/name: redlockd-redis}
 spec:
   # Gives each pod its own DNS name as soon as it starts. Proxies must reach a pod before it can
   # become ready.
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/name: redis}
+  selector: {app.kubernetes.io/name: redlockd-redis}
   ports:
     - {name: redis, port: 6379, targetPort: redis}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: redis
-  labels: {app.kubernetes.io/name: redis}
+  name: redlockd-redis
+  labels: {app.kubernetes.io/name: redlockd-redis}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app.kubernetes.io/name: redis}
+    matchLabels: {app.kubernetes.io/name: redlockd-redis}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: redis
-  labels: {app.kubernetes.io/name: redis}
+  name: redlockd-redis
+  labels: {app.kubernetes.io/name: redlockd-redis}
 spec:
   podSelector:
-    matchLabels: {app.kubernetes.io/name: redis}
+    matchLabels: {app.kubernetes.io/name: redlockd-redis}
   policyTypes: [Ingress, Egress]
   ingress:
     - from:

@@ -42,6 +42,10 @@ data:
     url = "redis://redis-fence:6379"
     password_file = "/run/secrets/redlockd/redis.password"
 
+    [limits]
+    # Change this together with the memory limit ("Memory" in docs/deployment.md).
+    max_waiters = 10000
+
     [log]
     format = "json"
 ---
@@ -108,7 +112,7 @@ spec:
           # There is no CPU limit, because a throttled proxy renews leases late.
           resources:
             requests: {cpu: 250m, memory: 64Mi}
-            limits: {memory: 1Gi}
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -170,9 +174,13 @@ spec:
       ports:
         - {port: metrics}
   egress:
-    # DNS and Redis.
+    # DNS.
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # The usual ports. Add any other that a Redis server or the trace collector uses.
     - ports:
-        - {port: 6379}
+        - {port: 6379}   # Redis
+        - {port: 6380}   # Redis with TLS
+        - {port: 26379}  # Sentinel
+        - {port: 4317}   # OTLP trace export
