@@ -1,0 +1,48 @@
+"""Loads the shipped manifests."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from .sandbox import REPO, run
+
+Document = dict[str, Any]
+
+CHART = REPO / "deploy/helm/redlockd"
+BASE = REPO / "deploy/kubernetes"
+SMALL = REPO / "deploy/kubernetes-small"
+RULES = REPO / "deploy/prometheus/alerts.yml"
+
+REQUIRED_VALUES: Document = {
+    "image": {"repository": "registry.example/redlockd"},
+    "redis": {"urls": ["redis://redis.example:6379"]},
+}
+SECURE_VALUES: Document = {"tls": {"secretName": "certificate"}, "accessSecret": {"name": "access"}}
+MONITORING_VALUES: Document = {
+    "podMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
+    "prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}},
+}
+
+
+def render_chart(**values: object) -> list[Document]:
+    text = run("helm", "template", "locks", CHART, "--values", "-", stdin=json.dumps(REQUIRED_VALUES | values))
+    return [document for document in yaml.safe_load_all(text) if document]
+
+
+def kustomize(directory: Path) -> list[Document]:
+    return list(yaml.safe_load_all(run("kustomize", "build", directory)))
+
+
+def compose_services() -> Document:
+    return dict(yaml.safe_load((REPO / "docker-compose.yml").read_text())["services"])
+
+
+def only(kind: str, documents: list[Document]) -> Document:
+    (document,) = (document for document in documents if document["kind"] == kind)
+    return document
+
+
+def proxy_pod(documents: list[Document]) -> Document:
+    return dict(only("Deployment", documents)["spec"]["template"])

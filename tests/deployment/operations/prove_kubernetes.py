@@ -1,0 +1,123 @@
+"""Applies the manifests to a private Kubernetes API server and scheduler. No container runs."""
+
+import json
+import secrets
+
+from . import manifests
+from .manifests import Document, only
+from .sandbox import REPO, CommandError, Sandbox, free_port, run, wait_until
+
+RELEASE_0_1_4 = "dbe9e5da"
+
+
+class ControlPlane(Sandbox):
+    def setUp(self) -> None:
+        super().setUp()
+        etcd = f"http://127.0.0.1:{free_port()}"
+        peer = f"http://127.0.0.1:{free_port()}"
+        self.start("etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd, "--listen-peer-urls", peer)
+
+        certificate, key = self.create_certificate()
+        token = secrets.token_hex()
+        (self.directory / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
+        port = free_port()
+        self.start(
+            "kube-apiserver",
+            f"--etcd-servers={etcd}",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+            f"--secure-port={port}",
+            f"--tls-cert-file={certificate}",
+            f"--tls-private-key-file={key}",
+            "--token-auth-file=tokens.csv",
+            f"--service-account-issuer=https://127.0.0.1:{port}",
+            f"--service-account-key-file={certificate}",
+            f"--service-account-signing-key-file={key}",
+            # These two need the controller manager.
+            "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition",
+        )
+
+        cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": str(certificate)}
+        config = {
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "test", "user": {"token": token}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": "locks"}}],
+            "current-context": "test",
+        }
+        self.kubeconfig = self.directory / "kubeconfig"
+        self.kubeconfig.write_text(json.dumps(config))
+        self.env = {"KUBECONFIG": str(self.kubeconfig), "HOME": str(self.directory)}
+
+        wait_until("the API server", lambda: self.kubectl("get", "--raw", "/readyz"))
+        labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ["enforce", "warn"]}
+        self.create("Namespace", {"metadata": {"name": "locks", "labels": labels}})
+
+    def kubectl(self, *words: object, stdin: str = "") -> str:
+        return run("kubectl", "--warnings-as-errors", *words, stdin=stdin, env=self.env)
+
+    def get(self, name: str) -> Document:
+        return dict(json.loads(self.kubectl("get", name, "-o", "json")))
+
+    def create(self, kind: str, document: Document) -> None:
+        self.kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": kind, **document}))
+
+    def create_pod(self, name: str, template: Document) -> None:
+        self.create("Pod", template | {"metadata": template["metadata"] | {"name": name}})
+
+    def test_manifests(self) -> None:
+        # The checks share the API server, which is slow to start.
+        for check in [self.check_chart, self.check_upgrade, self.check_drain]:
+            with self.subTest(check.__name__):
+                check()
+
+    def check_chart(self) -> None:
+        for name, values in {"plain": {}, "secure": manifests.SECURE_VALUES}.items():
+            stdin = json.dumps(manifests.REQUIRED_VALUES | values)
+            notes = run("helm", "install", name, manifests.CHART, "--values", "-", stdin=stdin, env=self.env)
+            self.assertIn(f"deployment/{name}-redlockd -- redlockd bootstrap", notes)
+
+            pod = self.get(f"deployment/{name}-redlockd")["spec"]["template"]
+            self.create_pod(name, pod)
+            del pod["spec"]["securityContext"]
+            self.assertRaisesRegex(CommandError, "violates PodSecurity", self.create_pod, "root", pod)
+
+    def check_upgrade(self) -> None:
+        archive = self.directory / "old.tar"
+        run("git", "-C", REPO, "archive", "--output", archive, RELEASE_0_1_4, "deploy")
+        run("tar", "-xf", archive, "-C", self.directory)
+        self.kubectl("apply", "-k", self.directory / "deploy/kubernetes-small")
+
+        old_objects = {name: self.get(name) for name in ["deployment/redlockd", "configmap/redlockd"]}
+        for mode in [[], ["--server-side", "--force-conflicts"]]:
+            self.assertRaisesRegex(CommandError, "immutable", self.kubectl, "apply", "-k", manifests.SMALL, *mode)
+            self.assertEqual({name: self.get(name) for name in old_objects}, old_objects)
+
+        self.kubectl("delete", *old_objects)
+        self.kubectl("delete", "statefulset,service,poddisruptionbudget,networkpolicy", "redis")
+        self.kubectl("apply", "-k", manifests.SMALL)
+        (volume,) = self.get("deployment/redlockd")["spec"]["template"]["spec"]["volumes"]
+        config = self.get(f"configmap/{volume['configMap']['name']}")["data"]["redlockd.toml"]
+        self.assertIn("redlockd-redis-0", config)
+
+    def check_drain(self) -> None:
+        self.start("kube-scheduler", f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false")
+        template = only("StatefulSet", manifests.kustomize(manifests.SMALL))["spec"]["template"]
+        for name in "abc":
+            metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
+            self.create("Node", {"metadata": metadata, "status": {"capacity": {"cpu": 4, "memory": "8Gi", "pods": 9}}})
+            self.create_pod(name, template)
+        wait_until("one pod per machine", lambda: {self.machine_of(pod) for pod in "abc"} == set("abc"))
+
+        drained = self.machine_of("a")
+        self.kubectl("cordon", drained)
+        self.kubectl("delete", "pod/a", "--force")
+        self.create_pod("a", template)
+        wait_until("the scheduler's decision", lambda: self.get("pod/a")["status"].get("conditions"))
+        self.assertEqual(self.machine_of("a"), "")
+
+        self.kubectl("uncordon", drained)
+        wait_until("the pod to return", lambda: self.machine_of("a") == drained)
+
+    def machine_of(self, pod: str) -> str:
+        return str(self.get(f"pod/{pod}")["spec"].get("nodeName", ""))

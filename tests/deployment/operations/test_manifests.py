@@ -1,0 +1,36 @@
+"""Checks the kustomize manifests, and imitates a restart of the Compose demonstration."""
+
+from . import manifests
+from .sandbox import Sandbox, free_port
+
+
+class Manifests(Sandbox):
+    def test_the_small_overlay_uses_only_its_own_names_and_labels(self) -> None:
+        for document in manifests.kustomize(manifests.SMALL):
+            self.assertRegex(document["metadata"]["name"], "^redlockd")
+            if spec := document.get("spec"):
+                selector = spec.get("podSelector") or spec["selector"]
+                self.assertRegex(selector.get("matchLabels", selector)["app.kubernetes.io/name"], "^redlockd")
+
+    def test_the_proxies_may_connect_to_redis_sentinel_and_a_trace_collector(self) -> None:
+        policy = manifests.only("NetworkPolicy", manifests.kustomize(manifests.BASE))
+        ports = {port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]}
+        self.assertLessEqual({6379, 26379, 4317}, ports)
+
+    def test_compose_grants_higher_tokens_after_all_its_processes_restart(self) -> None:
+        services = manifests.compose_services()
+        ports = {name: free_port() for name in services["proxy-1"]["depends_on"]}
+        env = services["proxy-1"]["environment"]
+        for name, port in ports.items():
+            env = {key: value.replace(f"//{name}:6379", f"//127.0.0.1:{port}") for key, value in env.items()}
+
+        tokens = []
+        for lock in ["before", "after"]:
+            servers = [self.start_redis(*services[name]["command"][1:], port=port) for name, port in ports.items()]
+            proxy = self.start_proxy("serve", "--fencing-timeout", "20s", env=env)
+            tokens.append(int(proxy.call("Acquire", name=lock, ttl="200s", wait="60s")["granted"]["fencingToken"]))
+
+            for process in [proxy.process, *(server.process for server in servers)]:
+                process.terminate()
+                process.wait()
+        self.assertLess(tokens[0], tokens[1])

@@ -1,0 +1,126 @@
+"""Replays recorded and constructed series through the alert rules and the dashboard's tiles."""
+
+import json
+import re
+from itertools import accumulate
+
+from .manifests import RULES, Document
+from .sandbox import BINARY, LONG_TIMEOUT, REPO, RESUME, Proxy, Sandbox, free_port, run, wait_until
+
+# The series that depend on the speed of the machine.
+TIMINGS = re.compile(r"_clock_|node_request_duration")
+COUNTER = re.compile(r"_(total|count|sum|bucket)\b")
+TARGET = 'job="redlockd",instance="proxy"'
+
+
+def series(name: str, values: str) -> Document:
+    metric, _, labels = name.rstrip("}").partition("{")
+    return {"series": f"{metric}{{{TARGET},{labels}}}", "values": values}
+
+
+def tile_problems() -> list[str]:
+    """Returns one query for each tile with a green range. It has a result unless the tile is green."""
+    queries = []
+    for panel in json.loads((REPO / "deploy/grafana/redlockd.json").read_text())["panels"]:
+        if panel["type"] != "stat":
+            continue
+        value = panel["targets"][0]["expr"].replace("$proxy", ".*").replace("$__rate_interval", "4m")
+        steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
+        if steps[0]["color"] == "green":
+            queries.append(f"absent(({value}) < {steps[1]['value']})")
+        elif steps[-1]["color"] == "green":
+            queries.append(f"absent(({value}) >= {steps[-1]['value']})")
+    return queries
+
+
+class Replay(Sandbox):
+    def assert_no_results(self, queries: list[str], inputs: list[Document], interval: str) -> None:
+        """Evaluates the rules for 20 minutes, and then the queries."""
+        checks = [{"expr": query, "eval_time": "20m", "exp_samples": []} for query in queries]
+        test = {"interval": interval, "input_series": [series("up", "1x80"), *inputs], "promql_expr_test": checks}
+        file = self.directory / "test.yml"
+        file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": [test]}))
+        run("promtool", "test", "rules", file)
+
+
+class HealthyUse(Replay):
+    """The README's three setups raise no alert, not even a pending one, and show only green tiles."""
+
+    def test_one_server(self) -> None:
+        self.assert_quiet(self.start_proxy("serve", "--nodes-urls", self.start_redis().url, *RESUME))
+
+    def test_three_servers(self) -> None:
+        self.assert_quiet(self.bootstrap(",".join(self.start_redis().url for _ in range(3))))
+
+    def test_redis_cluster(self) -> None:
+        bus_ports = [free_port() for _ in range(3)]
+        shards = [self.start_redis("--cluster-enabled", "yes", "--cluster-port", port) for port in bus_ports]
+        for shard, slots in zip(shards, [(0, 5460), (5461, 10922), (10923, 16383)], strict=True):
+            shard.command("CLUSTER", "ADDSLOTSRANGE", *slots)
+            shard.command("CLUSTER", "MEET", "127.0.0.1", shards[0].port, bus_ports[0])
+        wait_until("the cluster", lambda: all("state:ok" in shard.command("CLUSTER", "INFO") for shard in shards))
+
+        self.assert_quiet(self.bootstrap(f"redis+cluster://127.0.0.1:{shards[0].port}"))
+
+    def bootstrap(self, urls: str) -> Proxy:
+        run(BINARY, "bootstrap", "--nodes-urls", urls, *LONG_TIMEOUT)
+        return self.start_proxy("serve", "--nodes-urls", urls)
+
+    def use(self, proxy: Proxy) -> None:
+        """Runs one minute's work: most callers skip a held lock or a finished job, and one may wait."""
+        lock_id = proxy.call("Acquire", name="job", ttl="200s", wait="60s")["granted"]["lockId"]
+        for _ in range(20):
+            self.assertIn("contended", proxy.call("Acquire", name="job", ttl="200s"))
+
+        cron = [BINARY, "run", "--server", f"127.0.0.1:{proxy.port}", "--ttl", "200s", "-n", "-E", "0"]
+        for _ in range(2):
+            run(*cron, "job", "--", "true")
+            run(*cron, "--once-per", "day", "report", "--", "true")
+
+        self.assertIn("renewed", proxy.call("Renew", lockId=lock_id, ttl="200s"))
+        proxy.call("Release", lockId=lock_id)
+
+    def assert_quiet(self, proxy: Proxy) -> None:
+        before = proxy.scrape()
+        self.use(proxy)
+
+        inputs = []
+        for name, value in proxy.scrape().items():
+            if not TIMINGS.search(name):
+                step = value - before.get(name, 0) if COUNTER.search(name) else 0
+                inputs.append(series(name, f"{value:f}+{step:f}x20"))
+        self.assert_no_results(["count_over_time(ALERTS[20m])", *tile_problems()], inputs, "1m")
+
+
+class EndedProblem(Replay):
+    # Each counter's increase in 15 seconds: during the problem, and after it.
+    STEPS = (
+        ('redlock_requests_total{rpc="Acquire",outcome="unavailable"}', 50, 0),
+        ('redlock_requests_total{rpc="Acquire",outcome="resource_exhausted"}', 50, 0),
+        ('redlock_requests_total{rpc="Acquire",outcome="granted"}', 0, 5),
+        ('redlock_requests_total{rpc="Renew",outcome="lost"}', 50, 0),
+        ('redlock_requests_total{rpc="Renew",outcome="renewed"}', 0, 5),
+        ('redlock_requests_total{rpc="Release",outcome="not_held"}', 50, 0),
+        ('redlock_requests_total{rpc="Release",outcome="released"}', 0, 5),
+        ('redlock_node_errors_total{kind="server_error"}', 50, 0),
+        ('redlock_node_request_duration_seconds_bucket{op="batch",le="0.5"}', 0, 5),
+        ('redlock_node_request_duration_seconds_count{op="batch"}', 50, 5),
+        ("redlock_fencing_unavailable_total", 50, 0),
+        ("redlock_fencing_tokens_total", 0, 5),
+        ("redlock_waits_given_up_total", 50, 0),
+        ("redlock_wait_duration_seconds_sum", 500, 0),
+        ("redlock_wait_duration_seconds_count", 50, 5),
+    )
+
+    def test_critical_alerts_end_within_one_minute_and_others_within_two(self) -> None:
+        inputs = []
+        for name, during, after in self.STEPS:
+            totals = accumulate([during] * 17 * 4 + [after] * 3 * 4, initial=0)
+            inputs.append(series(name, " ".join(map(str, totals))))
+
+        queries = [
+            'absent(count(ALERTS{alertstate="firing"} offset 3m) == 9)',
+            'ALERTS{severity="critical"} offset 2m',
+            "ALERTS offset 1m",
+        ]
+        self.assert_no_results(queries, inputs, "15s")
