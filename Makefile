@@ -55,6 +55,7 @@ Test one part
   test-compose     Start docker-compose.yml and take a lock through it
   test-systemd     Run a proxy under the system call filter of the systemd unit
   test-kubernetes  Check the Kubernetes manifests against the binary
+  test-operations  Test the Helm chart, the memory limits, and the alerts on recorded series
   test-page        Test the status page in a browser; screenshots go to target/page
   test-connect     Call a proxy with the official Connect libraries
   test-packages    Install the Debian package and run one cron job on two hosts
@@ -90,6 +91,8 @@ Long checks
   prove-jobs       Fire jobs in three regions during restarts and outages (PERIODS=1000)
   prove-groups     Migrate prefixes while nodes and proxies restart (DURATION=30m)
   prove-cluster    Test Redis Cluster and Sentinel, then fail over and reshard under load (DURATION=30m)
+  prove-kubernetes Apply the chart and the manifests to a Kubernetes API server and scheduler
+  prove-memory     Measure the memory per waiter for each transport (WAITERS=300)
   prove-client     Build an external program against redlock-client and take a lock
   prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
   prove-conformance Run the whole fault table on every client (CASES=Work/Outage ARGS=go)
@@ -288,6 +291,30 @@ target/kustomize/ready:
 	  { echo "install kustomize or kubectl" >&2; exit 1; }
 	@touch $@
 
+.PHONY: test-operations prove-kubernetes prove-memory
+OPERATIONS = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$PATH" \
+  REDLOCKD=$(BUILT)/redlockd PYTHONPATH=tests/deployment $(VENV)/bin/python -B -m unittest
+
+test-operations: $(VENV)/ready target/helm/ready
+	@tools/need openssl=openssl promtool=prometheus redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment
+
+prove-memory: $(VENV)/ready
+	@tools/need openssl=openssl redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	WAITERS=$(or $(WAITERS),300) $(OPERATIONS) operations.test_memory -k every_transport
+
+prove-kubernetes: $(VENV)/ready target/helm/ready target/kubernetes/ready
+	@tools/need etcd=etcd-server openssl=openssl
+	$(OPERATIONS) operations.prove_kubernetes
+
+target/helm/ready: PACKAGES := kubernetes-helm kustomize
+target/kubernetes/ready: PACKAGES := kubernetes-client kubernetes-server
+target/helm/ready target/kubernetes/ready:
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge $(PACKAGES) > /dev/null
+	@touch $@
+
 test-connect:
 	@tools/need go=golang-go node=nodejs npm=npm redis-server=redis-server
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
@@ -321,9 +348,9 @@ record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
 
 lint-tools: $(VENV)/ready
-	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run tests/external/parity
-	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run tests/external/parity
-	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py
+	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run tests/deployment/operations tests/external/parity
+	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run tests/deployment/operations tests/external/parity
+	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py tests/deployment/operations
 	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tests/external/parity
 
 lint: lint-tools clippy doc
