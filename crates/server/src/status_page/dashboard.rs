@@ -232,6 +232,7 @@ mod tests {
     use redlockd_format::health::summarize_health;
 
     use super::*;
+    use crate::proto::HeldLock;
 
     fn page(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
         let mut page = HtmlBuilder::default();
