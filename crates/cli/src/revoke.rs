@@ -3,7 +3,7 @@
 use clap::Args;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::revoke_response::Outcome;
-use redlock_proto::{Deleted, Ending, RevokeRequest};
+use redlock_proto::{Deleted, Ending, RevokeRequest, RevokedHolder};
 use redlock_types::text;
 
 use super::{CliError, ClientArgs, ExitCode, unexpected_response};
@@ -48,7 +48,7 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
         .await?;
     let name = text::name(&args.name);
     let outcome = response.outcome.ok_or_else(unexpected_response)?;
-    args.client.print(outcome_json(&outcome), || match &outcome {
+    let summary = match &outcome {
         Outcome::Free(_) => format!("free: {name}"),
         Outcome::Ending(Ending { owner, free_in, .. }) => format!(
             "revoked: {name}, held by {}, will be free in {}, or sooner if released",
@@ -61,8 +61,27 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
             owner_label(owner),
             format_proto_duration(*works_for)
         ),
-    });
+    };
+
+    let mut lines = vec![summary];
+    for RevokedHolder { owner, lease } in &response.others {
+        lines.push(format!(
+            "  also revoked: {}, lease {}",
+            owner_label(owner),
+            text::visible(lease)
+        ));
+    }
+    let mut json = outcome_json(&outcome);
+    if !response.others.is_empty() {
+        json = json.list("others", response.others.iter().map(holder_json));
+    }
+
+    args.client.print(json, || lines.join("\n"));
     Ok(if matches!(outcome, Outcome::Free(_)) { ExitCode::CONFLICT } else { ExitCode::DONE })
+}
+
+fn holder_json(holder: &RevokedHolder) -> JsonObject {
+    JsonObject::new().text("owner", &holder.owner).text("lease", &holder.lease)
 }
 
 fn outcome_json(outcome: &Outcome) -> JsonObject {

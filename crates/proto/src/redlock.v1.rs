@@ -345,6 +345,10 @@ pub struct RenewFailed {
     /// Suggested delay before retrying. Absent if the error has no such hint.
     #[prost(message, optional, tag = "3")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
+    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if the error has
+    /// none, and before version 0.1.5.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Request to run several acquires and releases.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -430,6 +434,10 @@ pub struct CallFailed {
     /// Name of the invalid request field, as in `google.rpc.BadRequest`. Empty for other errors.
     #[prost(string, tag = "4")]
     pub field: ::prost::alloc::string::String,
+    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if the error has
+    /// none, and before version 0.1.5.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Request to check whether a lease is still held.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1160,6 +1168,10 @@ pub struct SessionFailed {
     /// Suggested delay before retrying. Absent if a retry cannot succeed.
     #[prost(message, optional, tag = "4")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
+    /// Cause of the error, such as `NO_QUORUM`, as in `google.rpc.ErrorInfo`. Empty if the error has
+    /// none, and before version 0.1.5.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Notification that the proxy is shutting down.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3211,8 +3223,12 @@ pub struct RevokeRequest {
 }
 /// Result of a Revoke call. The call fails with FAILED_PRECONDITION if the lock's key was not
 /// written by redlockd.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RevokeResponse {
+    /// Further holders of a shared lock that the call has revoked. `outcome` describes the lease that
+    /// expires last. Empty before version 0.1.5.
+    #[prost(message, repeated, tag = "4")]
+    pub others: ::prost::alloc::vec::Vec<RevokedHolder>,
     /// Exactly one field is set.
     #[prost(oneof = "revoke_response::Outcome", tags = "1, 2, 3")]
     pub outcome: ::core::option::Option<revoke_response::Outcome>,
@@ -3232,6 +3248,16 @@ pub mod revoke_response {
         #[prost(message, tag = "3")]
         Deleted(super::Deleted),
     }
+}
+/// One of several holders of a revoked shared lock.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokedHolder {
+    /// Owner label of the holder, or empty if it set none.
+    #[prost(string, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// Public ID of the revoked lease.
+    #[prost(string, tag = "2")]
+    pub lease: ::prost::alloc::string::String,
 }
 /// A revoked lease that has not expired yet.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

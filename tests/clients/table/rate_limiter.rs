@@ -93,6 +93,7 @@ fn session_reply(request: &SessionRequest, on_rejection: impl Fn()) -> Option<Ve
                 code: tonic::Code::ResourceExhausted as u32,
                 message: REASON.to_owned(),
                 retry_after: millis(100),
+                ..SessionFailed::default()
             })
         }
     };

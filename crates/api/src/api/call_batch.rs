@@ -134,6 +134,7 @@ fn failed(error: &ApiError) -> Outcome {
     Outcome::Failed(proto::CallFailed {
         code: error.code as u32,
         message: error.text(),
+        reason: error.reason().to_owned(),
         retry_after: error.retry_after.map(proto_duration),
         field: field.to_owned(),
     })

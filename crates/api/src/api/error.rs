@@ -222,6 +222,14 @@ impl ApiError {
         std::iter::once(self.message.clone()).chain(lines).collect()
     }
 
+    /// Returns the reason code of the error's `ErrorInfo`, or an empty string if it has none.
+    pub(super) fn reason(&self) -> &'static str {
+        match self.detail {
+            ApiErrorDetail::Facts(reason, _) | ApiErrorDetail::Nodes(reason, _) => reason,
+            ApiErrorDetail::None | ApiErrorDetail::Field(_) => "",
+        }
+    }
+
     /// Returns the value of the `outcome` metric label for this error.
     pub fn outcome(&self) -> RequestOutcome {
         match self.code {

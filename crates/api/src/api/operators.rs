@@ -49,16 +49,16 @@ impl Api {
                 .try_revoke(&revocation, &context.authorizer)
                 .await
                 .map_err(revoke_error)?;
-            if let RevokeOutcome::Deleted(lease) = &mut revoked {
+            if let RevokeOutcome::Deleted(lease) = &mut revoked.outcome {
                 // The key of a long hold outlasts the lease on which a job relies.
                 lease.left = self.coordinator.lease_time_within(&revocation.name, lease.left);
             }
-            let outcome = if matches!(revoked, RevokeOutcome::Free) {
+            let outcome = if matches!(revoked.outcome, RevokeOutcome::Free) {
                 RequestOutcome::Free
             } else {
                 RequestOutcome::Ok
             };
-            Ok((revoke_response(revoked)?, outcome))
+            Ok((revoke_response(revoked.outcome, &revoked.others)?, outcome))
         };
         self.serve(Rpc::Revoke, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -129,7 +129,10 @@ fn revoke_error(error: RevokeError) -> ApiError {
 ///
 /// Fails if the lock is held by a lease that the request did not target, or if redlockd did not
 /// write the lock's key.
-fn revoke_response(revoked: RevokeOutcome) -> Result<proto::RevokeResponse, ApiError> {
+fn revoke_response(
+    revoked: RevokeOutcome,
+    others: &[RevokedLease],
+) -> Result<proto::RevokeResponse, ApiError> {
     use proto::revoke_response::Outcome;
     let outcome = match revoked {
         RevokeOutcome::Ending(RevokedLease { lease, owner, left, .. }) => {
@@ -163,7 +166,12 @@ fn revoke_response(revoked: RevokeOutcome) -> Result<proto::RevokeResponse, ApiE
             return Err(ApiError::new(ErrorCode::FailedPrecondition, what));
         }
     };
-    Ok(proto::RevokeResponse { outcome: Some(outcome) })
+
+    let others = others.iter().map(|other| proto::RevokedHolder {
+        owner: label(other.owner.as_ref()),
+        lease: other.lease.to_string(),
+    });
+    Ok(proto::RevokeResponse { outcome: Some(outcome), others: others.collect() })
 }
 
 /// Builds the `WhoAmI` response. Without an access file, the caller has every permission.

@@ -38,6 +38,7 @@ fn to_result(response: Result<proto::RenewResponse, ApiError>) -> proto::RenewRe
         Err(error) => Some(Outcome::Failed(proto::RenewFailed {
             code: error.code as u32,
             message: error.text(),
+            reason: error.reason().to_owned(),
             retry_after: error.retry_after.map(proto_duration),
         })),
     };

@@ -420,6 +420,7 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
         request,
         code: failure.code as u32,
         message: failure.text(),
+        reason: failure.reason().to_owned(),
         retry_after,
     }
 }

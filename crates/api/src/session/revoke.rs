@@ -11,7 +11,7 @@ use std::time::Duration;
 use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
 use redlockd_cluster::coordinator::holder_queries::HolderInfo;
-use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
+use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLease};
 use redlockd_engine::lease::{HoldMode, LeaseId, LockName, OwnerLabel};
 use redlockd_engine::multi_key::is_path;
 use serde_json::{Value, json};
@@ -39,6 +39,20 @@ pub(crate) enum RevokeError {
 impl From<NoQuorum> for RevokeError {
     fn from(no_quorum: NoQuorum) -> Self {
         Self::NoQuorum(no_quorum)
+    }
+}
+
+/// The result of a revocation that may have ended several leases.
+pub(crate) struct RevokeReport {
+    /// The outcome for the lease with the most time left, which shows when the lock is free.
+    pub(crate) outcome: RevokeOutcome,
+    /// The other revoked leases of a shared lock.
+    pub(crate) others: Vec<RevokedLease>,
+}
+
+impl From<RevokeOutcome> for RevokeReport {
+    fn from(outcome: RevokeOutcome) -> Self {
+        Self { outcome, others: Vec::new() }
     }
 }
 
@@ -78,7 +92,7 @@ impl SessionManager {
         by: &CallerAuthorizer,
     ) -> Result<Result<RevokeOutcome, NoQuorum>, AuditWriteError> {
         match self.try_revoke(revocation, by).await {
-            Ok(revoked) => Ok(Ok(revoked)),
+            Ok(report) => Ok(Ok(report.outcome)),
             Err(RevokeError::Denied(_, held)) => Ok(Ok(RevokeOutcome::Other(held))),
             Err(RevokeError::NoQuorum(no_quorum)) => Ok(Err(no_quorum)),
             Err(RevokeError::Audit(unwritten)) => Err(unwritten),
@@ -92,7 +106,7 @@ impl SessionManager {
         &self,
         revocation: &Revocation,
         by: &CallerAuthorizer,
-    ) -> Result<RevokeOutcome, RevokeError> {
+    ) -> Result<RevokeReport, RevokeError> {
         by.log_event_confirmed("revoke", revocation.audit_fields())
             .await
             .map_err(RevokeError::Audit)?;
@@ -113,13 +127,14 @@ impl SessionManager {
         &self,
         revocation: &Revocation,
         by: &CallerAuthorizer,
-    ) -> Result<RevokeOutcome, RevokeError> {
+    ) -> Result<RevokeReport, RevokeError> {
         if !is_path(&revocation.name) || by.has_force_below(revocation.name.as_str()) {
             return Ok(self.revoke_all(revocation, by).await?);
         }
         for _ in 1..MAX_ATTEMPTS {
             match self.revoke_exclusive(revocation, by).await? {
-                RevokeOutcome::Other(_) if revocation.lease.is_none() => {}
+                RevokeReport { outcome: RevokeOutcome::Other(_), .. }
+                    if revocation.lease.is_none() => {}
                 revoked => return Ok(revoked),
             }
         }
@@ -135,9 +150,9 @@ impl SessionManager {
         &self,
         revocation: &Revocation,
         by: &CallerAuthorizer,
-    ) -> Result<RevokeOutcome, RevokeError> {
+    ) -> Result<RevokeReport, RevokeError> {
         let Some(held) = self.coordinator.get(&revocation.name).await?.held else {
-            return Ok(RevokeOutcome::Free);
+            return Ok(RevokeOutcome::Free.into());
         };
         if held.mode == HoldMode::Shared {
             // This passes where the access file is not enforced.
@@ -146,13 +161,13 @@ impl SessionManager {
             return Ok(self.revoke_all(revocation, by).await?);
         }
         if revocation.lease.is_some_and(|lease| lease != held.lease) {
-            return Ok(RevokeOutcome::Other(held));
+            return Ok(RevokeOutcome::Other(held).into());
         }
         // Naming the lease protects a subtree lease that is granted in the meantime.
         let revoked =
             self.coordinator.revoke(&revocation.name, Some(held.lease), revocation.manner).await?;
         self.report_revocation(&revoked, revocation, by);
-        Ok(revoked)
+        Ok(revoked.into())
     }
 
     /// Acquires a lock. If another caller holds it, revokes that lease and waits for the lock to
@@ -203,7 +218,7 @@ impl SessionManager {
         &self,
         revocation: &Revocation,
         by: &CallerAuthorizer,
-    ) -> Result<RevokeOutcome, NoQuorum> {
+    ) -> Result<RevokeReport, NoQuorum> {
         let &Revocation { ref name, lease, manner, .. } = revocation;
         let revoke_one = async |lease| {
             let revoked = self.coordinator.revoke(name, lease, manner).await?;
@@ -211,11 +226,12 @@ impl SessionManager {
             Ok::<_, NoQuorum>(revoked)
         };
         if lease.is_some() {
-            return revoke_one(lease).await;
+            return Ok(revoke_one(lease).await?.into());
         }
-        // The response describes the lease with the most time left, which shows when the lock is
-        // free.
-        let (mut seen, mut longest) = (BTreeSet::new(), None);
+
+        let mut seen = BTreeSet::new();
+        let mut longest = None;
+        let mut others = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
             let mut is_complete = true;
             for lease in self.coordinator.leases(name).await? {
@@ -223,19 +239,25 @@ impl SessionManager {
                     continue;
                 }
                 match revoke_one(Some(lease)).await? {
-                    RevokeOutcome::Foreign => return Ok(RevokeOutcome::Foreign),
+                    RevokeOutcome::Foreign => return Ok(RevokeOutcome::Foreign.into()),
                     // The lease has ended in the meantime, or was adopted and has a new ID.
                     RevokeOutcome::Other(_) | RevokeOutcome::Free => is_complete = false,
-                    revoked => longest = longest.or(Some(revoked)),
+                    revoked if longest.is_none() => longest = Some(revoked),
+                    RevokeOutcome::Ending(other) | RevokeOutcome::Deleted(other) => {
+                        others.push(other)
+                    }
                 }
             }
             if is_complete {
-                return Ok(longest.unwrap_or(RevokeOutcome::Free));
+                return Ok(RevokeReport {
+                    outcome: longest.unwrap_or(RevokeOutcome::Free),
+                    others,
+                });
             }
         }
         match longest {
-            Some(revoked) => Ok(revoked),
-            None => revoke_one(None).await,
+            Some(outcome) => Ok(RevokeReport { outcome, others }),
+            None => Ok(revoke_one(None).await?.into()),
         }
     }
 

@@ -531,11 +531,10 @@ async fn revoke(
     let request = proto::RevokeRequest { name: name.to_owned(), reason, if_lease, now: false };
     match page_request.api.revoke(request, page_request.request_context()).await {
         Err(failure) => page_request.error_response(&failure),
-        Ok(proto::RevokeResponse { outcome }) if page_request.wants_json => response::json(
-            StatusCode::OK,
-            &json::object("RevokeResponse", &proto::RevokeResponse { outcome }),
-        ),
-        Ok(proto::RevokeResponse { outcome: Some(Outcome::Free(_)) }) => page_request
+        Ok(revoked) if page_request.wants_json => {
+            response::json(StatusCode::OK, &json::object("RevokeResponse", &revoked))
+        }
+        Ok(proto::RevokeResponse { outcome: Some(Outcome::Free(_)), .. }) => page_request
             .error_response(&ApiError::new(
                 ErrorCode::FailedPrecondition,
                 "the lock is no longer held; nothing was revoked",

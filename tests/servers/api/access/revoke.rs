@@ -276,3 +276,25 @@ async fn a_lock_id_with_the_revoked_value_is_rejected_by_every_operation() {
     assert_eq!(session.failed(adoption).await.0, Code::InvalidArgument as i32);
     assert_eq!(release(&mut client, &lease.lock_id).await, proto::ReleaseOutcome::Released);
 }
+
+#[tokio::test]
+async fn revoking_a_shared_lock_prints_every_holder() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let owners = ["ann", "bob", "eve"];
+
+    for format in ["text", "json"] {
+        for owner in owners {
+            let request = proto::AcquireRequest {
+                owner: owner.to_owned(),
+                mode: proto::LockMode::Shared.into(),
+                ttl: seconds(240),
+                wait: seconds(60),
+                ..request_for(format)
+            };
+            granted(&mut client, request).await;
+        }
+        assert_contains(&revoke(&proxy, format, &["-o", format]).stdout, &owners);
+    }
+}

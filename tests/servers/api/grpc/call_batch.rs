@@ -136,6 +136,7 @@ async fn without_a_quorum_only_an_acquire_with_a_wait_must_queue() {
         panic!("{results:?}")
     };
     assert_eq!((failed.code, failed.retry_after.is_some()), (Code::Unavailable as u32, true));
+    assert_eq!(failed.reason, "NO_QUORUM");
 }
 
 #[tokio::test]

@@ -62,6 +62,7 @@ async fn renewals_without_a_quorum_fail_with_a_retry_delay() {
     let results = renew_batch(&proxy, &[&held]).await.unwrap();
     let [Outcome::Failed(failed)] = &results[..] else { panic!("{results:?}") };
     assert_eq!((failed.code, failed.retry_after.is_some()), (Code::Unavailable as u32, true));
+    assert_eq!(failed.reason, "NO_QUORUM");
     assert!(!failed.message.contains(&held));
 }
 

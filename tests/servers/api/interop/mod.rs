@@ -192,3 +192,32 @@ async fn python_example_runs_and_leaves_no_keys() {
     assert_eq!([lines[1], lines[3], lines[4]], rest);
     cluster.wait_for_no_keys().await;
 }
+
+#[tokio::test]
+async fn the_documented_grpcio_channel_avoids_a_proxy_without_a_quorum() {
+    let mut stopped = Cluster::start(1);
+    let unready = Proxy::start_all_voting(&stopped, &[]).await;
+    stopped.nodes[0].kill();
+    until("the outage", async || (unready.http_get("/readyz").await.0 != 200).then_some(())).await;
+    let cluster = Cluster::start(1);
+    let ready = Proxy::start_all_voting(&cluster, &[]).await;
+
+    let (root, python) = python();
+    let page = std::fs::read_to_string(root.join("docs/api.md")).unwrap();
+    let (_, block) = page.rsplit_once("```python\n").unwrap();
+    let (snippet, _) = block.split_once("```").unwrap();
+    let (before, after) = snippet.split_once("10.0.0.1:50051,10.0.0.2:50051").unwrap();
+
+    // Each request is an encoded `GetRequest` for the name "a".
+    let calls = r#"
+get = channel.unary_unary("/redlock.v1.LockService/Get")
+for _ in range(4):
+    get(b"\n\x01a", timeout=60, wait_for_ready=True)
+"#;
+    let program = format!("{before}{},{}{after}{calls}", unready.grpc, ready.grpc);
+    until("four successful calls in a row", async || {
+        let status = Command::new(&python).env_clear().args(["-c", &program]).status().unwrap();
+        status.success().then_some(())
+    })
+    .await;
+}

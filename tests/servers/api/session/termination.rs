@@ -209,7 +209,13 @@ async fn draining_proxy_notifies_the_session_and_renews_until_adoption() {
     proxy.process.signal(nix::sys::signal::Signal::SIGTERM);
     session.find(|response| matches!(response, ProxyMessage::Draining(_)).then_some(())).await;
     let refused = session.acquire(request_for("b"));
-    assert_eq!(session.failed(refused).await.0, Code::Unavailable as i32);
+    let failed = session
+        .find(|response| match response {
+            ProxyMessage::Failed(failed) if failed.request == refused => Some(failed.clone()),
+            _ => None,
+        })
+        .await;
+    assert_eq!((failed.code, &*failed.reason), (Code::Unavailable as u32, "SHUTTING_DOWN"));
     session.renewed(held.lease).await;
     let adopted = elsewhere.adopt(&held.lock_id, 1);
     let (adopted, _) = elsewhere.granted(adopted).await;
