@@ -3,6 +3,7 @@
 //! It passes commands, proxy messages and timer events to the state machine, sends the resulting
 //! messages, and opens new sessions for failover.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -35,6 +36,12 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum backoff after all proxies have failed. The delay doubles with each round.
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
+/// Bounds of the time between two sessions at one address, while the current session stays open.
+///
+/// This limits the connections while no proxy has a quorum. The lower bound applies when a held
+/// lease is about to expire.
+const SESSION_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
+
 /// Minimum timeout for opening a session. The timeout shrinks towards this value when a held lease
 /// is about to expire.
 const MIN_OPEN_TIMEOUT: Duration = Duration::from_millis(50);
@@ -51,8 +58,17 @@ pub(super) struct BackgroundTask {
     pub(super) opening: Option<OpenSessionFuture>,
     pub(super) successor: Option<ReplacementSession>,
     pub(super) unary_releases: JoinSet<(u64, Result<ReleaseOutcome, ReleaseFailure>)>,
-    /// Callers waiting for shutdown to complete. `None` until shutdown begins.
-    pub(super) shutdown_waiters: Option<Vec<oneshot::Sender<()>>>,
+    /// The shutdown in progress, if any.
+    pub(super) shutdown: Option<Shutdown>,
+}
+
+/// A shutdown that has begun.
+pub(super) struct Shutdown {
+    /// Callers waiting for the shutdown to complete.
+    waiters: Vec<oneshot::Sender<()>>,
+    /// The time until which it waits for work whose result decides about an `at_most_every` period.
+    /// `None` if there was no such work, or once the time has passed.
+    notice_end: Option<Instant>,
 }
 
 /// A newly opened session that is waiting to replace the current session.
@@ -79,6 +95,8 @@ pub(super) struct ProxyRotation {
     /// Number of connection attempts since the client last had a working session.
     pub(super) attempts: u32,
     pub(super) open_timeout: Duration,
+    /// The time of the last failover to each proxy, by index.
+    pub(super) opened_at: BTreeMap<usize, Instant>,
 }
 
 impl ProxyRotation {
@@ -106,6 +124,14 @@ impl ProxyRotation {
         (self.all[self.last_tried].clone(), pause.min(left), self.effective_timeout(shortest_left))
     }
 
+    /// Returns the rest of the `SESSION_INTERVAL` of the proxy that `next` has selected.
+    fn interval_left(&self, now: Instant, shortest_left: Option<Duration>) -> Duration {
+        let Some(&opened_at) = self.opened_at.get(&self.last_tried) else { return Duration::ZERO };
+        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
+        let interval = left.clamp(SESSION_INTERVAL.0, SESSION_INTERVAL.1);
+        (opened_at + interval).saturating_duration_since(now)
+    }
+
     /// Returns how long to wait for one proxy to respond. The timeout shrinks when a held lease is
     /// about to expire, which leaves time to try other proxies.
     fn effective_timeout(&self, shortest_left: Option<Duration>) -> Duration {
@@ -127,27 +153,43 @@ enum BackgroundTaskEvent {
 impl BackgroundTask {
     /// Runs until the client is shut down, or until all of its clones and leases are dropped.
     pub(super) async fn run(mut self) {
-        while !self.is_finished() {
-            self.switch_session_if_ready();
-            self.open_session_if_needed();
-            self.start_unary_releases();
-            match self.next_event().await {
-                BackgroundTaskEvent::Command(command) => self.on_command(command),
-                BackgroundTaskEvent::Received(received) => self.on_received(received),
-                BackgroundTaskEvent::Opened(opened) => self.on_opened(*opened),
-                BackgroundTaskEvent::SendReady(permit) => self.on_send_ready(permit),
-                BackgroundTaskEvent::CallDone(Some((id, outcome))) => {
-                    self.machine.on_unary_release_done(clock::now(), id, outcome)
-                }
-                BackgroundTaskEvent::CallDone(None) => {}
-                BackgroundTaskEvent::Timer => self.on_timer(),
+        while !self.can_finish_shutdown() {
+            self.step().await;
+        }
+        self.finish_shutdown().await;
+
+        // Work that outlasts the shutdown must still be able to end its `at_most_every` period.
+        while !self.machine.is_idle() {
+            self.step().await;
+            if self.can_finish_shutdown() {
+                self.finish_shutdown().await;
             }
         }
-        self.shutdown().await;
     }
 
-    fn is_finished(&self) -> bool {
-        self.shutdown_waiters.is_some() && self.machine.is_settled()
+    /// Starts the I/O that is due, and handles one event.
+    async fn step(&mut self) {
+        self.switch_session_if_ready();
+        self.open_session_if_needed();
+        self.start_unary_releases();
+        match self.next_event().await {
+            BackgroundTaskEvent::Command(command) => self.on_command(command),
+            BackgroundTaskEvent::Received(received) => self.on_received(received),
+            BackgroundTaskEvent::Opened(opened) => self.on_opened(*opened),
+            BackgroundTaskEvent::SendReady(permit) => self.on_send_ready(permit),
+            BackgroundTaskEvent::CallDone(Some((id, outcome))) => {
+                self.machine.on_unary_release_done(clock::now(), id, outcome)
+            }
+            BackgroundTaskEvent::CallDone(None) => {}
+            BackgroundTaskEvent::Timer => self.on_timer(),
+        }
+    }
+
+    fn can_finish_shutdown(&self) -> bool {
+        let Some(shutdown) = &self.shutdown else { return false };
+        let awaits_work = shutdown.notice_end.is_some()
+            && self.machine.undecided_period_notice(clock::now()).is_some();
+        !awaits_work && self.machine.is_settled()
     }
 
     async fn next_event(&mut self) -> BackgroundTaskEvent {
@@ -158,6 +200,7 @@ impl BackgroundTask {
         let wake_at = wake_at
             .into_iter()
             .chain(self.successor.as_ref().map(|successor| successor.deadline))
+            .chain(self.shutdown.as_ref().and_then(|shutdown| shutdown.notice_end))
             .min();
         tokio::select! {
             command = self.commands.recv(), if self.has_callers => BackgroundTaskEvent::Command(command),
@@ -176,15 +219,20 @@ impl BackgroundTask {
     fn open_session_if_needed(&mut self) {
         let is_wanted = match self.session {
             _ if self.successor.is_some() => false,
-            None => !self.machine.is_idle(),
+            None => self.machine.needs_session(),
             Some(_) => self.machine.needs_failover(),
         };
         if !is_wanted {
             self.opening = None;
         } else if self.opening.is_none() {
             let seq = self.machine.next_seq();
-            let (proxy, pause, open_timeout) =
-                self.proxies.next(self.machine.min_time_left(clock::now()));
+            let now = clock::now();
+            let shortest_left = self.machine.min_time_left(now);
+            let (proxy, mut pause, open_timeout) = self.proxies.next(shortest_left);
+            if self.session.is_some() && !self.machine.is_draining() {
+                pause = pause.max(self.proxies.interval_left(now, shortest_left));
+            }
+
             self.opening = Some(
                 async move {
                     sleep(pause).await;
@@ -230,17 +278,19 @@ impl BackgroundTask {
             Some(Command::Attach { id, options, state, lease_permit }) => {
                 self.machine.attach(id, *options, state, lease_permit)
             }
-            Some(Command::Close { done }) => {
-                self.shutdown_waiters.get_or_insert_default().push(done);
-                self.machine.close(now);
-            }
+            Some(Command::Close { done }) => self.begin_shutdown(now).waiters.push(done),
             // All clients and leases were dropped. Finish the pending releases, then exit.
             None => {
                 self.has_callers = false;
-                self.shutdown_waiters.get_or_insert_default();
-                self.machine.close(now);
+                self.begin_shutdown(now);
             }
         }
+    }
+
+    fn begin_shutdown(&mut self, now: Instant) -> &mut Shutdown {
+        self.machine.close(now);
+        let notice_end = self.machine.undecided_period_notice(now).map(|notice| now + notice);
+        self.shutdown.get_or_insert(Shutdown { waiters: Vec::new(), notice_end })
     }
 
     fn on_received(&mut self, received: Result<SessionResponse, String>) {
@@ -274,6 +324,7 @@ impl BackgroundTask {
         if let Ok((session, sends)) = opened {
             let now = clock::now();
             let by = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
+            self.proxies.opened_at.insert(self.proxies.last_tried, now);
             self.machine.begin_switch();
             self.successor = Some(ReplacementSession {
                 session,
@@ -321,12 +372,11 @@ impl BackgroundTask {
             };
             self.on_received(received);
         }
-        // The proxy stops renewing when it no longer accepts the session's token. Its denial comes
-        // only just before the lease expires, which is after the client's notice period has begun.
-        if let Some(overdue) = self.machine.on_timer(clock::now())
-            && self.session.as_ref().is_some_and(Session::has_stale_token)
-        {
-            self.machine.request_failover(overdue);
+
+        let now = clock::now();
+        self.machine.on_timer(now);
+        if let Some(shutdown) = &mut self.shutdown {
+            shutdown.notice_end.take_if(|end| *end <= now);
         }
     }
 
@@ -334,12 +384,16 @@ impl BackgroundTask {
     ///
     /// If leases are still in use, drops the connection without a graceful close, so that they
     /// expire rather than being released.
-    async fn shutdown(mut self) {
+    async fn finish_shutdown(&mut self) {
         if let Some(session) = self.session.take().filter(|_| self.machine.is_idle()) {
             let last = self.machine.close_message(clock::now());
             let _ = timeout(CLOSE_TIMEOUT, session.close(last)).await;
         }
-        for done in self.shutdown_waiters.take().into_iter().flatten() {
+        self.successor = None;
+        self.machine.finish_close(clock::now());
+        self.disconnect();
+
+        for done in self.shutdown.take().into_iter().flat_map(|shutdown| shutdown.waiters) {
             let _ = done.send(());
         }
     }

@@ -56,6 +56,7 @@
 #![warn(unreachable_pub)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -263,6 +264,7 @@ impl ClientBuilder {
                             last_tried: current,
                             current: Some(current),
                             attempts: 0,
+                            opened_at: BTreeMap::new(),
                             open_timeout,
                         };
                         return Ok(self.start(keeper, proxies, session));
@@ -289,7 +291,7 @@ impl ClientBuilder {
             opening: None,
             successor: None,
             unary_releases: JoinSet::new(),
-            shutdown_waiters: None,
+            shutdown: None,
         };
         tokio::spawn(driver.run());
         self.build(sender, all, None)
@@ -405,6 +407,10 @@ impl Client {
     /// Pending acquires fail with [`AcquireError::Closed`]. Leases that are still held become lost
     /// with [`LossReason::Closed`]. They might still be in use, so they are not released and
     /// instead expire after their TTL.
+    ///
+    /// The result of the work still decides about an [`at_most_every`](LockRequest::at_most_every)
+    /// period. The call waits up to [`notice`](LockRequest::notice) for the release of such a lease,
+    /// and a later release works for as long as the runtime runs.
     pub async fn shutdown(self) {
         let (done, is_done) = oneshot::channel();
         if self.0.commands.send(Command::Close { done }).is_ok() {

@@ -121,6 +121,11 @@ impl LockStateMachine {
         self.session.as_ref().is_some_and(|session| session.is_draining || !self.overdue.is_empty())
     }
 
+    /// Returns whether the proxy of the current session is shutting down.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.is_draining)
+    }
+
     /// Returns the shortest remaining time among the held leases, or `None` if no lease is held.
     ///
     /// The time is measured until a lease would be declared lost.

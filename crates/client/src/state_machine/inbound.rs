@@ -304,7 +304,7 @@ impl LockStateMachine {
     ) {
         let retry_at = Some(now + self.retry_delay(after));
         self.set_phase(id, LockPhase::Detached { retry_at });
-        if self.settings.has_other_proxies() && !stay_on_proxy {
+        if !stay_on_proxy {
             self.overdue.insert(id);
         }
     }
@@ -390,8 +390,9 @@ impl LockStateMachine {
                 });
                 // Stay with an overloaded proxy while there is time. A failover would make the next
                 // proxy adopt all leases at once.
-                let stay_on_proxy =
-                    failed.code == RESOURCE_EXHAUSTED && has_time && entry.release.is_none();
+                let is_urgent = !has_time || entry.release.is_some();
+                let may_leave = is_urgent && self.settings.has_other_proxies();
+                let stay_on_proxy = failed.code == RESOURCE_EXHAUSTED && !may_leave;
                 self.retry_adoption(now, id, after, stay_on_proxy);
             }
             LockPhase::Releasing { .. } => {
@@ -424,13 +425,15 @@ impl LockStateMachine {
             CANCELLED => self.back_off(now, id, AcquireError::unavailable(message, after), after),
             UNAVAILABLE => {
                 self.back_off(now, id, AcquireError::unavailable(message, after), after);
-                self.prefer_next_proxy(id);
+                self.request_failover(id);
             }
             RESOURCE_EXHAUSTED => {
                 self.back_off(now, id, AcquireError::Busy { message, retry_after: after }, after);
                 // A failover moves every held lease, and a rate limit counts each of those moves.
-                if self.entries.values().all(|entry| entry.state.is_none()) {
-                    self.prefer_next_proxy(id);
+                if self.settings.has_other_proxies()
+                    && self.entries.values().all(|entry| entry.state.is_none())
+                {
+                    self.request_failover(id);
                 }
             }
             INVALID_ARGUMENT => self.on_invalid_acquire(now, id, message),
@@ -466,13 +469,6 @@ impl LockStateMachine {
             _ => message,
         };
         self.fail_acquire(now, id, AcquireError::Invalid(error));
-    }
-
-    /// Requests a failover for the retry of a request that the current proxy could not serve.
-    pub(super) fn prefer_next_proxy(&mut self, id: u64) {
-        if self.settings.has_other_proxies() && self.entries.contains_key(&id) {
-            self.request_failover(id);
-        }
     }
 
     /// Retries an acquire after a transient error, until the retry timeout after the caller's wait.

@@ -184,6 +184,11 @@ impl LockEntry {
         Some(self.state.as_ref()?.valid_until()).max(self.period_end)
     }
 
+    /// Returns whether the work's result has yet to decide about a running `at_most_every` period.
+    fn has_undecided_period(&self, now: Instant) -> bool {
+        self.release.is_none() && self.min_hold_until.is_some_and(|end| now < end)
+    }
+
     /// Returns when the client releases a lost lease that its holder has not released.
     ///
     /// It waits for the end of a period, because the result of the work decides whether that stays.
@@ -288,10 +293,6 @@ pub(super) struct LockStateMachine {
     /// The entries for which the proxy's response is overdue. If there are any, the client
     /// fails over to a new session.
     overdue: BTreeSet<EntryId>,
-    /// An entry whose response is overdue but has not triggered a failover.
-    ///
-    /// `on_timer` takes and returns this value, so it is always `None` outside that method.
-    overdue_without_failover: Option<EntryId>,
     random: u64,
     is_closed: bool,
 }
@@ -311,7 +312,6 @@ impl LockStateMachine {
             adopting: BTreeSet::new(),
             unary_release_queue: VecDeque::new(),
             overdue: BTreeSet::new(),
-            overdue_without_failover: None,
             random,
             is_closed: false,
         }
@@ -463,8 +463,27 @@ impl LockStateMachine {
         self.entries.values().all(is_settled) && (self.outbox.is_empty() || self.session.is_none())
     }
 
-    /// Returns whether no lock is being acquired, held or released, in which case no session is
-    /// needed.
+    /// Returns the longest notice of the leases with an undecided period, or `None` without any.
+    pub(super) fn undecided_period_notice(&self, now: Instant) -> Option<Duration> {
+        let undecided = self.entries.values().filter(|entry| entry.has_undecided_period(now));
+        undecided.map(|entry| entry.options.notice).max()
+    }
+
+    /// Completes a shutdown. Only the leases with an undecided period can still be released.
+    pub(super) fn finish_close(&mut self, now: Instant) {
+        let ended = self.entries.iter().filter(|(_, entry)| !entry.has_undecided_period(now));
+        let ids: Vec<EntryId> = ended.map(|(id, _)| *id).collect();
+        for id in ids {
+            self.finish(id, Ok(Released::NotHeld));
+        }
+    }
+
+    /// Returns whether any lock needs a proxy. After a shutdown, only a release does.
+    pub(super) fn needs_session(&self) -> bool {
+        self.entries.values().any(|entry| !self.is_closed || entry.release.is_some())
+    }
+
+    /// Returns whether no lock is being acquired, held or released.
     pub(super) fn is_idle(&self) -> bool {
         self.entries.is_empty()
     }

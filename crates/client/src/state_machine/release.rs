@@ -196,14 +196,18 @@ impl LockStateMachine {
         let factor = 2_u32.saturating_pow(release.failures);
         release.failures = release.failures.saturating_add(1);
         // The first retry stays at this proxy, whose error may be brief.
-        let needs_failover = (2..=self.settings.proxy_count).contains(&(release.failures as usize))
+        let needs_failover = (2..=self.settings.proxy_count.max(2))
+            .contains(&(release.failures as usize))
             || release.failures.is_multiple_of(ATTEMPTS_PER_FAILOVER)
             || self.overdue.contains(&id);
         let delay = after.unwrap_or(DEFAULT_RETRY_DELAY).saturating_mul(factor);
         let retry_at = Some(now + self.retry_delay(Some(delay)));
         self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at });
-        if needs_failover {
-            self.prefer_next_proxy(id);
+
+        // A new connection to the same address does not help against a rate limit.
+        let may_help = failure == ReleaseFailure::InDoubt || self.settings.has_other_proxies();
+        if needs_failover && may_help {
+            self.request_failover(id);
         }
     }
 

@@ -186,6 +186,7 @@ fn failed(request: u64, code: u32) -> ProxyMessage {
     ProxyMessage::Failed(proto::SessionFailed {
         request,
         code,
+        reason: String::new(),
         message: "no".to_owned(),
         retry_after: proto_duration(ms(20)),
     })
@@ -255,7 +256,7 @@ fn invalid(request: u64, message: &str) -> ProxyMessage {
         request,
         code: 3,
         message: message.to_owned(),
-        retry_after: None,
+        ..Default::default()
     })
 }
 
@@ -529,7 +530,7 @@ fn timed_out_release_reports_the_error_of_the_proxy() {
     let (answer, mut reply_rx) = oneshot::channel();
     harness.machine.release(harness.now, id, Some(answer));
     let (request, message) = (harness.expect_one_message().0, "no quorum".to_owned());
-    let failed = proto::SessionFailed { request, code: 14, message, retry_after: None };
+    let failed = proto::SessionFailed { request, code: 14, message, ..Default::default() };
     harness.receive(request, ProxyMessage::Failed(failed));
     harness.advance_time(RETRY_TIMEOUT);
     assert_eq!(reply_rx.try_recv().unwrap(), Err(ReleaseError("no quorum".to_owned())));
@@ -710,8 +711,8 @@ fn overdue_renewal_triggers_failover() {
     harness.receive(seq, renewed(seq, 9_000));
     assert!(!harness.machine.needs_failover(), "a late renewal cancels the failover");
 
-    // With a single proxy, only a silent session triggers a reconnect.
-    for (is_silent, wants_another) in [(true, true), (false, false)] {
+    // A single address may lead to another proxy, so it gets a new session too.
+    for is_silent in [true, false] {
         let mut harness = Harness::connected(false);
         let (_, seq, state) = harness.acquire_granted();
         harness.advance_time(ms(4_600));
@@ -724,7 +725,7 @@ fn overdue_renewal_triggers_failover() {
         }
         harness.advance_time(ms(3_800));
         assert!(!state.is_lost(harness.now));
-        assert_eq!(harness.machine.needs_failover(), wants_another);
+        assert!(harness.machine.needs_failover());
     }
 }
 

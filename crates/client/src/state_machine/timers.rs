@@ -1,9 +1,7 @@
 //! Handles the state machine's timers: retries, timeouts, lease expiry and overdue responses.
 //!
-//! An overdue response causes a failover: the client opens a new session, with another proxy if
-//! there is one.
-
-use std::time::Duration;
+//! An overdue response causes a failover: the client opens a new session, at the next address. It
+//! does so with a single address too, because a load balancer may lead to another proxy.
 
 use tokio::time::Instant;
 
@@ -26,11 +24,7 @@ impl LockStateMachine {
     }
 
     /// Handles the timers that are due.
-    ///
-    /// An overdue response normally starts a failover, but not always if only one proxy is
-    /// configured. In that case, returns the affected entry's ID, and the caller can force a
-    /// new session with [`Self::request_failover`].
-    pub(crate) fn on_timer(&mut self, now: Instant) -> Option<EntryId> {
+    pub(crate) fn on_timer(&mut self, now: Instant) {
         while let Some((instant, id)) =
             self.timers.first().copied().filter(|(instant, _)| *instant <= now)
         {
@@ -40,13 +34,14 @@ impl LockStateMachine {
             }
             self.on_entry_timer(now, id);
         }
-        self.overdue_without_failover.take().filter(|id| self.entries.contains_key(id))
     }
 
     /// Marks the response for entry `id` as overdue. While any entry is marked, the background task
     /// tries to open a new session.
-    pub(crate) fn request_failover(&mut self, id: EntryId) {
-        self.overdue.insert(id);
+    pub(super) fn request_failover(&mut self, id: EntryId) {
+        if self.session.is_some() && self.entries.contains_key(&id) {
+            self.overdue.insert(id);
+        }
     }
 
     fn on_entry_timer(&mut self, now: Instant, id: EntryId) {
@@ -96,32 +91,15 @@ impl LockStateMachine {
                 if is_due(*overdue_at) =>
             {
                 *overdue_at = next_overdue_at;
-                self.on_overdue(now, id);
+                self.request_failover(id);
             }
             LockPhase::Acquiring { overdue_at, .. } | LockPhase::Releasing { overdue_at, .. }
                 if is_due(*overdue_at) =>
             {
                 *overdue_at = Some(now + self.settings.response_timeout());
-                self.on_overdue(now, id);
+                self.request_failover(id);
             }
             _ => {}
-        }
-    }
-
-    /// Requests a new session because the proxy's response for entry `id` is overdue.
-    ///
-    /// If only one proxy is configured, the session is kept unless the proxy has sent nothing for
-    /// half of the lock's TTL.
-    fn on_overdue(&mut self, now: Instant, id: EntryId) {
-        let Some(session) = &self.session else { return };
-        let max_silence =
-            self.entries.get(&id).map_or(Duration::ZERO, |entry| entry.options.lock.ttl / 2);
-        if self.settings.has_other_proxies()
-            || now.saturating_duration_since(session.last_received) >= max_silence
-        {
-            self.request_failover(id);
-        } else {
-            self.overdue_without_failover = Some(id);
         }
     }
 }

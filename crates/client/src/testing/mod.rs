@@ -110,6 +110,7 @@ impl FakeConnection {
     }
 
     async fn serve(self, mut commands: mpsc::UnboundedReceiver<Command>) {
+        let mut is_closed = false;
         loop {
             let has_waiters = self.0.state().table.serve_waiters(self.1);
             let command = tokio::select! {
@@ -120,6 +121,9 @@ impl FakeConnection {
             match command {
                 None => return,
                 Some(Command::Attach { .. }) => {}
+                Some(Command::Acquire { caller, .. }) if is_closed => {
+                    drop(caller.reply.send(Err(AcquireError::Closed)))
+                }
                 Some(Command::Acquire { id, options, caller, .. }) => {
                     match validation::check(&options, *max_ttl) {
                         Ok(()) => table.enqueue(self.key(id), *options, caller),
@@ -140,8 +144,11 @@ impl FakeConnection {
                 }
                 Some(Command::Close { done }) => {
                     table.close(self.1);
-                    commands.close();
-                    return done.send(()).unwrap_or_default();
+                    is_closed = true;
+                    if !table.has_undecided_period(self.1) {
+                        commands.close();
+                    }
+                    done.send(()).unwrap_or_default();
                 }
             }
         }

@@ -72,6 +72,9 @@ enum Phase {
     Held(LeaseKey),
     /// No client renews the lease, so it expires at this time.
     Unrenewed(Instant),
+    /// The client has shut down, but the holder's release still decides about the `at_most_every`
+    /// period. The lease expires at this time.
+    Undecided(LeaseKey, Instant),
     /// The lease was released, but its `at_most_every` period still keeps the lock unavailable.
     Released,
 }
@@ -89,7 +92,9 @@ impl FakeLease {
     fn is_live(&self, now: Instant) -> bool {
         match self.phase {
             Phase::Held(_) => self.state.valid_until() > now,
-            Phase::Unrenewed(expiry) => expiry.min(self.state.valid_until()) > now,
+            Phase::Unrenewed(expiry) | Phase::Undecided(_, expiry) => {
+                expiry.min(self.state.valid_until()) > now
+            }
             Phase::Released => false,
         }
     }
@@ -102,7 +107,11 @@ impl FakeLease {
     }
 
     fn stop_renewing(&mut self) {
-        self.phase = Phase::Unrenewed(clock::now() + self.options.lock.ttl.min(UNLIMITED));
+        let expiry = clock::now() + self.options.lock.ttl.min(UNLIMITED);
+        self.phase = match self.phase {
+            Phase::Held(key) if self.hold_until.is_some() => Phase::Undecided(key, expiry),
+            _ => Phase::Unrenewed(expiry),
+        };
     }
 }
 
@@ -259,7 +268,7 @@ impl LockTable {
     }
 
     fn held(&mut self, key: LeaseKey) -> Result<&mut FakeLease, ()> {
-        self.leases.iter_mut().find(|lease| lease.phase == Phase::Held(key)).ok_or(())
+        self.leases.iter_mut().find(|lease| matches!(lease.phase, Phase::Held(own) | Phase::Undecided(own, _) if own == key)).ok_or(())
     }
 
     /// Releases a lease, or cancels its request.
@@ -279,6 +288,13 @@ impl LockTable {
             (lease.scope.mode, lease.hold_until) = (Mode::Shared, None);
         }
         Ok(())
+    }
+
+    /// Returns whether a client that has shut down can still end an `at_most_every` period.
+    pub(super) fn has_undecided_period(&self, client: u64) -> bool {
+        self.leases
+            .iter()
+            .any(|lease| matches!(lease.phase, Phase::Undecided(key, _) if key.client == client))
     }
 
     pub(super) fn detach(&mut self, key: LeaseKey) -> Result<(), ()> {
