@@ -274,6 +274,12 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
     }
     let mut signals = Signals::listen()
         .map_err(|error| internal_error("cannot install signal handlers", &error))?;
+    if let Some(job) = &periodic
+        && let Err(signal) = signals.interrupt(job.wait_for_start()).await
+    {
+        return Ok(killed_by(signal));
+    }
+
     let started = clock::now();
     // Wait for a proxy that is restarting, but not forever, because the address may be wrong.
     let connect_timeout = args.wait.unwrap_or_default().saturating_add(CONNECT_TIMEOUT);
@@ -323,6 +329,10 @@ async fn acquire(
                 return Err(too_late(args, timeout.unwrap_or_default()));
             }
             outcome = request.clone().acquire() => outcome,
+            pause = once_per::detect_pause(args) => {
+                output::note(pause);
+                return Ok(None);
+            }
             never = wait_notice::print_holder(args) => match never {},
         };
         let lease = match outcome {
@@ -360,6 +370,8 @@ async fn run_under(
     // The process may have been suspended since the grant.
     if !lease.is_valid() {
         let lost = lease.lost().await;
+        // A command that has not started must not use up its period.
+        let _ = signals.clean_up(lease.release_at_once()).await;
         return Err(CliError {
             text: format!("{}: {lost}", text::name(&args.name)),
             code: ExitCode::TEMPORARY,
@@ -375,9 +387,11 @@ async fn run_under(
     }
     // A lease that was lost while the marker was stored did cover the command.
     let was_valid = lease.is_valid();
+    // A command that a shutdown interrupts often exits with 0, although its work is unfinished.
+    let ends_period = has_failed || (exit.interrupted_by.is_some() && !args.also_after_failure);
     // Release only now, when no process of the command can still rely on the lock.
     let release =
-        async { if has_failed { lease.release_at_once().await } else { lease.release().await } };
+        async { if ends_period { lease.release_at_once().await } else { lease.release().await } };
     let name = text::name(&args.name);
     match signals.clean_up(release).await {
         Some(Err(error)) => output::note(format_args!("{name}: {error}")),

@@ -13,7 +13,7 @@ use clap::Args;
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use redlock_client::{AcquireError, Client, Lease, LockRequest};
-use redlock_types::text;
+use redlock_types::{clock, text};
 
 use super::nested_invocation::{MAX_ENCLOSING_LOCKS, enclosing_lock_ids};
 use super::signals::Signals;
@@ -23,13 +23,19 @@ use crate::calendar::{Calendar, CalendarUnit, Period, now, parse_time_of_day, pa
 use crate::marker::{self, Marker, RunResult};
 use crate::{CliError, ExitCode, hold_lookup, output, unhold};
 use redlockd_format::duration::format_duration;
-use redlockd_format::holder::{held_for, owner_label, reason_suffix};
+use redlockd_format::holder::{held_for, hold_terms, owner_label, reason_suffix};
 
 /// The maximum length of a lock name in bytes.
 const MAX_NAME_LENGTH: usize = 512;
 
 /// How long to retry recording a successful run, for example during a failover.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time before the end of a period in which an attempt may be the scheduler's last one.
+const LAST_ATTEMPT_WINDOW: Duration = Duration::from_secs(3_600);
+
+/// The interval at which a forced run that waits for the lock checks whether the job is paused.
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The options of `redlockd run` that select calendar periods.
 #[derive(Args, Debug)]
@@ -43,7 +49,8 @@ pub(super) struct OncePerArgs {
     #[arg(long, value_parser = parse_time_zone, requires = "once_per", conflicts_with = "at_most_every", value_name = "ZONE")]
     time_zone: Option<TimeZone>,
     /// Skip the command before this time of day in the calendar's time zone, such as 03:00. For a
-    /// week or month, the time is on its first day
+    /// week or month, the time is on its first day. An attempt in the last hour of the day waits
+    /// for this time instead
     #[arg(long, value_parser = parse_time_of_day, requires = "once_per", conflicts_with = "at_most_every", value_name = "TIME")]
     not_before: Option<Time>,
     /// Run the command even if the period is done or --not-before has not passed, and mark the
@@ -65,8 +72,10 @@ pub(super) struct PeriodicJob<'a> {
     pub(super) period: Period,
     /// The period after `period`, which the marker outlasts if the proxy's limits allow it.
     next: Period,
-    /// The value of `--not-before`, if the attempt started before that time.
+    /// The value of `--not-before`, if the attempt started before that time and does not wait.
     too_early_for: Option<Time>,
+    /// The time from the start of the attempt until `--not-before`, or zero if that has passed.
+    start_delay: Duration,
 }
 
 impl<'a> PeriodicJob<'a> {
@@ -88,9 +97,21 @@ impl<'a> PeriodicJob<'a> {
         };
         let opens_at =
             not_before.map(|time| calendar.time_in(&period, time, "--not-before")).transpose()?;
-        let is_early = force.is_none() && opens_at.is_some_and(|opens_at| now < opens_at);
-        let (next, too_early_for) = (calendar.next(&period)?, not_before.filter(|_| is_early));
-        let job = Self { args, unit, period, next, too_early_for };
+        let start_delay = match opens_at {
+            Some(opens_at) if force.is_none() => {
+                now.duration_until(opens_at).try_into().unwrap_or_default()
+            }
+            _ => Duration::ZERO,
+        };
+
+        // The scheduler's next attempt may fall in the next period, so a late one must not skip.
+        let may_be_last = period.time_left(now) <= LAST_ATTEMPT_WINDOW;
+        let may_wait = !args.is_try && args.wait.is_none_or(|wait| start_delay <= wait);
+        let too_early_for =
+            if start_delay.is_zero() || (may_be_last && may_wait) { None } else { *not_before };
+
+        let next = calendar.next(&period)?;
+        let job = Self { args, unit, period, next, too_early_for, start_delay };
         let (length, marker) = (args.name.len(), job.marker_name());
         if marker.len() > MAX_NAME_LENGTH {
             let most = MAX_NAME_LENGTH - (marker.len() - length);
@@ -113,6 +134,19 @@ impl<'a> PeriodicJob<'a> {
             output::note(format_args!("{name} does not run for {label} before {time}"));
         }
         self.too_early_for.is_some()
+    }
+
+    /// Waits until `--not-before` has passed.
+    pub(super) async fn wait_for_start(&self) {
+        if self.start_delay.is_zero() {
+            return;
+        }
+        if !self.args.quiet {
+            let name = text::name(&self.args.name);
+            let delay = format_duration(self.start_delay);
+            output::note(format_args!("{name} waits {delay} for --not-before"));
+        }
+        clock::sleep_until(clock::now() + self.start_delay).await;
     }
 
     /// Returns whether the period is known to be done, and prints a message if so.
@@ -355,6 +389,29 @@ impl<'a> PeriodicJob<'a> {
                 text::name(&self.marker_name())
             ),
             code,
+        }
+    }
+}
+
+/// Returns a message once a hold pauses the job of a forced run whose wait has no limit.
+///
+/// Such a run waits for a running job, but a hold can last for weeks. Never returns for other runs.
+pub(super) async fn detect_pause(args: &RunArgs) -> String {
+    if args.calendar.force.is_none() || args.lock_wait() != Duration::MAX {
+        return std::future::pending().await;
+    }
+
+    loop {
+        clock::sleep_until(clock::now() + PAUSE_CHECK_INTERVAL).await;
+        for name in args.names() {
+            if let Some(hold) = hold_lookup::find(&args.server, name).await {
+                return format!(
+                    "{} is paused by {} {}; resume it with `redlockd unhold`, or pass --wait",
+                    text::name(name),
+                    owner_label(&hold.owner),
+                    hold_terms(hold.left, &hold.reason)
+                );
+            }
         }
     }
 }

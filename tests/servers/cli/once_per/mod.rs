@@ -222,6 +222,31 @@ async fn force_reruns_the_current_or_the_previous_period_and_marks_a_success() {
 }
 
 #[tokio::test]
+async fn a_forced_run_reports_a_paused_job_instead_of_waiting() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    assert_eq!(run(&proxy, &["hold", "report", "--for", "2h", "--reason", "audit"]).code, DONE);
+
+    let forced = Machine::new(&proxy).run("report --once-per day --force", PRINT);
+    assert_failed(&forced, CONFLICT, &["report is paused", "audit", "redlockd unhold"]);
+}
+
+#[tokio::test]
+async fn an_attempt_in_the_last_hour_waits_for_its_start_time() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let machine = Machine::new(&proxy);
+    let args = "report --once-per day --time-zone UTC --not-before 23:55";
+
+    assert_eq!(machine.at("2026-12-27 22:50:00").attempt(args), "");
+    assert_eq!(machine.at("2026-12-27 23:50:00").attempt(&format!("-n {args}")), "");
+
+    let started = std::time::Instant::now();
+    assert_eq!(machine.at("2026-12-27 23:54:57").attempt(args), "2026-12-27");
+    assert!(started.elapsed().as_secs() >= 2, "the command started early");
+}
+
+#[tokio::test]
 async fn machines_with_different_clocks_run_each_period_once() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
