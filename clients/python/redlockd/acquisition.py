@@ -155,6 +155,9 @@ class Acquisition:
                 elif self._ttl_error and _is_unknown_hold(error):
                     advice = "this at_most_every needs long holds; upgrade the proxies or choose a shorter period"
                     raise Invalid(f"{self._ttl_error}; {advice}") from None
+                elif error._field == "ttl" and self._request.ttl > LockRequest.ttl:
+                    advice = "the lease is renewed, so keep ttl short, and limit long work with at_most_for"
+                    raise Invalid(f"{error}; {advice}") from None
                 else:
                     raise
 

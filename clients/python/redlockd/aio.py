@@ -26,7 +26,7 @@ from .blocks import bind_to_statement, guarded_exit
 from .callbacks import OnLost
 from .cancel_scope import CancelScope, call_soon, count_cancellations, current_task
 from .coroutines import poll_until
-from .decorators import Name, decorated_lease, find_decorated_lease, reject_late_grant, resolve_name
+from .decorators import Name, decorated_lease, find_decorated_lease, reject_late_grant, require_function, resolve_name
 from .engine import Engine
 from .errors import Contended, Error, Lost
 from .lease import BaseLease, is_failure
@@ -138,6 +138,7 @@ class Lease(BaseLease):
 
     def _begin_block(self) -> None:
         self._check_enterable()
+        self._mark_block_open()
         self._watch_task()
         self._scope = self._scope or CancelScope(self)
 
@@ -279,6 +280,8 @@ class Client(BaseClient):
             return self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options)
 
         def decorate(function: F) -> F:
+            require_function(function)
+
             async def call(*args: Any, **kwargs: Any) -> Any:
                 async with create_lock(args, kwargs) as lease:
                     return await _await_with_lease(lease, functools.partial(function, *args, **kwargs))
@@ -322,7 +325,8 @@ class Client(BaseClient):
         """Ends all leases and calls. A later call opens the client again.
 
         Each lease that is still held first gets its loss signal, which cancels its block. It is
-        released when its holder releases it, or after its `notice` time.
+        released when its holder releases it, or after its `notice` time. A lease in its
+        `at_most_every` period stays until its holder releases it.
         """
         if closing := self._begin_close():
             await _result_of(closing)

@@ -23,6 +23,7 @@ from .decorators import (
     find_decorated_lease,
     reject_async_function,
     reject_generator_function,
+    require_function,
     resolve_name,
 )
 from .errors import Contended, Error
@@ -77,6 +78,7 @@ class Lease(BaseLease):
     def __enter__(self) -> Lease:
         bind_to_statement(self, self)
         self._check_enterable()
+        self._mark_block_open()
         return self
 
     @guarded_exit
@@ -147,6 +149,7 @@ class Lock(BaseLock[Lease]):
         is_bound = bind_to_statement(self, lease)
         try:
             self._acquire(lease)
+            lease._mark_block_open()
             if not is_bound:
                 self._blocks.enter(calling_block(), lease)
             return lease
@@ -231,6 +234,7 @@ class Client(BaseClient):
         """
 
         def decorate(function: F) -> F:
+            require_function(function)
             reject_async_function(function)
 
             def call(*args: Any, **kwargs: Any) -> Any:
@@ -287,7 +291,8 @@ class Client(BaseClient):
         """Ends all leases and calls. A later call opens the client again.
 
         Each lease that is still held first gets its loss signal. It is released when its holder
-        releases it, or after its `notice` time.
+        releases it, or after its `notice` time. A lease in its `at_most_every` period
+        stays until its holder releases it, because the result of the work decides about the period.
         """
         if closing := self._begin_close():
             closing.future.result()

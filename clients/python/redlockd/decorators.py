@@ -56,6 +56,18 @@ def resolve_name(name: Name, args: tuple[Any, ...], kwargs: dict[str, Any]) -> s
     return name(*args, **kwargs) if callable(name) else name
 
 
+def require_function(function: object) -> None:
+    """Raises `TypeError` unless `locked` has received a function to decorate.
+
+    A bare `@locked` takes the function for the lock name, and receives a call's argument here.
+    """
+    if not callable(function):
+        raise TypeError(
+            f"`locked` expected a function to decorate, got {type(function).__name__}; "
+            'pass a lock name, as in @locked("export")'
+        )
+
+
 def reject_async_function(function: Callable[..., Any]) -> None:
     """Raises `TypeError` for an `async def` function, whose body would run after the release."""
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):

@@ -54,6 +54,8 @@ class Engine:
         self.manager = LeaseManager(create_proxies(self.scheduler), self.scheduler)
         #: The held leases, each with the fraction of its TTL after which this process renews it.
         self.leases: dict[LeaseState, float] = {}
+        #: The leases that closing has left to their holders, whose result decides about a period.
+        self._undecided: set[LeaseState] = set()
         #: The `_abandon` method of each lease whose `with` statement has not completed its exit.
         self.abandoned: dict[Callable[[], None], object] = {}
         #: Non-blocking functions that the background thread calls regularly.
@@ -131,12 +133,14 @@ class Engine:
 
     def _end(self, state: LeaseState) -> bool:
         """Ends a lease in this process. Returns whether this call must send its release."""
-        # The lease is always in `leases` or `releases`, so a call after an interrupt finds it.
-        if state in self.leases and clock.now() < state.stored_until:
+        # The lease is always in one of these collections, so a call after an interrupt finds it.
+        if (state in self.leases or state in self._undecided) and clock.now() < state.stored_until:
             self.manager.releases.add(state)
         state.listeners.clear()
         state.mark_lost("it was released")
-        return self.forget(state) and state in self.manager.releases
+        was_kept = self.forget(state) or (state in self._undecided and self.pid == os.getpid())
+        self._undecided.discard(state)
+        return was_kept and state in self.manager.releases
 
     def release(self, state: LeaseState) -> Coroutine[Any, Any, None] | None:
         """Ends a lease. Returns the coroutine that sends the release, unless none is needed.
@@ -229,7 +233,12 @@ class Engine:
         for state in sorted(ending, key=lambda state: state.notice):
             if not is_exit:
                 await poll_until(lambda state=state: state not in self.leases, started + state.notice)  # type: ignore[misc]
-            if state in self.leases:
+            if state not in self.leases:
+                continue
+            if not is_exit and clock.now() < state.min_hold_until:
+                self._undecided.add(state)
+                self.forget(state)
+            else:
                 self.release_in_background(state)
         await poll_until(lambda: not self.manager.acquires, started + _ABANDON_TIMEOUT)
         await poll_until(lambda: not self.manager.releases, clock.now() + _RELEASE_TIMEOUT)
@@ -237,6 +246,19 @@ class Engine:
             proxy.close()
         if self._renewer:
             await self._renewer.stop()
+
+    def fail_open_blocks(self) -> list[LeaseState]:
+        """Ends the periods of the blocks that the program's exit cuts short. Returns their leases."""
+        failed = []
+        for state in [*self.leases.copy(), *self._undecided.copy()]:
+            # A daemon thread works until the process ends, so its lock stays for one TTL.
+            work_end = clock.now() + (state.ttl if _has_daemon_holder(state) else 0.0)
+            if state.has_open_block and work_end < state.min_hold_until:
+                state.min_hold_until = work_end
+                state.mark_lost("the program is exiting")
+                self.release_in_background(state)
+                failed.append(state)
+        return failed
 
     def close_inherited(self) -> None:
         """Signals the loss of the parent's leases in a forked child, and closes inherited files."""
@@ -267,8 +289,13 @@ def _after_fork() -> None:
 
 
 def _at_exit() -> None:
-    closing = [engine.close(is_exit=True) for engine in list(_engines) if engine.pid == os.getpid()]
-    futures.wait([task.future for task in closing], RETRY_TIMEOUT)
+    engines = [engine for engine in list(_engines) if engine.pid == os.getpid()]
+    failed = [(state, engine.manager.releases) for engine in engines for state in engine.fail_open_blocks()]
+    deadline = clock.now() + _RELEASE_TIMEOUT
+    futures.wait([engine.close(is_exit=True).future for engine in engines], RETRY_TIMEOUT)
+
+    # An engine that was closed earlier has not waited for these releases.
+    run_blocking(poll_until(lambda: not any(state in pending for state, pending in failed), deadline))
 
 
 if hasattr(os, "register_at_fork"):

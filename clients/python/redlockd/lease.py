@@ -13,6 +13,7 @@ from . import clock
 from .callbacks import OnLost, loss_thread
 from .engine import Engine
 from .errors import CLOSED, Error, Invalid, Lost, Unavailable
+from .interrupts import is_from_signal_handler
 from .state import LeaseState
 
 _log = logging.getLogger("redlockd")
@@ -140,6 +141,10 @@ class BaseLease:
                 self._abandon(failed=True)
             self._raise_if_ended()
 
+    def _mark_block_open(self) -> None:
+        if self._is_outermost:
+            self._state.has_open_block = True
+
     def _begin_downgrade(self) -> Coroutine[Any, Any, None]:
         self._check_convertible("downgrade")
         # Set first, because a downgrade that fails may still take effect.
@@ -152,8 +157,10 @@ class BaseLease:
         self._acquired.pop(self, None)
         if not hasattr(self, "_state"):
             return False
-        if failed and self._is_outermost:
-            self._state.min_hold_until = 0.0
+        if self._is_outermost:
+            self._state.has_open_block = False
+            if failed:
+                self._state.min_hold_until = 0.0
         self._state.handles.discard(self._key)
         if self._state.handles:
             self._state.listeners.pop(self._key, None)
@@ -193,5 +200,10 @@ class BaseLease:
 
 
 def is_failure(error: BaseException | None) -> bool:
-    """Returns whether a block that ended with `error` has failed. `sys.exit(0)` is a success."""
-    return error is not None and not (isinstance(error, SystemExit) and error.code in (0, None))
+    """Returns whether a block that ended with `error` has failed.
+
+    `sys.exit(0)` is a success if the work calls it. From a signal handler, it cuts the work short.
+    """
+    if isinstance(error, SystemExit) and error.code in (0, None):
+        return is_from_signal_handler(error)
+    return error is not None

@@ -51,6 +51,10 @@ _PROBE_DELAY = 0.001
 # Seconds for which a proxy that failed is tried last.
 _AVOID_DURATION = 5.0
 
+# Seconds between attempts to replace a connection whose proxy is unavailable. This limits the new
+# connections while no proxy has a quorum.
+_RECONNECT_INTERVAL = 1.0
+
 # Seconds between a waiting call's checks for the result of a health check.
 _HEALTH_POLL_INTERVAL = 0.25
 
@@ -81,6 +85,10 @@ class Proxy:
 
     Any thread may make calls. Shared state changes only through single atomic operations, so there
     is no mutex that an interrupt could leave locked.
+
+    The address may be that of a load balancer, where only a new connection reaches another proxy.
+    An `unavailable` response therefore makes the open connections *suspect*. They are closed only
+    once a new one works, because a load balancer without a ready proxy accepts none.
     """
 
     def __init__(self, address: Address, credentials: Credentials, scheduler: Scheduler) -> None:
@@ -93,12 +101,18 @@ class Proxy:
         self._release_permits = Permits(scheduler, _call_limit())
         self._renewal_permits = Permits(scheduler, _MAX_CONCURRENT_RENEWALS)
         self._poll_permits = Permits(scheduler, _MAX_CONCURRENT_POLLS)
-        self._connections: set[Connection] = set()
+        #: The open connections, each with the time at which it was opened.
+        self._connections: dict[Connection, float] = {}
+        #: The connections that have not completed a call.
+        self._unproven: set[Connection] = set()
         self._idle: deque[Connection] = deque()
         self._is_closed = False
         self._health_check: Task[None] | None = None
         self._last_response = self._last_success = self._last_failure = self._last_not_serving = -math.inf
         self._last_batch_rejection = -math.inf
+        #: The time up to which opened connections are suspect.
+        self._suspect_until = -math.inf
+        self._last_failed_connect = -math.inf
 
     def __str__(self) -> str:
         return sanitize(self._address.url)
@@ -117,7 +131,7 @@ class Proxy:
         """Returns the errors in a batch by index. Avoids the proxy if all are `unavailable`."""
         failures = {index: result["failed"] for index, result in enumerate(results) if "failed" in result}
         if len(failures) == len(results) and all(each.get("code") == _GRPC_UNAVAILABLE for each in failures.values()):
-            self._last_failure = clock.now()
+            self._last_failure = self._suspect_until = clock.now()
         token = self._credentials.token() if failures else None
         return {index: parse_batch_failure(failed, renewals[index], token) for index, failed in failures.items()}
 
@@ -161,6 +175,8 @@ class Proxy:
             result = decode(response)
         except BaseException as error:
             is_broken = isinstance(error, _CONNECTION_ERRORS) and not is_interrupt(error)
+            if is_broken:
+                self._on_broken(connection)
             if connection is not None:
                 if is_broken or on_unknown_result is None:
                     self._discard(connection)
@@ -178,7 +194,7 @@ class Proxy:
         self._last_response = clock.now()
         if response.status != 200:
             if result["code"] == "unavailable":
-                self._last_failure = self._last_response
+                self._last_failure = self._suspect_until = self._last_response
             raise _with_doubt(parse_error(result, message, token), response.status != _TOO_MANY_REQUESTS)
         if method != _HEALTH:
             self._last_success, self._last_failure = self._last_response, -math.inf
@@ -233,6 +249,7 @@ class Proxy:
                     raise self._fail("the proxy is not serving: it has no quorum or is shutting down")
             if not is_known_healthy and self._last_response < started:
                 break
+        self._discard_idle()
         raise self._fail("the request timed out")
 
     @property
@@ -252,18 +269,46 @@ class Proxy:
         self._last_failure = clock.now()
         return Unavailable(f"{self}: {detail}")
 
+    def _on_broken(self, connection: Connection | None) -> None:
+        """Handles the failure of a connection, or with `None` that of an attempt to connect."""
+        if connection is not None and connection not in self._unproven:
+            self._discard_idle()
+        else:
+            self._suspect_until = -math.inf
+            self._last_failed_connect = clock.now()
+
+    def _needs_replacement(self, connection: Connection) -> bool:
+        opened_at = self._connections.get(connection, math.inf)
+        if opened_at > self._suspect_until:
+            return False
+        return clock.now() - max(opened_at, self._last_failed_connect) >= _RECONNECT_INTERVAL
+
+    def _discard_idle(self, is_unwanted: Callable[[Connection], bool] = bool) -> None:
+        """Closes idle connections, by default all. Each dead one would cost a call its timeout."""
+        for connection in filter(is_unwanted, self._idle.copy()):
+            try:
+                self._idle.remove(connection)
+            except (ValueError, IndexError) as error:  # Another thread has taken it.
+                reraise_interrupt(error)
+            else:
+                self._discard(connection)
+
     async def _connect(self, deadline: float) -> Connection:
         connection = await Connection.open(self._address, self._credentials, self._dialer, deadline)
-        self._connections.add(connection)
+        self._connections[connection] = clock.now()
+        self._unproven.add(connection)
         return connection
 
     def _take_idle(self) -> Connection | None:
-        """Returns the most recently used connection that is still open, if there is one."""
+        """Returns the most recently used connection that is still open, or `None` to open one."""
         while True:
             try:
                 connection = self._idle.pop()
             except IndexError as error:
                 reraise_interrupt(error)
+                return None
+            if self._needs_replacement(connection):
+                self._idle.append(connection)
                 return None
             idle_time = clock.now() - connection.idle_since
             if idle_time < _PROBE_DELAY or (idle_time < _IDLE_TIMEOUT and connection.is_open()):
@@ -271,6 +316,9 @@ class Proxy:
             self._discard(connection)
 
     def _recycle(self, connection: Connection, response: Response) -> None:
+        if connection in self._unproven:
+            self._unproven.discard(connection)
+            self._discard_idle(self._needs_replacement)
         if response.keeps_alive and len(self._idle) < _MAX_IDLE_CONNECTIONS:
             self._idle.append(connection)
             if self._is_closed:
@@ -279,7 +327,8 @@ class Proxy:
             self._discard(connection)
 
     def _discard(self, connection: Connection) -> None:
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
+        self._unproven.discard(connection)
         connection.close()
 
     def close_idle(self) -> None:

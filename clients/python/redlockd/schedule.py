@@ -44,7 +44,7 @@ def scheduled_once(
     days by default. `name` can be a function of the job's arguments.
 
     If the job raises an exception, the lock is released immediately so that another host can run
-    it. `sys.exit(0)` counts as success.
+    it. `sys.exit(0)` counts as success, unless a signal handler calls it.
 
     The call raises `Unavailable` without running the job if the lock takes longer than both
     `at_most_every` and 1 s to arrive, because another host may have run the same firing. If

@@ -55,6 +55,8 @@ class LeaseState:
         self.listeners: dict[object, Callable[[Lost], None]] = {}
         #: One key for each unreleased handle. Only a reentrant lock has several.
         self.handles: set[object] = set()
+        #: Whether the work runs in a `with` block that has not ended.
+        self.has_open_block = False
         #: The thread that acquired the lease.
         self.holder: threading.Thread | None = None
         self._pid = os.getpid()

@@ -24,6 +24,7 @@ from redlockd.conformance import Command, WorkFailed, _parse_options
 RESULTS: dict[type[BaseException], str] = {
     WorkFailed: "failed",
     redlockd.Lost: "not_held",
+    redlockd.Unavailable: "unavailable",
     KeyboardInterrupt: "cancelled",
     asyncio.CancelledError: "cancelled",
 }
@@ -45,7 +46,7 @@ class Job:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         client = (aio.Client if api == "asyncio" else redlockd.Client)(self._command["servers"])
         try:
-            threading.Thread(target=self._read, args=(actions, threading.get_ident())).start()
+            threading.Thread(target=self._read, args=(actions, threading.get_ident(), client)).start()
             self._emit("ready")
             self._may_start.wait()
             if isinstance(client, aio.Client):
@@ -58,12 +59,14 @@ class Job:
         while True:
             signal.pause()
 
-    def _read(self, actions: int, main_thread: int) -> None:
+    def _read(self, actions: int, main_thread: int, client: redlockd.Client | aio.Client) -> None:
         for action in os.fdopen(actions):
             if action == "start\n":
                 self._may_start.set()
             elif action == "finish\n":
                 self._may_finish.set()
+            elif action == "shutdown\n":
+                threading.Thread(target=_close, args=(client,)).start()
             else:
                 signal.pthread_kill(main_thread, signal.SIGINT)
         os._exit(0)
@@ -125,6 +128,13 @@ class Job:
                 if self._command["stops"]:
                     raise
         self._end_work()
+
+
+def _close(client: redlockd.Client | aio.Client) -> None:
+    if isinstance(client, aio.Client):
+        asyncio.run(client.close())
+    else:
+        client.close()
 
 
 def main() -> None:

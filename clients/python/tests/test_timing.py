@@ -189,9 +189,16 @@ class Timing(TimingTestCase):
         self.assertEqual((self.loss_times, len(self.messages("Release"))), ([1.25], 1))
 
     def test_close_signals_and_releases_after_the_notice(self) -> None:
-        self.acquire(notice=1, at_most_every=20)
+        self.acquire(notice=1)
         self.scheduler.finish(self.engine.close())
         self.assertEqual((self.loss_times, self.times("first", "Release")), ([0], [1]))
+
+    def test_close_leaves_a_running_period_to_its_holder(self) -> None:
+        state = self.acquire(notice=1, at_most_every=20)
+        self.scheduler.finish(self.engine.close())
+        self.assertEqual((self.loss_times, self.messages("Release")), ([0], []))
+        self.engine.release_in_background(state)
+        self.advance(0.1)
         self.assertEqual(self.messages("Release")[0]["keepFor"], "19.000000s")
 
     def test_close_ends_when_the_holder_releases(self) -> None:

@@ -1,0 +1,34 @@
+"""The replacement of connections, for an address that leads to several proxies."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from mock_case import MockTestCase, override
+
+FREE = 200, {"free": {}}
+
+
+class OneAddressTest(MockTestCase):
+    def test_one_timeout_closes_all_idle_connections(self) -> None:
+        # The mock serves each connection on its own thread.
+        dead: set[threading.Thread] = set()
+        together = threading.Barrier(8)
+        unanswered = []
+
+        def respond_together(_: object) -> object:
+            dead.add(threading.current_thread())
+            together.wait()
+            return FREE
+
+        def respond_if_new(message: object) -> object:
+            return unanswered.append(message) if threading.current_thread() in dead else FREE
+
+        proxy = self.start(override(get=respond_together))
+        client = self.client(proxy)
+        with ThreadPoolExecutor(together.parties) as threads:
+            list(threads.map(client.leader, ["a"] * together.parties))
+
+        proxy.handler = override(get=respond_if_new)
+        self.set_call_timeout(1)
+        self.assertIsNone(client.leader("a"))
+        self.assertLessEqual(len(unanswered), 1)
