@@ -243,6 +243,9 @@ export class Client implements AsyncDisposable {
    * Cancels pending requests and aborts the signal of every held lease. Releases each lease when
    * its holder does or its `notice` has passed, and then stops the worker thread. Later calls on
    * this client reject with `Invalid`.
+   *
+   * A lease in its `atMostEvery` period stays until its holder releases it, because the result of
+   * the work decides about the period. This call does not wait for that.
    */
   close(): Promise<void>;
   [Symbol.asyncDispose](): Promise<void>;

@@ -5,7 +5,7 @@ var __create=Object.create;var __defProp=Object.defineProperty;var __getOwnPropD
 __getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{
 value:mod,enumerable:true}):target,mod));var __toCommonJS=mod=>__copyProps(__defProp({},"__esModule",{value:true}),mod);var stdin_exports={};__export(stdin_exports,{index:()=>index_exports,nodeCron:()=>node_cron_exports,testing:()=>testing_exports});module.exports=__toCommonJS(stdin_exports);var index_exports={};__export(index_exports,{Client:()=>Client,Contended:()=>import_error_classes.Contended,Invalid:()=>import_error_classes.Invalid,Lost:()=>import_error_classes.Lost,
 NotAllowed:()=>import_error_classes.NotAllowed,RedlockdError:()=>import_error_classes.RedlockdError,Unavailable:()=>import_error_classes.Unavailable,attach:()=>attach,
-lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
+lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks2=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
 Invalid:import_error_classes.Invalid};var deserializeError=({kind,message,fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu,
 character=>`\\u{${character.codePointAt(0)?.toString(16)}}`);var closedError=()=>new import_error_classes.Unavailable("the client was closed");function contendedError({
 name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":` until ${new Date(Date.
@@ -18,13 +18,18 @@ any([held.signal,stopSignal]);this.#held=held;this.#isOutermost=held.holders++==
 0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held=this.#held;if(this.#isOutermost)held.hasFailed=failed;this.#released=
 --held.holders===0?held.release():Promise.resolve(held.isValid);return this.#released}async downgrade(){await this.#unreleased("downgrade").downgrade()}async detach(){
 return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){if(this.#released)throw new import_error_classes.Invalid(
-`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
+`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var import_node_async_hooks=require("node:async_hooks");var running=new Set;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held,work){
+running.add(held);try{return await enclosing.run([...enclosing.getStore()??[],held].filter(job=>running.has(job)),work)}finally{running.delete(held);if(running.
+size===0)enclosing.disable()}}function failRunningJobs(code){const isFromSignal=(0,import_node_async_hooks.executionAsyncResource)().constructor?.name==="Signal";
+const succeeded=Number(code)===0&&!isFromSignal?enclosing.getStore():void 0;for(const held of running){if(!held.hasUndecidedPeriod||succeeded?.includes(held))continue;
+held.lose("the process is exiting",0);held.hasFailed=true;held.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
 "the work must not be or return a generator, which would run after the release; call `lock` inside the generator")}}function blockArguments(options={},work){if(typeof options===
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
 name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held,work,stopSignal){const lock2=new Lease(held,stopSignal);
-const outcome={};try{if(held.loss)throw held.loss;outcome.result=await work(lock2);rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.
-loss=held.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.release({failed}).catch(()=>true);if(!wasHeld&&!held.isDetached)outcome.loss??=goneAtReleaseError(
-held.name);return outcome}function blockResult({result,failure,loss}){if(failure)throw failure.error;if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
+const outcome={};try{if(held.loss)throw held.loss;const isJob=held.holders===1&&held.hasUndecidedPeriod;outcome.result=await(isJob?runJob(held,()=>work(lock2)):
+work(lock2));rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.loss=held.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.
+release({failed}).catch(()=>true);if(!wasHeld&&!held.isDetached)outcome.loss??=goneAtReleaseError(held.name);return outcome}function blockResult({result,failure,
+loss}){if(failure)throw failure.error;if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
 lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){
 if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(`the options must be an object, such as ${example}`)}const unknown=Object.
 keys(options).find(key=>!known.includes(key));if(unknown!==void 0)throw new import_error_classes.Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.
@@ -73,53 +78,58 @@ load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExch
 this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
 if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
-const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(){const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);return done});const deadline=process.
-uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){if(hooks.size===
-0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
-this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared)}get signal(){return this.#loss.
-signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&
-this.#isLost?this.signal.reason:void 0}get validFor(){return this.isValid?this.#backend.deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.#isLost)
+const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
+if(hooks.size===0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
+this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared);this.#periodEnd=
+spec.atMostEvery?Date.now()+spec.atMostEvery:0}get signal(){return this.#loss.signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)
+this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&this.#isLost?this.signal.reason:void 0}get hasUndecidedPeriod(){return this.#periodEnd>
+0&&!this.#released&&Date.now()<this.#periodEnd}get validFor(){return this.isValid?this.#backend.deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.#isLost)
 return;this.#isLost=true;this.#backend.deadline.lose();this.#loss.abort(lostError(this.name,reason,Math.min(this.#backend.deadline.left,limit)))}checkReentry(inner){
 const name=sanitize(this.name);if(this.#isShared&&!inner.shared){throw new import_error_classes.Invalid(`cannot re-enter the shared lock ${name} exclusively; se\
 t \`shared\` or lock the outer block exclusively`)}const{slots}=this.#spec;if(slots>Math.max(inner.slots,1)){throw new import_error_classes.Invalid(`cannot re-e\
 nter the semaphore ${name} with fewer than its ${slots} slots; set the same \`slots\` on both blocks`)}}release(){this.#released??=this.#backend.release(this.hasFailed);
 this.#noticeWait?.abort();return this.#released}async shutDown(){const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was \
 closed",notice);this.#noticeWait??=new AbortController;if(!this.#released)await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(
-()=>{});await this.release().catch(()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid(
-"downgrade requires an exclusive lock; do not call it on a `shared` or `subtree` lock")}this.#isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.
-isValid)this.signal.throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.
+()=>{});if(!this.hasUndecidedPeriod)await this.release().catch(()=>{})}async waitForDecision(){const options={signal:this.#noticeWait?.signal,ref:false};while(this.
+hasUndecidedPeriod){await(0,import_promises.setTimeout)(Math.min(this.#periodEnd-Date.now(),MAX_TIMER_DELAY),void 0,options).catch(()=>{})}await this.release().
+catch(()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid("downgrade requi\
+res an exclusive lock; do not call it on a `shared` or `subtree` lock")}this.#isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.isValid)this.
+signal.throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.
 detach();this.#noticeWait?.abort();this.#loss.abort(lostError(this.name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();
 const problem2=`cannot ${action} the lease of ${sanitize(this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(`${problem2}, which has a\
  minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(`${problem2} while several reentrant blocks hold it; do so after the \
 inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(outcome.
-error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
+error);return outcome.result}var NETWORK_OPTIONS=/--(dns-result-order[= ]+[\w-]+|tls-(min|max)-v[\d.]+|no-network-family-autoselection)/g;function workerEnvironment(){
+return{...process.env,NODE_OPTIONS:process.env.NODE_OPTIONS?.match(NETWORK_OPTIONS)?.join(" ")??""}}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){return signal?
 this.#lockCancellably(spec,signal):this.#startLease(++this.#lastId,"lock",spec)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;
 const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener(
 "abort",cancel)}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async close(){
 this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
-flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(
-this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(
-message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(
-await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);
-if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.
-unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){
-const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
-if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(
-message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end(
-{task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrad\
-e",lease:id})});this.#leases.set(id,lease);return lease}#start(){const worker=new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"\
-redlockd",workerData:this.#settings,execArgv:[]});const removeExitHook=onProcessExit(done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage(
-{cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{for(const message of JSON.parse(messages))
-this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(
-reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)
-this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,
-lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=
-this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){
+flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(undecided);
+if(undecided.length===0)await stopped}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.
+values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(this.#lastCell);const message={id,
+task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(message,response=>this.#addLease(
+id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(await this.#send(message,response=>response))}#send(message,convert){
+const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(
+resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.
+response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage(
+{cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{
+name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);
+const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end({task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end(
+{task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const worker=new import_node_worker_threads.Worker(
+import_worker_source.default,{eval:true,name:"redlockd",workerData:this.#settings,execArgv:[],env:workerEnvironment()});const removeExitHook=onProcessExit(done=>{
+for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";
+worker.on("message",messages=>{for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread \
+failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.
+get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
+message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
+deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
+settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){
 if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,
 work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(
-typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks.AsyncLocalStorage;constructor(options={}){
+typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;constructor(options={}){
 const backend=options?.[BACKEND];const{owner,onRenewalError,...connection}=clientSettings(options,backend?{}:process.env);this.#owner=owner;this.#backend=backend??
 new WorkerHandle(connection,onRenewalError)}async lock(name,options={}){const spec=lockSpec("lock",name,options,this.#owner);return new Lease(await this.#openBackend().
 lock(spec,options.signal))}async tryLock(name,options){try{return await this.lock(name,options)}catch(error){if(error instanceof import_error_classes.Contended)
@@ -160,9 +170,9 @@ this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const ent
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
 2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
-child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY=2**31-1;var{setImmediate}=import_node_timers.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY2=2**31-1;var{setImmediate}=import_node_timers.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
 if(instant===Infinity&&!keepsAlive)return()=>{};let timer;const cancel=()=>{clearTimeout(timer);this.#pending.remove(entry)};const fire=()=>{cancel();callback()};
-const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):fire,Math.min(left,MAX_TIMER_DELAY));if(!keepsAlive)timer.unref?.()};const entry=this.#pending.
+const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY2?()=>arm(left-MAX_TIMER_DELAY2):fire,Math.min(left,MAX_TIMER_DELAY2));if(!keepsAlive)timer.unref?.()};const entry=this.#pending.
 add(instant,fire);arm(Math.max(instant-Date.now(),0));return cancel}catchUp(){if(this.#isCatchingUp)return;this.#isCatchingUp=true;while(this.#pending.minKey<=Date.
 now())this.#pending.pop()();this.#isCatchingUp=false}};var TREE_PREFIX="redlockd:tree:";var isPath=name=>/^\/(\/[^/]+)+$/.test(name);var namesOf=({name,and})=>[name,...and??[]];var slotName=(name,slot)=>slot===0?name:
 `${name}#${slot}`;function ancestors(name){const parts=isPath(name)?name.split("/"):[];return parts.slice(3).map((_,index)=>parts.slice(0,index+3).join("/"))}function claimsOf(spec,slot){

@@ -10,27 +10,28 @@ NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){r
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
 assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
-"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var RATE_LIMITED={http:429,grpc:8};var CODE_NAMES={3:"invalid_argument",7:"permission_denied",9:"failed_precond\\
-ition",16:"unauthenticated"};var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,unauthenticated:import_error_classes.NotAllowed,
-permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(error)??{};function withFailureDetails(error,details){
-failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.exec(duration);if(!match)throw new import_error_classes.Unavailable(
-"the response contains an invalid duration; check that the address is a redlockd proxy");return Number(match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(
-3)}s\`;function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{return void 0}}function redact(message,requests,token){
-const secrets=[...requests.flatMap(({lockId,requestId})=>[lockId,requestId]),token];let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(
-secret,"***");return text.split("\\n").map(sanitize).join("; ")}function decodeResponse({status,contentType,text},requests,token){const body=parseObject(text);if(status===
-200&&body)return body;const isMethodRejected=REJECTION_STATUSES.includes(status)||body?.code==="unimplemented";const isRateLimited=status===RATE_LIMITED.http;if(typeof body?.
-code!=="string"){const kind=sanitize(contentType??"no content type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status},\\
- \${kind}); check the address and any load balancer\`);throw withFailureDetails(error2,{isMethodRejected,isRateLimited})}const error=new(FINAL_ERRORS[body.code]??
-import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.
-find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const info=detail("ErrorInfo");if(info?.reason==="MIXED_GROUPS")throw withFailureDetails(error,{isResponse:true,
-mixedPrefixes:String(info.metadata?.prefixes??"")});const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;throw withFailureDetails(
-error,{isResponse:true,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
+"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var RATE_LIMITED={http:429,grpc:8};var GRPC_UNAVAILABLE=14;var CODE_NAMES={3:"invalid_argument",7:"permission_d\\
+enied",9:"failed_precondition",16:"unauthenticated"};var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
+unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(
+error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.
+exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");return Number(
+match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(3)}s\`;function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.
+isArray(value)?value:void 0}catch{return void 0}}function redact(message,requests,token){const secrets=[...requests.flatMap(({lockId,requestId})=>[lockId,requestId]),
+token];let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(secret,"***");return text.split("\\n").map(sanitize).join("; ")}function decodeResponse({
+status,contentType,text},requests,token){const body=parseObject(text);if(status===200&&body)return body;const isMethodRejected=REJECTION_STATUSES.includes(status)||
+body?.code==="unimplemented";const isRateLimited=status===RATE_LIMITED.http;if(typeof body?.code!=="string"){const kind=sanitize(contentType??"no content type");
+const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any load balancer\`);throw withFailureDetails(
+error2,{isMethodRejected,isRateLimited})}const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));
+const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const info=detail(
+"ErrorInfo");if(info?.reason==="MIXED_GROUPS")throw withFailureDetails(error,{isResponse:true,mixedPrefixes:String(info.metadata?.prefixes??"")});const delay=detail(
+"RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;const isUnavailable2=body.code==="unavailable";throw withFailureDetails(error,
+{isResponse:true,isUnavailable:isUnavailable2,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
 const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.length!==requests.length){throw new import_error_classes.Unavailable(
 "the batch response does not have one result per call; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(
 result.failed,requests[index],token):result??{})}}function decodeFailure({code,message,field,retryAfter},request,token){const text=redact(message||\`the call fai\\
 led with gRPC status \${code}\`,[request],token);const error=new(FINAL_ERRORS[CODE_NAMES[code]]??import_error_classes.Unavailable)(text);const isRateLimited=code===
-RATE_LIMITED.grpc;try{return withFailureDetails(error,{isResponse:true,isRateLimited,field,retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){
-return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
+RATE_LIMITED.grpc;const isUnavailable2=code===GRPC_UNAVAILABLE;try{return withFailureDetails(error,{isResponse:true,isUnavailable:isUnavailable2,isRateLimited,field,
+retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
 validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock2,notice,{page,index}){this.#clock=clock2;this.#notice=notice;this.#page=page;
 this.#index=index}static from(clock2,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock2,notice,cell)}get#value(){
 return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
@@ -58,7 +59,7 @@ function checkCredentials({caFile,certFile,keyFile,tokenFile},usesTls){if(tokenF
 ()=>tlsContext({caFile}));if(usesTls&&certFile)check("certFile and keyFile",()=>tlsContext({certFile,keyFile}))}function check(option,load){try{load()}catch(error){
 throw new import_error_classes.Invalid(\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
 hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
-80))};return{target,authority:host,isEncrypted}}var import_node_net=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
+80))};return{target,authority:host,isEncrypted}}var import_node_net2=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
 var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
 \`the response \${problem}; check that the address is a redlockd proxy\`);var ResponseParser=class{#state="head";#input="";#body="";#missing=0;#status=0;#contentType;#isKeepAlive=false;bytesReceived=0;get isReusable(){
 return this.#state==="done"&&this.#isKeepAlive&&this.#input===""}push(bytes){this.bytesReceived+=bytes.length;if(this.bytesReceived>MAX_RESPONSE_BYTES)throw malformed(
@@ -80,17 +81,22 @@ sfer encoding");this.#state="chunkSize"}else{if(length!==void 0&&!/^\\d{1,15}$/.
 length??Infinity);this.#state=length===void 0?"untilClose":"body"}}};function parseHeaders(head){const text=head.toLowerCase();const headers={contentType:void 0,
 length:void 0,encoding:void 0,connection:""};for(let match;match=USED_HEADER.exec(text);){const value=match[2].trim();if(match[1]==="content-type")headers.contentType=
 value;else if(match[1]==="connection")headers.connection+=\`,\${value}\`;else if(match[1]==="content-length")headers.length=headers.length===void 0?value:\`\${headers.
-length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var MAX_JOIN_AGE=500;var pending=new Map;function sharedLookup(host,options,callback){const[latest,now]=[pending.
-get(host),performance.now()];if(latest&&now-latest.started<MAX_JOIN_AGE)return void latest.callbacks.push(callback);const lookup={started:now,callbacks:[callback]};
-pending.set(host,lookup);import_node_dns.default.lookup(host,options,(...result)=>{if(pending.get(host)===lookup)pending.delete(host);for(const callback2 of lookup.
-callbacks)callback2(...result)})}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
-target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net.default.connect(options);const servername=credentials2.
-serverName||("host"in target&&!import_node_net.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
-credentials2),servername})}var closedEarlyError=()=>Object.assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
-this.#onIdle=onIdle;const callback=size=>{this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
-callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=
-true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(
-error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}send(encode,onOutcome){
+length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var import_node_net=require("node:net");var MAX_JOIN_AGE=500;var REFRESH_TIMEOUT=100;var pending=new Map;var lastAnswers=new Map;
+var unresolved=new Set;function registerHost(host){if(!(0,import_node_net.isIP)(host))unresolved.add(host)}async function refresh(host,options){const started=performance.
+now();const latest=pending.get(host);if(latest&&started-latest.started<MAX_JOIN_AGE)return latest.answer;const answer=new Promise(resolve=>import_node_dns.default.
+lookup(host,options,(...result2)=>resolve(result2)));pending.set(host,{started,answer});unresolved.delete(host);const result=await answer;if(pending.get(host)?.
+answer===answer)pending.delete(host);if(!result[0])lastAnswers.set(host,result);return result}async function resolveHost(host,options){const refreshed=refresh(host,
+options);for(const other of unresolved)refresh(other,options).catch(()=>{});if(!lastAnswers.has(host))return refreshed;await Promise.race([refreshed,new Promise(
+resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(host)??refreshed}function sharedLookup(host,options,callback){resolveHost(host,options).
+then(answer=>callback(...answer),error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
+target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net2.default.connect(options);const servername=credentials2.
+serverName||("host"in target&&!import_node_net2.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
+credentials2),servername})}var closedEarlyError=()=>Object.assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.
+now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){this.#onIdle=onIdle;const callback=size=>{
+this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,callback});this.#socket.setNoDelay(
+true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=true;this.#write()});
+this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.
+on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}get isReused(){return this.#isReused}send(encode,onOutcome){
 const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)
 this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
 encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
@@ -99,39 +105,48 @@ try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(
 new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.
 writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??
 "")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{
-clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must c\\
-onsist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.resolve();constructor(address,credentials2){
-this.address=address;this.#route=route(address);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
+clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(
+\`the \${what} must consist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.
+resolve();#suspectUntil=-Infinity;#lastFailedConnect=-Infinity;constructor(address,credentials2){this.address=address;this.#route=route(address);if("host"in this.#route.
+target)registerHost(this.#route.target.host);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
 host: \${checkPrintable("host",this.#route.authority)}\\r
 content-type: application/json\\r
 \`}post(path,token,body,onOutcome,proxyTimeout,headers=""){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
 \`;const timeout=proxyTimeout===void 0?"":\`connect-timeout-ms: \${proxyTimeout}\\r
-\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;return this.#takeConnection().send(()=>{const text=typeof body===
-"string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
+\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;const connection=this.#takeConnection();return connection.
+send(()=>{const text=typeof body==="string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
-\${text}\`},onOutcome)}pace(){if(this.#route.isEncrypted&&this.#idle.length===0)return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
-for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connection;return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.
-push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-
-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.
-isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
+\${text}\`},connection.isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)})}markSuspect(){this.#suspectUntil=performance.now()}closeIdle(){
+for(const{connection}of this.#idle.splice(0))connection.destroy()}#onFirstOutcome(outcome){if(outcome instanceof Error){this.#suspectUntil=-Infinity;this.#lastFailedConnect=
+performance.now();return}for(const{connection}of this.#idle)if(this.#needsReplacement(connection))connection.destroy()}#needsReplacement({openedAt}){return openedAt<=
+this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(-1)?.connection.isOpen===false)
+this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&!this.#needsReplacement(connection)?connection:void 0}pace(){if(this.#route.isEncrypted&&
+!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){const idle=this.#nextIdle();if(idle){this.#idle.
+pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,since:this.#checks});this.#idleCheck??=setInterval(
+()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)
+if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);
+this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
 /redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var LOCK_SERVICE_PATHS={
 Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
-/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,[]):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
-this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
-LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(
-RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,
-encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onUnanswered}={}){
-return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message===
-"function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;
-stopWaiting();try{if(outcome instanceof Error)throw outcome;resolve({sent,response:decode(outcome,token)})}catch(error){if(wasPending&&exchange.isSent&&!failureDetails(
-error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout,path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)
-return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)
-return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{
-[resolve,reject]=settlers}))};const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)cancellation.
-onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;
-while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){for(const fail of waiting)
-fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){try{await this.#send(HEALTH_PATH,
-{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
+/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,[]):{};var isUnavailable=result=>failureDetails(
+result).isUnavailable;var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){this.address=
+address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(LOCK_SERVICE_PATHS[method],
+message,(response,token)=>decodeResponse(response,[message],token),options)}closeIdle(){this.#pool.closeIdle()}pace(){return this.#pool.pace()}renewBatch(renewals){
+return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(
+CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,
+onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):
+void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.post(path,
+token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(outcome,token);if(Array.isArray(
+response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(error))this.#pool.markSuspect();
+if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout,path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:
+"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(
+fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)
+onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{if(exchange.isSent)this.closeIdle();fail(new import_error_classes.Unavailable(
+"the request timed out"))},timeout);if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){
+this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&
+!await this.#isAlive()){for(const fail of waiting)fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=
+false}async#isAlive(){try{await this.#send(HEALTH_PATH,{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(
+error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
 now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
 late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered},
 lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||
@@ -227,7 +242,7 @@ const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>e
 2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
 child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_EARLY_FRACTION=1/12;function splitIntoBatches(leases){const batches=[];for(const lease of leases){if(!batches.at(-1)?.tryAdd(lease,lease.renewalBytes))batches.
 push(new Batch(lease,lease.renewalBytes))}return batches.map(({items})=>items)}function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(
-()=>resolve(void 0),timeout);promise.then(resolve,reject).finally(()=>clearTimeout(timer))})}var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){
+()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(()=>clearTimeout(timer))})}var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){
 this.#context=context2;this.#rejections=new BatchRejections(context2.clock)}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());
 const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,{lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){
 return this.#context.timers.at(instant,()=>this.#renew([lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){
@@ -235,12 +250,13 @@ const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();leases.push(lease)}
 const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);
 if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];const isBatch=leases.length>1;if(isBatch&&this.#rejections.has(proxy))return this.#renewSingly(
 leases);const timeout=Math.min(...leases.map(lease=>lease.startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(
-proxy,leases[0]),timeout);if(result==="rejected")return this.#renewSingly(leases);if(isBatch&&!isRepeated&&proxies2.size>1&&leases.every(lease=>lease.isActive&&
-!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)
-this.#renew([lease])}async#sendSingle(proxy,lease){try{const{sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){
-lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal))}catch(error){if(this.#rejections.
-record(proxy,error))return"rejected";for(const lease of leases)lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.entries()){const result=reply.
-response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
+proxy,leases[0]),timeout);if(result==="overdue")proxy.closeIdle();if(result==="rejected")return this.#renewSingly(leases);if(isBatch&&!isRepeated&&proxies2.size>
+1&&leases.every(lease=>lease.isActive&&!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}for(const lease of leases)lease.finishAttempt(
+proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){try{const{sent,response}=await proxy.call("Renew",lease.
+renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){let reply;try{reply=await proxy.renewBatch(
+leases.map(lease=>lease.renewal))}catch(error){if(this.#rejections.record(proxy,error))return"rejected";for(const lease of leases)lease.reportFailure(proxy,error);
+return}for(const[index,lease]of leases.entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,
+reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
 no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
 this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;const now=context2.clock.now();this.#maxHoldEnd=now+
 spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.
@@ -271,22 +287,24 @@ now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.min
 var clock=new Clock(import_node_worker_threads.workerData.clock);var semaphores={calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new Semaphore(
 1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);
 var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher({clock,semaphores,cleanup},batching);var context={clock,timers,
-proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];var hasLoadedCredentials=false;function requireCredentials(){
-if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.
-push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){
-deadlinePage=page;requireCredentials();const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2[id]={cancellation,
-result};let grant;try{grant=await result}finally{delete pending2[id]}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),
-onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});
-held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(
-id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}
-var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(
-context,spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
-"no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&
-clock.now()>=validUntil);releaseLease(lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held[lease]).
-downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.
-now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({
-done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this l\\
-ock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(message.cancel);try{post({id:message.
-id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,
-next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
+proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];var failedReleases=new Set;var hasLoadedCredentials=false;
+function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}
+function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,
+page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,
+cancellation);pending2[id]={cancellation,result};let grant;try{grant=await result}finally{delete pending2[id]}const renewer=new LeaseRenewer(context,spec,grant,
+{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(
+id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held[id];
+delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending2[id];
+call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
+context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,
+failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the re\\
+lease yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);
+const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)failedReleases.add(released)})},
+downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();
+const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.
+held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(
+done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){
+if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
+error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
+handle(next.message)});
 `;

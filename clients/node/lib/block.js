@@ -2,6 +2,7 @@
 
 import { Invalid, goneAtReleaseError } from "./errors.js";
 import { Lease } from "./lease.js";
+import { runJob } from "./running-jobs.js";
 
 /** @import { HeldLock } from "./held-lock.js" */
 
@@ -44,7 +45,8 @@ export async function runBlock(held, work, stopSignal) {
   const outcome = {};
   try {
     if (held.loss) throw held.loss;
-    outcome.result = await work(lock);
+    const isJob = held.holders === 1 && held.hasUndecidedPeriod;
+    outcome.result = await (isJob ? runJob(held, () => work(lock)) : work(lock));
     rejectGenerator(outcome.result);
   } catch (error) {
     outcome.failure = { error };

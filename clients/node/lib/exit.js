@@ -1,6 +1,7 @@
-// Lets worker threads clean up after cancelled acquires before the process exits.
+// Lets worker threads clean up after cancelled acquires and unfinished jobs before the process exits.
 
 import { CLEANUP_TIMEOUT } from "./cleanup.js";
+import { failRunningJobs } from "./running-jobs.js";
 
 /**
  * A function that starts a worker's cleanup. The worker sets `done[0]` when it has finished.
@@ -10,8 +11,12 @@ import { CLEANUP_TIMEOUT } from "./cleanup.js";
 /** @type {Set<ExitHook>} */
 const hooks = new Set();
 
-/** Runs all hooks and blocks until they finish, because the event loop no longer runs on exit. */
-function runHooks() {
+/**
+ * Runs all hooks and blocks until they finish, because the event loop no longer runs on exit.
+ * @param {number} code the exit code
+ */
+function runHooks(code) {
+  failRunningJobs(code);
   const flags = [...hooks].map((hook) => {
     const done = new Int32Array(new SharedArrayBuffer(4));
     hook(done);

@@ -6,12 +6,17 @@ import { Invalid, lostError, sanitize } from "./errors.js";
 
 /** @import { BackendLease, LockSpec } from "./types.js" */
 
+/** The longest delay of a timer, in milliseconds. */
+const MAX_TIMER_DELAY = 2 ** 31 - 1;
+
 export class HeldLock {
   #spec;
   #backend;
   #loss = new AbortController();
   #isLost = false;
   #isShared;
+  /** The end of the `atMostEvery` period on the wall clock, or 0 without one. */
+  #periodEnd;
   /**
    * A controller that a release aborts. Only `shutDown` creates it, because aborting is slow.
    * @type {AbortController | undefined}
@@ -36,6 +41,7 @@ export class HeldLock {
     this.token = backend.token;
     this.slot = backend.slot;
     this.#isShared = Boolean(spec.shared);
+    this.#periodEnd = spec.atMostEvery ? Date.now() + spec.atMostEvery : 0;
   }
 
   /** The loss signal. Node creates it on first use, which is slow. */
@@ -54,6 +60,11 @@ export class HeldLock {
    */
   get loss() {
     return !this.isValid && this.#isLost ? this.signal.reason : undefined;
+  }
+
+  /** Whether the result of the work has yet to decide about a running `atMostEvery` period. */
+  get hasUndecidedPeriod() {
+    return this.#periodEnd > 0 && !this.#released && Date.now() < this.#periodEnd;
   }
 
   get validFor() {
@@ -94,12 +105,24 @@ export class HeldLock {
     return this.#released;
   }
 
-  /** Signals the loss, gives the holder `notice` to release the lease, and then releases it. */
+  /**
+   * Signals the loss, gives the holder `notice` to release the lease, and then releases it. A lease
+   * with an undecided period stays.
+   */
   async shutDown() {
     const notice = Math.min(this.#spec.notice, this.#backend.deadline.left);
     this.lose("the client was closed", notice);
     this.#noticeWait ??= new AbortController();
     if (!this.#released) await sleep(notice, undefined, { signal: this.#noticeWait.signal }).catch(() => {});
+    if (!this.hasUndecidedPeriod) await this.release().catch(() => {});
+  }
+
+  /** Waits until the holder has released a lease that `shutDown` has left, or its period has ended. */
+  async waitForDecision() {
+    const options = { signal: this.#noticeWait?.signal, ref: false };
+    while (this.hasUndecidedPeriod) {
+      await sleep(Math.min(this.#periodEnd - Date.now(), MAX_TIMER_DELAY), undefined, options).catch(() => {});
+    }
     await this.release().catch(() => {});
   }
 

@@ -50,6 +50,7 @@ function connect({ target, isEncrypted }, credentials, onread) {
 const closedEarlyError = () => Object.assign(new Error("the connection was closed before the response was complete"), { code: "ECONNRESET" });
 
 export class HttpConnection {
+  openedAt = performance.now();
   #socket;
   #onIdle;
   #isConnected = false;
@@ -87,6 +88,9 @@ export class HttpConnection {
   }
 
   get isOpen() { return !this.#socket.destroyed; }
+
+  /** Whether the connection has completed a request. */
+  get isReused() { return this.#isReused; }
 
   /**
    * Sends the request that `encode` returns in one write, as soon as the connection is established.

@@ -1,10 +1,15 @@
 // Sends JSON POST requests to one address over keep-alive connections. This replaces `node:http`,
 // which costs several times as much CPU per request.
+//
+// The address may be that of a load balancer, where only a new connection reaches another proxy. An
+// `unavailable` response therefore makes the open connections *suspect*. They are closed only once a
+// new one works, because a load balancer without a ready proxy accepts none.
 
 import { setImmediate } from "node:timers/promises";
 
 import { route } from "./address.js";
 import { HttpConnection } from "./http-connection.js";
+import { registerHost } from "./lookup.js";
 
 /** @import { Exchange, OnOutcome } from "./http-connection.js" */
 /** @import { Credentials } from "./types.js" */
@@ -13,6 +18,8 @@ import { HttpConnection } from "./http-connection.js";
 const IDLE_TIMEOUT = 15_000;
 /** The interval between checks for connections that have reached `IDLE_TIMEOUT`. */
 const IDLE_CHECK_INTERVAL = 1_000;
+/** The interval between attempts to replace a suspect connection, in milliseconds. */
+const RECONNECT_INTERVAL = 1_000;
 
 /**
  * Returns a value that is safe in a request line or header. The error omits the value, which may be
@@ -40,6 +47,9 @@ export class HttpPool {
   #idleCheck;
   /** The promise that `pace` returned last. */
   #lastTurn = Promise.resolve();
+  /** The time up to which opened connections are suspect. */
+  #suspectUntil = -Infinity;
+  #lastFailedConnect = -Infinity;
 
   /**
    * @param {string} address
@@ -48,6 +58,7 @@ export class HttpPool {
   constructor(address, credentials) {
     this.address = address;
     this.#route = route(address);
+    if ("host" in this.#route.target) registerHost(this.#route.target.host);
     this.#credentials = credentials;
     this.#fixedHead = ` HTTP/1.1\r\nhost: ${checkPrintable("host", this.#route.authority)}\r\ncontent-type: application/json\r\n`;
   }
@@ -67,10 +78,46 @@ export class HttpPool {
     const authorization = token === undefined ? "" : `authorization: Bearer ${checkPrintable("bearer token", token)}\r\n`;
     const timeout = proxyTimeout === undefined ? "" : `connect-timeout-ms: ${proxyTimeout}\r\n`;
     const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}${timeout}${headers}`;
-    return this.#takeConnection().send(() => {
+    const connection = this.#takeConnection();
+    return connection.send(() => {
       const text = typeof body === "string" ? body : body();
       return `${head}content-length: ${Buffer.byteLength(text)}\r\n\r\n${text}`;
-    }, onOutcome);
+    }, connection.isReused ? onOutcome : (outcome) => {
+      this.#onFirstOutcome(outcome);
+      onOutcome(outcome);
+    });
+  }
+
+  /** Makes later requests try a new connection. */
+  markSuspect() {
+    this.#suspectUntil = performance.now();
+  }
+
+  /** Closes all idle connections after a timeout. Each dead one would cost a call its timeout. */
+  closeIdle() {
+    for (const { connection } of this.#idle.splice(0)) connection.destroy();
+  }
+
+  /** @type {OnOutcome} */
+  #onFirstOutcome(outcome) {
+    if (outcome instanceof Error) {
+      this.#suspectUntil = -Infinity;
+      this.#lastFailedConnect = performance.now();
+      return;
+    }
+    for (const { connection } of this.#idle) if (this.#needsReplacement(connection)) connection.destroy();
+  }
+
+  /** @param {HttpConnection} connection */
+  #needsReplacement({ openedAt }) {
+    return openedAt <= this.#suspectUntil && performance.now() - Math.max(openedAt, this.#lastFailedConnect) >= RECONNECT_INTERVAL;
+  }
+
+  /** Returns the idle connection for the next request, or `undefined` if it needs a new one. */
+  #nextIdle() {
+    while (this.#idle.at(-1)?.connection.isOpen === false) this.#idle.pop();
+    const connection = this.#idle.at(-1)?.connection;
+    return connection && !this.#needsReplacement(connection) ? connection : undefined;
   }
 
   /**
@@ -79,11 +126,15 @@ export class HttpPool {
    * `undefined` if the request can start now.
    */
   pace() {
-    if (this.#route.isEncrypted && this.#idle.length === 0) return (this.#lastTurn = this.#lastTurn.then(() => setImmediate()));
+    if (this.#route.isEncrypted && !this.#nextIdle()) return (this.#lastTurn = this.#lastTurn.then(() => setImmediate()));
   }
 
   #takeConnection() {
-    for (let idle; (idle = this.#idle.pop());) if (idle.connection.isOpen) return idle.connection;
+    const idle = this.#nextIdle();
+    if (idle) {
+      this.#idle.pop();
+      return idle;
+    }
     return new HttpConnection(this.#route, this.#credentials, (connection) => {
       this.#idle.push({ connection, since: this.#checks });
       this.#idleCheck ??= setInterval(() => this.#closeExpired(), IDLE_CHECK_INTERVAL).unref();

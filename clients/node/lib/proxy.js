@@ -63,6 +63,9 @@ const LOCK_SERVICE_PATHS = {
  */
 const decodeHealthResponse = (response) => (GATEWAY_ERRORS.includes(response.status) ? decodeResponse(response, []) : {});
 
+/** @param {unknown} result an error, or the result of one call in a batch */
+const isUnavailable = (result) => failureDetails(result).isUnavailable;
+
 export class RedlockProxy {
   #clock;
   #pool;
@@ -92,6 +95,11 @@ export class RedlockProxy {
    */
   call(method, message, options) {
     return this.#send(LOCK_SERVICE_PATHS[method], message, (response, token) => decodeResponse(response, [message], token), options);
+  }
+
+  /** Makes the next call use a new connection. See `HttpPool.closeIdle`. */
+  closeIdle() {
+    this.#pool.closeIdle();
   }
 
   /** Delays a request that is part of a burst. See `HttpPool.pace`. */
@@ -128,8 +136,11 @@ export class RedlockProxy {
         stopWaiting();
         try {
           if (outcome instanceof Error) throw outcome;
-          resolve({ sent, response: decode(outcome, token) });
+          const response = decode(outcome, token);
+          if (Array.isArray(response.results) && response.results.every(isUnavailable)) this.#pool.markSuspect();
+          resolve({ sent, response });
         } catch (error) {
+          if (isUnavailable(error)) this.#pool.markSuspect();
           if (wasPending && exchange.isSent && !failureDetails(error).isResponse) onUnanswered?.(Promise.reject(error));
           reject(error);
         }
@@ -149,7 +160,10 @@ export class RedlockProxy {
         // From here on, the outcome of the exchange settles the promise for the late response.
         if (exchange.isSent) onUnanswered?.(new Promise((...settlers) => { [resolve, reject] = settlers; }));
       };
-      const timer = setTimeout(() => fail(new Unavailable("the request timed out")), timeout);
+      const timer = setTimeout(() => {
+        if (exchange.isSent) this.closeIdle();
+        fail(new Unavailable("the request timed out"));
+      }, timeout);
       if (cancellation) cancellation.onCancel = fail;
       if (!isWaiting) return;
       this.#waiting.add(fail);

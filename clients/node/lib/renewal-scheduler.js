@@ -25,12 +25,12 @@ function splitIntoBatches(leases) {
 }
 
 /**
- * Resolves to the result of `promise`, or to `undefined` after `timeout` milliseconds.
- * @type {<T>(promise: Promise<T>, timeout: number) => Promise<T | undefined>}
+ * Resolves to the result of `promise`, or to "overdue" after `timeout` milliseconds.
+ * @type {<T>(promise: Promise<T>, timeout: number) => Promise<T | "overdue">}
  */
 function waitAtMost(promise, timeout) {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => resolve(undefined), timeout);
+    const timer = setTimeout(() => resolve("overdue"), timeout);
     promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });
 }
@@ -99,6 +99,7 @@ export class RenewalScheduler {
       const timeout = Math.min(...leases.map((lease) => lease.startAttempt(now)));
       // A response that arrives after the timeout is still applied.
       const result = await waitAtMost(isBatch ? this.#sendBatch(proxy, leases) : this.#sendSingle(proxy, leases[0]), timeout);
+      if (result === "overdue") proxy.closeIdle();
       if (result === "rejected") return this.#renewSingly(leases);
       // Single calls would open one connection per lease to the next proxy.
       if (isBatch && !isRepeated && proxies.size > 1 && leases.every((lease) => lease.isActive && !lease.wasRenewed)) {

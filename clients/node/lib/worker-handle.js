@@ -33,6 +33,14 @@ function unwrap(outcome) {
   return outcome.result;
 }
 
+/** The options in `NODE_OPTIONS` that affect the worker's connections. */
+const NETWORK_OPTIONS = /--(dns-result-order[= ]+[\w-]+|tls-(min|max)-v[\d.]+|no-network-family-autoselection)/g;
+
+/** Returns the environment without the program's preloads, which would run again in the worker. */
+function workerEnvironment() {
+  return { ...process.env, NODE_OPTIONS: process.env.NODE_OPTIONS?.match(NETWORK_OPTIONS)?.join(" ") ?? "" };
+}
+
 /** @implements {Backend} */
 export class WorkerHandle {
   #settings;
@@ -99,6 +107,17 @@ export class WorkerHandle {
     flush();
     await Promise.all([...this.#leases.values()].map((lease) => lease.shutDown()));
     flush();
+    await Promise.all([...this.#calls.values()].map(({ settled }) => settled));
+
+    // Work that outlasts this call needs the worker to end its period.
+    const undecided = [...this.#leases.values()];
+    const stopped = this.#stopAfter(undecided);
+    if (undecided.length === 0) await stopped;
+  }
+
+  /** @param {HeldLock[]} undecided */
+  async #stopAfter(undecided) {
+    await Promise.all(undecided.map((lease) => lease.waitForDecision()));
     await Promise.all([...this.#calls.values()].map(({ settled }) => settled));
     await this.#worker?.terminate();
   }
@@ -183,7 +202,7 @@ export class WorkerHandle {
   #start() {
     // The source is a string, because bundlers do not copy a worker's file. Do not inherit Node's
     // flags: those of a program run with `--eval` would break the worker.
-    const worker = new Worker(WORKER_SOURCE, { eval: true, name: "redlockd", workerData: this.#settings, execArgv: [] });
+    const worker = new Worker(WORKER_SOURCE, { eval: true, name: "redlockd", workerData: this.#settings, execArgv: [], env: workerEnvironment() });
     const removeExitHook = onProcessExit((done) => {
       for (const [id, { task }] of this.#calls) if (task === "lock") worker.postMessage({ cancel: id });
       worker.postMessage({ task: "flush", done });

@@ -56,6 +56,11 @@ const held = {};
 let deadlinePage;
 /** @type {Message[]} */
 let outbox = [];
+/**
+ * The unconfirmed releases of failed work, without which a period would outlast the process.
+ * @type {Set<Promise<unknown>>}
+ */
+const failedReleases = new Set();
 let hasLoadedCredentials = false;
 
 /**
@@ -142,7 +147,11 @@ const tasks = {
       }, RETRY_TIMEOUT);
       // A lease that expired or reached its maximum hold after the work had finished was not lost.
       const settle = (/** @type {boolean} */ wasHeld) => resolve(wasHeld || (validUntil !== null && clock.now() >= validUntil));
-      releaseLease(lease, failed).then(settle, reject).finally(() => clearTimeout(timer));
+      const released = releaseLease(lease, failed).then(settle, reject).finally(() => {
+        clearTimeout(timer);
+        failedReleases.delete(released);
+      });
+      if (failed) failedReleases.add(released);
     });
   },
 
@@ -161,6 +170,7 @@ const tasks = {
   async flush({ done }) {
     await cleanup.flush();
     if (!done) return;
+    await Promise.all(failedReleases);
     Atomics.store(done, 0, 1);
     Atomics.notify(done, 0);
   },

@@ -46,6 +46,10 @@ class Job {
     this.#cancellation.abort();
   }
 
+  async shutdown() {
+    await this.#client.close();
+  }
+
   async close() {
     jobs.delete(this.#command.id);
     await this.#client.close();
@@ -80,7 +84,7 @@ class Job {
 const jobs = new Map();
 
 for await (const line of createInterface({ input: process.stdin })) {
-  /** @type {Command & { do: "open" | "start" | "finish" | "cancel" | "close" }} */
+  /** @type {Command & { do: "open" | "start" | "finish" | "cancel" | "shutdown" | "close" }} */
   const command = JSON.parse(line);
   if (command.do === "open") jobs.set(command.id, new Job(command));
   jobs.get(command.id)?.[command.do]();

@@ -1,0 +1,39 @@
+// New connections to an address that leads to several proxies, or whose DNS lookup fails.
+
+import assert from "node:assert/strict";
+import dns from "node:dns";
+import { test } from "node:test";
+
+import { registerHost, sharedLookup } from "../lib/lookup.js";
+import { HANG } from "./mock.js";
+import { client, mock, until } from "./support.js";
+
+test("one timeout closes all idle connections", async (t) => {
+  const proxy = await mock(t, { Get: () => until("all calls", () => proxy.calls.length >= 8 && { free: {} }) });
+  const locks = client([proxy]);
+  await Promise.all(Array.from({ length: 8 }, () => locks.leader("a")));
+
+  const dead = new Set(proxy.calls.splice(0).map(({ socket }) => socket));
+  proxy.handlers.Get = (_, { socket }) => (dead.has(socket) ? HANG : { free: {} });
+  assert.equal(await locks.leader("a"), null);
+  assert.ok(proxy.calls.filter(({ socket }) => dead.has(socket)).length <= 1);
+});
+
+test("a lookup that fails or hangs gets the last answer, also for a proxy that was never used", async (t) => {
+  const lookup = t.mock.method(dns, "lookup", (_host, _options, callback) => callback(null, "127.0.0.1", 4)).mock;
+  /** @param {string} host */
+  const resolve = (host) => {
+    let answer;
+    sharedLookup(host, {}, (error, address) => { answer = error ?? address; });
+    return until("the answer", () => answer);
+  };
+  registerHost("second.invalid");
+  assert.equal(await resolve("first.invalid"), "127.0.0.1");
+
+  lookup.mockImplementation((_host, _options, callback) => callback(null, "127.0.0.2", 4));
+  assert.equal(await resolve("first.invalid"), "127.0.0.2");
+  lookup.mockImplementation((_host, _options, callback) => callback(new Error("no DNS")));
+  assert.equal(await resolve("first.invalid"), "127.0.0.2");
+  lookup.mockImplementation(() => {});
+  assert.equal(await resolve("second.invalid"), "127.0.0.1");
+});
