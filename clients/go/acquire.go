@@ -68,13 +68,13 @@ func (c *Client) acquire(ctx context.Context, name string, options Options) (*gr
 
 // run sends attempts, failing over between proxies, until one is granted or the deadline passes.
 func (a *acquisition) run(ctx context.Context) (*grant, error) {
-	c, started := a.client, now()
+	c, started := a.client, a.client.clock.now()
 	waitDeadline := saturatingAdd(started, a.options.Wait)
 	deadline := saturatingAdd(waitDeadline, retryTimeout)
 	var errs proxyErrors
 	var last error
 	for proxy := c.first.Load(); ; {
-		sent := now()
+		sent := a.client.clock.now()
 		request := a.nextRequest(waitDeadline-sent, sent-started)
 		grant, err := a.try(ctx, proxy, request, atMost(callTimeout, deadline-sent))
 		if err == errMustQueue {
@@ -91,14 +91,14 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 			if failed.Name == "" {
 				failed.Name = request.Name
 			}
-			if now() >= waitDeadline {
+			if a.client.clock.now() >= waitDeadline {
 				return nil, failed
 			}
 			errs = proxyErrors{}
 			// A pause would cost the caller its queue position, so pause only if the proxy did not
 			// queue the request.
-			if now()-sent < maxBackoff {
-				delay = atMost(waitDeadline-now(), backoff(failed.RetryAfter))
+			if a.client.clock.now()-sent < maxBackoff {
+				delay = atMost(waitDeadline-a.client.clock.now(), backoff(failed.RetryAfter))
 			}
 		case *Unavailable:
 			if c.open.Err() != nil {
@@ -107,7 +107,7 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 			delay = errs.add(proxy, failed)
 			// The next proxy may be newer.
 			proxy, a.unsupportedFields = c.passOver(proxy), nil
-			if now()+delay >= deadline || c.skipsRetries && now() >= waitDeadline {
+			if a.client.clock.now()+delay >= deadline || c.skipsRetries && a.client.clock.now() >= waitDeadline {
 				return nil, errs.combined()
 			}
 		case *Invalid:
@@ -190,7 +190,7 @@ func ceilMillis(d time.Duration) time.Duration {
 // to its expiry to use.
 func (c *Client) checkGrant(ctx context.Context, grant *grant, notice time.Duration) error {
 	err := ctx.Err()
-	if err == nil && now() >= grant.end-notice {
+	if err == nil && c.clock.now() >= grant.end-notice {
 		err = grant.from.unavailable("the lease had expired, or was about to, when the grant arrived")
 	}
 	if err != nil {
@@ -206,7 +206,7 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 		connections = p.waits
 	}
 	var response acquireResponse
-	sent := now()
+	sent := p.clock.now()
 	if err := p.send(ctx, connections, lockService+"Acquire", request, &response); err != nil {
 		return nil, err
 	}
@@ -217,7 +217,7 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 func (p *proxy) toGrant(name string, response acquireResponse, sent time.Duration) (*grant, error) {
 	switch granted, contended := response.Granted, response.Contended; {
 	case granted != nil && granted.LockID != "" && granted.Token > 0:
-		return &grant{granted: granted, name: name, from: p, sent: sent, end: granted.end(sent, now())}, nil
+		return &grant{granted: granted, name: name, from: p, sent: sent, end: granted.end(sent, p.clock.now())}, nil
 	case contended != nil:
 		return nil, contended.toError()
 	}

@@ -53,7 +53,7 @@ func (p *proxy) attach(ctx context.Context, lockID string, options Options) (nam
 		return "", nil, err
 	case result.lossReason != "":
 		return "", nil, &Lost{Name: name, Detail: result.lossReason}
-	case now() >= result.end-options.Notice:
+	case p.clock.now() >= result.end-options.Notice:
 		return "", nil, p.unavailable("the lease had expired, or was about to, when the renewal arrived")
 	}
 	return name, &grant{granted: &granted{LockID: lockID, Token: response.Held.Token}, from: p, sent: result.sent, end: result.end}, nil

@@ -30,7 +30,7 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 		return nil, errClosed()
 	}
 	current := &attempt{done: make(chan struct{})}
-	sending, waitEnd := current.trace(c.acquires), now()+time.Duration(request.Wait)
+	sending, waitEnd := current.trace(c.acquires), a.client.clock.now()+time.Duration(request.Wait)
 	c.run(func() {
 		defer close(current.done)
 		defer current.cancel()
@@ -49,7 +49,7 @@ func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequ
 	}
 	c.run(func() {
 		// A load balancer may hide the half-close, so a grant can arrive until the wait ends.
-		timeout := time.AfterFunc(atLeast(0, waitEnd-now())+callTimeout, current.cancel)
+		timeout := time.AfterFunc(atLeast(0, waitEnd-a.client.clock.now())+callTimeout, current.cancel)
 		defer timeout.Stop()
 		<-current.done
 		c.discard(current.grant)
@@ -68,7 +68,7 @@ func (c *Client) sendAttempt(ctx context.Context, proxy *proxy, request acquireR
 		if grant, err := c.sendInLane(ctx, proxy, request, current); err != errNotBatched {
 			return grant, err
 		}
-		current.dequeuedAt.Store(int64(now()))
+		current.dequeuedAt.Store(int64(c.clock.now()))
 	}
 	// A request that waits at the proxy must hold no permit.
 	return proxy.acquire(ctx, request)
@@ -97,7 +97,7 @@ func (c *Client) sendInLane(ctx context.Context, proxy *proxy, request acquireRe
 		return nil, err
 	}
 	defer lane.connections.release()
-	current.dequeuedAt.Store(int64(now()))
+	current.dequeuedAt.Store(int64(c.clock.now()))
 	return proxy.acquire(ctx, request)
 }
 
@@ -130,8 +130,11 @@ func (c *Client) await(ctx context.Context, current *attempt, proxy *proxy, wait
 			checked = nil
 		case <-timeout.C:
 			// The time behind other calls does not count as long as the proxy is serving those.
-			left := saturatingAdd(time.Duration(current.dequeuedAt.Load()), wait+margin) - now()
+			left := saturatingAdd(time.Duration(current.dequeuedAt.Load()), wait+margin) - c.clock.now()
 			if left = atMost(left, proxy.timeUntilSilent()); left <= 0 || margin < callTimeout {
+				if current.wasSent() {
+					proxy.markSuspect()
+				}
 				return proxy.transportError(context.DeadlineExceeded)
 			}
 			timeout.Reset(left)

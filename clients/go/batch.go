@@ -70,7 +70,7 @@ func (c *Client) renewBatch(via *proxy, leases []*heldLock) {
 	outcomes, err := via.renewBatch(c.open, renewals)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	at := now()
+	at := c.clock.now()
 	for i, h := range leases {
 		switch err {
 		case nil:
@@ -97,9 +97,9 @@ func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batc
 	// A renewBatchRequest always encodes.
 	body, _ := json.Marshal(renewBatchRequest{renewals})
 	var response renewBatchResponse
-	sent := now()
+	sent := p.clock.now()
 	secrets, err := p.sendBatch(ctx, p.renewals, renewBatchMethod, body, &response)
-	received := now()
+	received := p.clock.now()
 	if err != nil {
 		return nil, err
 	}
@@ -110,6 +110,7 @@ func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batc
 	for i, result := range response.Results {
 		if result.Failed != nil {
 			outcomes[i].err = p.toError(result.Failed.toErrorResponse(), secrets())
+			p.renewals.checkUnavailable(outcomes[i].err)
 		} else {
 			outcomes[i].renewal, outcomes[i].err = p.toRenewal(result.renewResponse, sent, received)
 		}
@@ -119,7 +120,7 @@ func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batc
 
 // sendBatch sends an encoded batch. It returns the secrets to redact from the errors in the results.
 // The error is errBatchRejected if the entries must be sent singly instead.
-func (p *proxy) sendBatch(ctx context.Context, pool *http.Transport, method string, body []byte, response interface{}) (secrets func() []string, err error) {
+func (p *proxy) sendBatch(ctx context.Context, pool *connectionPool, method string, body []byte, response interface{}) (secrets func() []string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	status, secrets, err := p.post(ctx, pool, method, body, response)

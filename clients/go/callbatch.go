@@ -37,6 +37,7 @@ type callBatcher struct {
 	inFlight atomic.Int32
 	// yield is runtime.Gosched. Tests replace it to control which calls share a batch.
 	yield func()
+	clock leaseClock
 
 	mu sync.Mutex
 	// defaultLane serves the lock names that match no key of prefixLanes.
@@ -100,7 +101,7 @@ func (p *proxy) callInBatch(ctx context.Context, lane *lane, request callRequest
 func (p *proxy) leadBatch(ctx context.Context, lane *lane, batch *callBatch) {
 	defer close(batch.done)
 	err := p.takePermit(ctx, lane.connections)
-	batch.sent = now()
+	batch.sent = p.clock.now()
 	p.batcher.collect(lane, batch)
 	if err != nil {
 		for _, call := range batch.calls {
@@ -119,7 +120,7 @@ func (p *proxy) leadBatch(ctx context.Context, lane *lane, batch *callBatch) {
 func (b *callBatcher) join(lane *lane, call *batchedCall) (batch *callBatch, isLeader bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.disabledUntil > 0 && now() < b.disabledUntil {
+	if b.disabledUntil > 0 && b.clock.now() < b.disabledUntil {
 		return nil, false
 	}
 	size := len(call.encoded) + len(",")
@@ -196,6 +197,7 @@ func (p *proxy) sendCalls(ctx context.Context, batch *callBatch) {
 		}
 		if failed := call.result.Failed; failed != nil {
 			call.err = p.toError(failed.toErrorResponse(), secrets())
+			p.calls.checkUnavailable(call.err)
 		}
 	}
 }
@@ -214,7 +216,7 @@ func (b *callBatch) markRejected() {
 func (b *callBatcher) disable() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.disabledUntil = now() + batchRetryInterval
+	b.disabledUntil = b.clock.now() + batchRetryInterval
 }
 
 // encode appends the CallBatch request to body.

@@ -60,6 +60,7 @@ type Client struct {
 	// first is the proxy that new requests try first. It advances when a request fails there.
 	first atomic.Pointer[proxy]
 	owner string
+	clock leaseClock
 	// skipsRetries makes calls fail at the first error. Only the test double sets it.
 	skipsRetries bool
 

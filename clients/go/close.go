@@ -14,7 +14,7 @@ func (c *Client) Close() { c.closeOnce.Do(c.shutDown) }
 func (c *Client) shutDown() {
 	c.mu.Lock()
 	c.isClosed = true
-	leases, signaledAt := c.ticks.leases(), now()
+	leases, signaledAt := c.ticks.leases(), c.clock.now()
 	for _, lease := range leases {
 		lease.signalClose()
 	}
@@ -43,7 +43,7 @@ func (c *Client) shutDown() {
 func (h *heldLock) signalClose() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.checkHeld(now()) {
+	if h.checkHeld(h.client.clock.now()) {
 		h.markLost("the client was closed")
 	}
 	h.reschedule()
@@ -51,7 +51,7 @@ func (h *heldLock) signalClose() {
 
 // awaitRelease waits until the lock's release has finished or the deadline has passed.
 func (h *heldLock) awaitRelease(deadline time.Duration) {
-	timeout := time.NewTimer(deadline - now())
+	timeout := time.NewTimer(deadline - h.client.clock.now())
 	defer timeout.Stop()
 	select {
 	case <-h.released:

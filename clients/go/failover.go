@@ -22,7 +22,7 @@ func (c *Client) passOver(failed *proxy) *proxy {
 // callAnyProxy runs call at one proxy after another, starting with first, until it returns anything
 // but an *Unavailable. It gives up once every proxy has failed and the timeout has passed.
 func (c *Client) callAnyProxy(ctx context.Context, first *proxy, timeout time.Duration, call func(*proxy) error) error {
-	deadline := now() + timeout
+	deadline := c.clock.now() + timeout
 	var errs proxyErrors
 	for proxy := first; ; proxy = c.passOver(proxy) {
 		err := call(proxy)
@@ -34,7 +34,7 @@ func (c *Client) callAnyProxy(ctx context.Context, first *proxy, timeout time.Du
 			return ctx.Err()
 		}
 		delay := errs.add(proxy, failed)
-		if delay > 0 && (now()+delay >= deadline || c.skipsRetries) {
+		if delay > 0 && (c.clock.now()+delay >= deadline || c.skipsRetries) {
 			return errs.combined()
 		}
 		sleep(ctx, delay)

@@ -14,7 +14,7 @@ const healthCheck = "grpc.health.v1.Health/Check"
 func (p *proxy) checkHealth(ctx context.Context) (isServing bool, err error) {
 	p.healthMu.Lock()
 	defer p.healthMu.Unlock()
-	if p.checkedAt == 0 || now()-p.checkedAt > callTimeout/2 {
+	if p.checkedAt == 0 || p.clock.now()-p.checkedAt > callTimeout/2 {
 		var failed *Unavailable
 		var response healthResponse
 		err := p.call(ctx, p.renewals, healthCheck, healthRequest{Service: strings.TrimSuffix(lockService, "/")}, &response)
@@ -22,7 +22,7 @@ func (p *proxy) checkHealth(ctx context.Context) (isServing bool, err error) {
 		if errors.As(err, &failed) && failed.isTransportError {
 			p.isServing, p.healthErr = false, failed
 		}
-		p.checkedAt = now()
+		p.checkedAt = p.clock.now()
 	}
 	return p.isServing, p.healthErr
 }

@@ -47,6 +47,8 @@ type heldLock struct {
 	releaseAt time.Duration
 	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
 	last, next *proxy
+	// awaited is the proxy of the latest renewal attempt, or nil once it has responded or failed.
+	awaited *proxy
 	// attempts is the number of renewal attempts since the grant or the last successful renewal.
 	attempts int
 	errs     proxyErrors
@@ -65,7 +67,7 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 		released: make(chan struct{}), holders: make(map[*Lease]func(cause error), 1),
 		end: grant.end, releaseAt: never,
 	}
-	at := now()
+	at := c.clock.now()
 	h.calls, h.cancelCalls = context.WithCancel(c.calls)
 	if options.AtMostEvery > 0 {
 		h.minHoldUntil = saturatingAdd(at, options.AtMostEvery)
@@ -94,7 +96,7 @@ func (h *heldLock) removeHolder(lease *Lease, hasFailed bool) (isEnded bool) {
 	defer c.mu.Unlock()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.checkHeld(now())
+	h.checkHeld(h.client.clock.now())
 	if cancel, isHolder := h.holders[lease]; isHolder {
 		cancel(nil)
 		delete(h.holders, lease)
@@ -142,7 +144,7 @@ func (h *heldLock) startRelease(isForced bool) {
 	lease := endedLease{
 		name: h.name, lockID: *h.lockID, end: h.end, storedUntil: h.storedUntil, minHoldUntil: h.minHoldUntil,
 		// Decide this now, because the lease can expire before the goroutine runs.
-		wasValid: h.lost == nil || now() < h.end,
+		wasValid: h.lost == nil || h.client.clock.now() < h.end,
 	}
 	if !c.isStopped {
 		c.run(func() {
@@ -185,7 +187,7 @@ func (h *heldLock) checkHeld(at time.Duration) bool {
 func (h *heldLock) checkSoleHolder(lease *Lease, method string) error {
 	_, isHolder := h.holders[lease]
 	switch {
-	case !h.checkHeld(now()) || !isHolder:
+	case !h.checkHeld(h.client.clock.now()) || !isHolder:
 		return h.endedError()
 	case len(h.holders) > 1:
 		return &Invalid{Detail: method + ": other Reentrant leases rely on this lock; release them first"}
@@ -205,7 +207,7 @@ func (h *heldLock) endedError() error {
 
 // markLost permanently marks the lease as lost and signals its holders.
 func (h *heldLock) markLost(reason string) {
-	h.lost = &Lost{Name: h.name, Detail: reason, Left: h.validFor(now())}
+	h.lost = &Lost{Name: h.name, Detail: reason, Left: h.validFor(h.client.clock.now())}
 	h.cancelContexts()
 }
 

@@ -97,5 +97,5 @@ func (p *proxy) takePermit(ctx context.Context, from permits) error {
 
 // timeUntilSilent returns the time until the latest response in the calls pool is callTimeout old.
 func (p *proxy) timeUntilSilent() time.Duration {
-	return time.Duration(p.respondedAt.Load()) + callTimeout - now()
+	return time.Duration(p.respondedAt.Load()) + callTimeout - p.clock.now()
 }

@@ -38,7 +38,7 @@ func (l *Lease) Err() error {
 	h := l.held
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.checkHeld(now())
+	h.checkHeld(h.client.clock.now())
 	if h.lost == nil {
 		return nil
 	}
@@ -54,7 +54,7 @@ func (l *Lease) ValidFor() time.Duration {
 	h := l.held
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	at := now()
+	at := h.client.clock.now()
 	if _, isHolder := h.holders[l]; !isHolder || !h.checkHeld(at) {
 		return 0
 	}
@@ -125,11 +125,11 @@ func (l *Lease) Downgrade(ctx context.Context) error {
 		defer h.client.mu.Unlock()
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		if at := now(); err == nil && h.checkHeld(at) {
+		if at := h.client.clock.now(); err == nil && h.checkHeld(at) {
 			h.applyRenewal(via, result, at)
 			h.reschedule()
 		}
-		if !h.checkHeld(now()) {
+		if !h.checkHeld(h.client.clock.now()) {
 			return h.endedError()
 		}
 		return err

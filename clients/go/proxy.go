@@ -39,10 +39,11 @@ type proxy struct {
 	// next is the proxy to try if this one fails. The proxies form a ring.
 	next        *proxy
 	credentials *credentials
+	clock       leaseClock
 	// waits is the pool for requests that wait for a lock, and occupy a connection meanwhile.
 	// renewals is the pool for scheduled renewals and health checks, which must not queue behind the
 	// program's calls. calls is the pool for all other requests.
-	calls, waits, renewals *http.Transport
+	calls, waits, renewals *connectionPool
 	batcher                callBatcher
 	// respondedAt is the time of the latest successful response in the calls pool.
 	respondedAt atomic.Int64
@@ -62,8 +63,8 @@ func newProxyRing(addresses []address, credentials *credentials, noBatching bool
 	var first, last *proxy
 	for _, at := range addresses {
 		proxy := &proxy{address: at, credentials: credentials}
-		proxy.calls, proxy.waits = transport(at, credentials, maxAllCallConns), transport(at, credentials, maxWaitConns)
-		proxy.renewals = transport(at, credentials, maxRenewalConns)
+		proxy.calls, proxy.waits = newPool(at, credentials, maxAllCallConns), newPool(at, credentials, maxWaitConns)
+		proxy.renewals = newPool(at, credentials, maxRenewalConns)
 		proxy.batcher.yield, proxy.batcher.defaultLane = runtime.Gosched, newLane("")
 		if noBatching {
 			proxy.batcher.disabledUntil = never
@@ -76,44 +77,33 @@ func newProxyRing(addresses []address, credentials *credentials, noBatching bool
 	return first
 }
 
-func transport(at address, credentials *credentials, connections int) *http.Transport {
-	transport := &http.Transport{
-		DialTLSContext:  credentials.dial,
-		MaxConnsPerHost: connections,
-		// With a lower idle limit, concurrent callers would keep closing and opening connections.
-		MaxIdleConnsPerHost:    connections,
-		IdleConnTimeout:        time.Minute,
-		MaxResponseHeaderBytes: 64 << 10,
-		DisableCompression:     true,
-	}
-	if at.socket != "" {
-		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", at.socket)
-		}
-	}
-	return transport
-}
-
-func (p *proxy) pools() []*http.Transport {
-	return []*http.Transport{p.calls, p.waits, p.renewals}
+func (p *proxy) pools() []*connectionPool {
+	return []*connectionPool{p.calls, p.waits, p.renewals}
 }
 
 func (p *proxy) closeIdle() {
 	for _, pool := range p.pools() {
-		pool.CloseIdleConnections()
+		pool.closeIdle()
+	}
+}
+
+// markSuspect makes all pools try new connections, because a request has timed out.
+func (p *proxy) markSuspect() {
+	for _, pool := range p.pools() {
+		pool.markSuspect()
 	}
 }
 
 // call sends a request that does not wait for a lock. The error is an *Unavailable, *NotAllowed or
 // *Invalid.
-func (p *proxy) call(ctx context.Context, pool *http.Transport, method string, request, response interface{}) error {
+func (p *proxy) call(ctx context.Context, pool *connectionPool, method string, request, response interface{}) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return p.send(ctx, pool, method, request, response)
 }
 
 // send encodes a request and sends it on a connection from a pool.
-func (p *proxy) send(ctx context.Context, pool *http.Transport, method string, request, response interface{}) error {
+func (p *proxy) send(ctx context.Context, pool *connectionPool, method string, request, response interface{}) error {
 	body, err := json.Marshal(request)
 	if err != nil {
 		return &Invalid{Detail: sanitize(err.Error())}
@@ -124,7 +114,7 @@ func (p *proxy) send(ctx context.Context, pool *http.Transport, method string, r
 
 // post sends an encoded request. It returns the HTTP status of the response and the request's
 // secrets, or 0 and nil if no complete response arrived.
-func (p *proxy) post(ctx context.Context, pool *http.Transport, method string, body []byte, response interface{}) (status int, secrets func() []string, err error) {
+func (p *proxy) post(ctx context.Context, pool *connectionPool, method string, body []byte, response interface{}) (status int, secrets func() []string, err error) {
 	post, err := http.NewRequestWithContext(ctx, http.MethodPost, p.base+"/"+method, bytes.NewReader(body))
 	if err != nil {
 		return 0, nil, &Invalid{Detail: sanitize(err.Error())}
@@ -149,6 +139,9 @@ func (p *proxy) post(ctx context.Context, pool *http.Transport, method string, b
 	}
 	reply, err := pool.RoundTrip(post)
 	if err != nil {
+		if errors.Is(err, context.DeadlineExceeded) {
+			p.markSuspect()
+		}
 		return 0, nil, p.transportError(err)
 	}
 	defer reply.Body.Close()
@@ -157,10 +150,12 @@ func (p *proxy) post(ctx context.Context, pool *http.Transport, method string, b
 		return 0, nil, p.transportError(err)
 	}
 	if pool == p.calls && reply.StatusCode == http.StatusOK {
-		p.respondedAt.Store(int64(now()))
+		p.respondedAt.Store(int64(p.clock.now()))
 	}
 	secrets = secretsOf(body, bearer)
-	return reply.StatusCode, secrets, p.decode(reply, text, response, secrets)
+	err = p.decode(reply, text, response, secrets)
+	pool.checkUnavailable(err)
+	return reply.StatusCode, secrets, err
 }
 
 // secretsOf returns a function that lists the lock IDs, request IDs and bearer token of a request,

@@ -30,7 +30,7 @@ func (c *Client) reenter(ctx context.Context, name string, options Options) (con
 	if _, isHolder := held.holders[enclosing]; !isHolder {
 		return ctx, nil, nil
 	}
-	if !held.checkHeld(now()) {
+	if !held.checkHeld(c.clock.now()) {
 		return ctx, nil, held.endedError()
 	}
 	if ctx.Err() != nil {

@@ -25,7 +25,7 @@ type endedLease struct {
 // or the lock has become free by itself. The error is errNotHeld if the lease had already ended.
 func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) error {
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
-	deadline := atLeast(saturatingAdd(now(), callTimeout), atLeast(lease.end, lease.storedUntil))
+	deadline := atLeast(saturatingAdd(c.clock.now(), callTimeout), atLeast(lease.end, lease.storedUntil))
 	var errs proxyErrors
 	mayHaveReleased := false
 	for proxy := first; ; proxy = c.passOver(proxy) {
@@ -34,7 +34,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) er
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil
 		case err == nil && response.Outcome == outcomeNotHeld:
-			if lease.wasValid && (now() >= lease.end || mayHaveReleased) {
+			if lease.wasValid && (c.clock.now() >= lease.end || mayHaveReleased) {
 				// The lease expired during the release, or an attempt whose response was lost
 				// released it. In both cases, the work finished while the lock was held.
 				return nil
@@ -49,7 +49,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lease endedLease) er
 		}
 		mayHaveReleased = mayHaveReleased || !failed.hadNoEffect
 		delay := errs.add(proxy, failed)
-		if now()+delay >= deadline || ctx.Err() != nil || c.skipsRetries {
+		if c.clock.now()+delay >= deadline || ctx.Err() != nil || c.skipsRetries {
 			return errs.combined()
 		}
 		sleep(ctx, delay)
@@ -63,7 +63,7 @@ func (c *Client) sendRelease(ctx context.Context, proxy *proxy, lease endedLease
 		return response, err
 	}
 	defer lane.releases.release()
-	request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(atLeast(0, lease.minHoldUntil-now()))}
+	request := releaseRequest{LockID: lease.lockID, KeepFor: jsonDuration(atLeast(0, lease.minHoldUntil-c.clock.now()))}
 	// Close cancels batches, so a release that outlasts Close is sent singly.
 	if ctx == c.calls {
 		defer proxy.batcher.trackCall()()

@@ -2,7 +2,6 @@ package redlockd
 
 import (
 	"context"
-	"net/http"
 	"time"
 )
 
@@ -19,13 +18,13 @@ type renewal struct {
 }
 
 // renew sends one Renew request.
-func (p *proxy) renew(ctx context.Context, pool *http.Transport, request renewRequest) (renewal, error) {
+func (p *proxy) renew(ctx context.Context, pool *connectionPool, request renewRequest) (renewal, error) {
 	var response renewResponse
-	sent := now()
+	sent := p.clock.now()
 	if err := p.call(ctx, pool, lockService+"Renew", request, &response); err != nil {
 		return renewal{}, err
 	}
-	return p.toRenewal(response, sent, now())
+	return p.toRenewal(response, sent, p.clock.now())
 }
 
 // toRenewal converts the response to a renewal that was sent and received at the given times.
@@ -49,7 +48,7 @@ func (h *heldLock) startSingleRenewal(via *proxy) {
 		result, err := via.renew(h.calls, via.renewals, h.renewRequest())
 		h.client.mu.Lock()
 		defer h.client.mu.Unlock()
-		h.finishAttempt(via, result, err, now())
+		h.finishAttempt(via, result, err, h.client.clock.now())
 	})
 }
 
@@ -58,6 +57,9 @@ func (h *heldLock) finishAttempt(via *proxy, result renewal, err error, at time.
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	defer h.reschedule()
+	if h.awaited == via {
+		h.awaited = nil
+	}
 	if !h.checkHeld(at) {
 		return
 	}
@@ -97,7 +99,13 @@ func (h *heldLock) canBatch() bool {
 // beginAttempt records the start of a renewal attempt and returns the proxy to send it to. If that
 // proxy has not responded by the new due time, the next proxy is tried as well.
 func (h *heldLock) beginAttempt(at time.Duration) *proxy {
+	if h.awaited != nil {
+		// The lease may not last until the previous attempt times out.
+		h.awaited.renewals.markSuspect()
+	}
+
 	via := h.next
+	h.awaited = via
 	h.next = via.next
 	h.attempts++
 	h.due = at + atLeast(h.ttl/20, (h.lostAt()-at)/4)

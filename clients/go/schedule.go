@@ -48,7 +48,7 @@ func (c *Client) renewLoop() {
 		if !isRenewing {
 			return
 		}
-		timer := time.NewTimer(nextCheck - now())
+		timer := time.NewTimer(nextCheck - c.clock.now())
 		select {
 		case <-timer.C:
 		case <-c.wake:
@@ -62,7 +62,7 @@ func (c *Client) renewLoop() {
 func (c *Client) tick() (nextCheck time.Duration, isRenewing bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	at := now()
+	at := c.clock.now()
 	// Keeps reschedule from waking the loop, which is running.
 	c.nextCheck = 0
 	hasBatchableRenewal := false

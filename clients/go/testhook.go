@@ -2,6 +2,7 @@ package redlockd
 
 import (
 	"net/http"
+	"time"
 
 	"redlockd/clients/go/internal/testhook"
 )
@@ -10,10 +11,17 @@ func init() {
 	testhook.Connect = func(client any, transport http.RoundTripper) func(string) {
 		c := client.(*Client)
 		c.skipsRetries = true
+		proxy := c.first.Load()
+
+		// The test double reads package time. The origin is in the past, because 0 is an unset time.
+		c.clock = leaseClock{origin: time.Now().Add(-time.Hour)}
+		proxy.clock = c.clock
+		proxy.batcher.clock = c.clock
+
 		// The test double has no CallBatch, and no connections to save.
-		c.first.Load().batcher.disabledUntil = never
-		for _, pool := range c.first.Load().pools() {
-			pool.RegisterProtocol("http", transport)
+		proxy.batcher.disabledUntil = never
+		for _, pool := range proxy.pools() {
+			pool.substitute = transport
 		}
 		return c.simulateLoss
 	}
@@ -25,7 +33,7 @@ func (c *Client) simulateLoss(lockID string) {
 	defer c.mu.Unlock()
 	for _, h := range c.ticks.leases() {
 		h.mu.Lock()
-		if at := now(); *h.lockID == lockID && h.checkHeld(at) {
+		if at := c.clock.now(); *h.lockID == lockID && h.checkHeld(at) {
 			h.end = at
 			h.markLost("the test simulated a loss")
 			h.reschedule()

@@ -42,7 +42,7 @@ func runJobs(input io.Reader, output io.Writer) error {
 			close(jobs[next.ID].finish)
 		case "cancel":
 			jobs[next.ID].cancel()
-		case "close":
+		case "shutdown", "close":
 			go jobs[next.ID].client.Close()
 		}
 	}
