@@ -30,12 +30,19 @@ import java.util.concurrent.CompletableFuture;
  *
  * <p>A channel that has failed or timed out is replaced. That avoids gRPC's reconnect backoff of up
  * to two minutes, drops connections that a network silently discards, and rereads the TLS files.
+ *
+ * <p>A suspect channel is replaced too, because behind a load balancer only a new connection
+ * reaches another proxy. It is closed only once the new one works, because a load balancer without
+ * a ready proxy accepts no connection.
  */
 final class GrpcTransport implements Transport {
   private static final Metadata.Key<String> AUTHORIZATION =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
   private static final long RECONNECT_INTERVAL = 100 * MILLISECOND;
   private static final long SHUTDOWN_TIMEOUT = SECOND;
+
+  /** The least time between two replacements of a suspect channel. */
+  private static final long SUSPECT_INTERVAL = SECOND;
 
   /** Extra time for the first calls of a JVM, which load and initialize gRPC's classes. */
   private static final long STARTUP_ALLOWANCE = 3 * SECOND;
@@ -54,6 +61,10 @@ final class GrpcTransport implements Transport {
   private String token = "";
   private boolean isClosed;
   private volatile ManagedChannel timedOut;
+  private boolean isSuspect;
+
+  /** The suspect channel until its replacement has a result, and otherwise null. */
+  private volatile ManagedChannel fallback;
 
   GrpcTransport(Address address, Credentials credentials, EventLoop loop) {
     this.address = address;
@@ -116,6 +127,7 @@ final class GrpcTransport implements Transport {
     }
     try {
       reconnectIfFailed();
+      replaceIfSuspect();
       token = credentials.token();
     } catch (InvalidException e) {
       // The file may be in the middle of a rotation, so the call can be retried.
@@ -145,6 +157,9 @@ final class GrpcTransport implements Transport {
           public void onClose(Status status, Metadata trailers) {
             if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) {
               timedOut = used;
+            } else if (fallback != null && status.getCode() != Status.Code.CANCELLED) {
+              boolean hasResponded = stream.hasTrailers;
+              loop.schedule(0, () -> finishReplacement(used, hasResponded));
             }
             if (status.isOk() && response != null) {
               hasCompletedCall = true;
@@ -177,6 +192,7 @@ final class GrpcTransport implements Transport {
   /** Records whether a call got a stream on an open connection, and so may have been sent. */
   private static final class StreamWatcher extends ClientStreamTracer.Factory {
     volatile boolean wasCreated;
+    volatile boolean hasTrailers;
 
     @Override
     public ClientStreamTracer newClientStreamTracer(
@@ -185,6 +201,11 @@ final class GrpcTransport implements Transport {
         @Override
         public void streamCreated(Attributes transport, Metadata sentHeaders) {
           wasCreated = true;
+        }
+
+        @Override
+        public void inboundTrailers(Metadata trailers) {
+          hasTrailers = true;
         }
       };
     }
@@ -196,9 +217,45 @@ final class GrpcTransport implements Transport {
     if (hasFailed && LeaseClock.now() - openedAt > RECONNECT_INTERVAL) {
       ManagedChannel failed = channel;
       channel = open();
+      isSuspect = false;
       // Calls in flight continue until their deadlines.
       failed.shutdown();
     }
+  }
+
+  @Override
+  public synchronized void markSuspect() {
+    isSuspect = true;
+  }
+
+  private void replaceIfSuspect() {
+    if (!isSuspect || LeaseClock.now() - openedAt < SUSPECT_INTERVAL) {
+      return;
+    }
+    ManagedChannel suspect = channel;
+    channel = open();
+    isSuspect = false;
+
+    if (fallback == null) {
+      fallback = suspect;
+    } else {
+      suspect.shutdown();
+    }
+  }
+
+  /** Keeps a new channel if it has responded, and otherwise returns to the suspect one. */
+  private synchronized void finishReplacement(ManagedChannel used, boolean hasResponded) {
+    if (used != channel || fallback == null) {
+      return;
+    }
+    if (hasResponded) {
+      fallback.shutdown();
+    } else {
+      channel.shutdown();
+      channel = fallback;
+      isSuspect = false;
+    }
+    fallback = null;
   }
 
   @Override
@@ -210,6 +267,9 @@ final class GrpcTransport implements Transport {
   public synchronized void close() {
     if (!isClosed) {
       isClosed = true;
+      if (fallback != null) {
+        fallback.shutdownNow();
+      }
       ManagedChannel last = channel.shutdownNow();
       loop.callbacks.execute(() -> stopIoThreadAfter(last));
     }

@@ -58,6 +58,9 @@ final class HeldLock {
 
   private Proxy nextProxy;
 
+  /** The proxy of the latest renewal attempt, or null once that has a result. */
+  private Proxy awaitedProxy;
+
   /** Whether a renewal was attempted since the last success, so that the next one is a retry. */
   private boolean hasAttempted;
 
@@ -116,6 +119,7 @@ final class HeldLock {
   private void planRenewal(Proxy proxy, long now) {
     lastProxy = proxy;
     nextProxy = proxy;
+    awaitedProxy = null;
     hasAttempted = false;
     errors.clear();
     renewalDue = now + Math.min(options.ttl / 3, (expiry - notice - now) / 2);
@@ -145,7 +149,10 @@ final class HeldLock {
     if (release != null) {
       return false;
     }
-    if (releaseAt >= FOREVER) {
+    if (releaseAt >= FOREVER && now < storedPeriodEnd()) {
+      // A closed client must stay connected, because failed work still ends the period.
+      schedule.set(storedPeriodEnd(), FOREVER, now);
+    } else if (releaseAt >= FOREVER) {
       ended.complete(null);
     } else if (now >= releaseAt) {
       startRelease(holdEnd);
@@ -164,6 +171,11 @@ final class HeldLock {
 
   /** Records the start of a renewal attempt, and returns the proxy to send it to. */
   private Proxy beginAttempt(long now) {
+    if (awaitedProxy != null) {
+      // The lease may not last until the previous attempt times out.
+      awaitedProxy.onRenewalOverdue();
+    }
+    awaitedProxy = nextProxy;
     hasAttempted = true;
     // If this proxy has not responded by the new due time, the next one is tried as well.
     long timeout = Math.max(options.ttl / 20, (expiry - notice - now) / 4);
@@ -228,6 +240,9 @@ final class HeldLock {
     if (!isHeld(now)) {
       return;
     }
+    if (awaitedProxy == proxy) {
+      awaitedProxy = null;
+    }
     errors.add(proxy, error);
     ring.skip(proxy);
     onRenewalFailure.accept(grant.name(), error);
@@ -279,20 +294,33 @@ final class HeldLock {
   /**
    * Fires the loss signal, and releases the lock after the notice unless its holder does so. A
    * lease with {@code holdUntilReleased} keeps its lock, and is signaled only to interrupt work.
+   * One with a minimum hold stays until that ends, because the work's result decides about it.
    */
   synchronized void onClientClosed() {
     if (!isHeld()) {
       return;
     }
     if (!options.holdUntilReleased) {
-      signalLoss("the client was closed", Math.min(releaseAt, LeaseClock.now() + notice));
+      long releaseTime = Math.max(LeaseClock.now() + notice, storedPeriodEnd());
+      signalLoss("the client was closed", Math.min(releaseAt, releaseTime));
     } else if (worker != null) {
       signalLoss("the client was closed", releaseAt);
     }
   }
 
-  synchronized boolean outlastsClient() {
-    return options.holdUntilReleased;
+  /** Returns the time until which a release can decide about the minimum hold, or 0. */
+  private long storedPeriodEnd() {
+    // A hold that extend has lengthened must be stored before the lock expires.
+    return holdEnd <= grant.holdEnd()
+        ? holdEnd
+        : Math.min(holdEnd, Math.max(grant.holdEnd(), expiry) - notice);
+  }
+
+  /** Returns whether closing the client leaves the lease to its holder, without waiting for it. */
+  synchronized boolean outlastsClient(boolean isExiting) {
+    boolean isUndecided = release == null && LeaseClock.now() < storedPeriodEnd();
+    // The JVM halts after its shutdown hooks, so a later release would never be sent.
+    return options.holdUntilReleased || (isUndecided && !isExiting);
   }
 
   long notice() {

@@ -339,6 +339,9 @@ public final class LockClient implements AutoCloseable {
    * <p>A lease with {@link LockOptions#holdUntilReleased} stays held, and the connections and
    * threads remain until it ends. It gets the loss signal only with {@link
    * LockOptions#interruptOnLoss}.
+   *
+   * <p>A lease in its {@code atMostEvery} period also stays until its holder closes it, because the
+   * work's result decides about the period. In a shutdown hook, the call waits up to 10 s for that.
    */
   @Override
   public void close() {
@@ -347,10 +350,11 @@ public final class LockClient implements AutoCloseable {
     long notice = remaining.stream().mapToLong(HeldLock::notice).max().orElse(0);
     long noticeEnd = LeaseClock.now() + notice;
     List<CompletableFuture<Void>> outlasting = new ArrayList<>();
+    boolean isExiting = isExiting();
     for (HeldLock held : remaining) {
-      if (held.outlastsClient()) {
+      EventLoop.await(held.ended, noticeEnd - LeaseClock.now());
+      if (held.outlastsClient(isExiting)) {
         outlasting.add(held.ended);
-        EventLoop.await(held.ended, noticeEnd - LeaseClock.now());
       } else {
         EventLoop.await(held.ended, noticeEnd + ProxyRing.RETRY_TIMEOUT - LeaseClock.now());
       }
@@ -378,6 +382,16 @@ public final class LockClient implements AutoCloseable {
     List<HeldLock> remaining = List.copyOf(heldLocks);
     remaining.forEach(HeldLock::onClientClosed);
     return remaining;
+  }
+
+  /** Returns whether the JVM is running its shutdown hooks. */
+  private static boolean isExiting() {
+    try {
+      Runtime.getRuntime().removeShutdownHook(new Thread());
+      return false;
+    } catch (IllegalStateException e) {
+      return true;
+    }
   }
 
   private static void updateExitHook(Runnable update) {

@@ -178,13 +178,32 @@ final class Proxy {
                     } else if (request instanceof RenewBatchRequest && isRejection(error)) {
                       reply.completeExceptionally(new BatchRejectedException());
                     } else {
-                      reply.completeExceptionally(convert(error, transport, request));
+                      RedlockdException failure = convert(error, transport, request);
+                      markSuspects(Status.fromThrowable(error), failure, transport);
+                      reply.completeExceptionally(failure);
                     }
                   }));
       reply.whenComplete((result, error) -> call.cancel(false));
     } catch (RuntimeException e) {
       loop.execute(() -> reply.completeExceptionally(convert(e, transport, request)));
     }
+  }
+
+  /** Marks the connections that a failed call on {@code used} makes suspect. */
+  private void markSuspects(Status status, RedlockdException failure, Transport used) {
+    boolean isFromProxy = failure instanceof UnavailableException cause && cause.isFromProxy;
+    if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) {
+      calls.markSuspect();
+      waits.markSuspect();
+      renewals.markSuspect();
+    } else if (status.getCode() == Status.Code.UNAVAILABLE && isFromProxy) {
+      used.markSuspect();
+    }
+  }
+
+  /** Makes the next renewal try a new connection. */
+  void onRenewalOverdue() {
+    renewals.markSuspect();
   }
 
   /** Returns whether the method or the request's size was refused, so that a retry is futile. */
@@ -199,6 +218,9 @@ final class Proxy {
   /** Returns the error that a Renew call would have had for a renewal that failed in a batch. */
   RedlockdException toError(RenewFailed failed, RenewRequest request) {
     Status status = Status.fromCodeValue(failed.getCode()).withDescription(failed.getMessage());
+    if (status.getCode() == Status.Code.UNAVAILABLE) {
+      renewals.markSuspect();
+    }
     return convert(status.asRuntimeException(), renewals, request);
   }
 

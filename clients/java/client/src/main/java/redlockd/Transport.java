@@ -22,6 +22,9 @@ interface Transport {
    */
   <Q, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Q request, long timeout);
 
+  /** Makes later calls try a new connection, because the proxy is unavailable or slow. */
+  default void markSuspect() {}
+
   /** Closes the connection. Later calls fail. */
   default void close() {}
 

@@ -39,6 +39,7 @@ public final class Job {
         case "start" -> job.thread.start();
         case "finish" -> job.mayFinish.countDown();
         case "cancel" -> job.thread.interrupt();
+        case "shutdown" -> new Thread(job.client::close).start();
         default -> new Thread(jobs.remove(command.id()).client::close).start();
       }
     }
