@@ -9,6 +9,8 @@ use crate::support::*;
 pub enum BalancerKind {
     Nginx,
     Haproxy,
+    /// HAProxy in TCP mode, which sends new connections to the first proxy that is ready.
+    HaproxyTcp,
 }
 
 impl BalancerKind {
@@ -44,6 +46,9 @@ impl Balancer {
                     "nginx",
                     vec!["-p", home, "-e", "errors", "-c"],
                 ),
+                BalancerKind::HaproxyTcp => {
+                    (haproxy_tcp_config(&listeners), "haproxy", vec!["-db", "-f"])
+                }
                 BalancerKind::Haproxy => {
                     (haproxy_config(uses_grpc, &listeners), "haproxy", vec!["-db", "-f"])
                 }
@@ -118,6 +123,20 @@ fn haproxy_config(uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
         pool.iter().for_each(|proxy| {
             writeln!(config, "server s{} {} {protocol}", proxy.grpc.port(), proxy.grpc).unwrap()
         });
+    }
+    config
+}
+
+fn haproxy_tcp_config(listeners: &[(u16, &[&Proxy])]) -> String {
+    let mut config = "global\nnoreuseport\nmaxconn 4096\ndefaults\nmode tcp\nbalance first\n\
+        timeout connect 5s\ntimeout client 50s\ntimeout server 50s\ntimeout check 5s\n\
+        option redispatch\noption httpchk GET /readyz\ndefault-server inter 500ms\n"
+        .to_owned();
+    for (port, pool) in listeners {
+        writeln!(config, "listen pool{port}\nbind 127.0.0.1:{port}").unwrap();
+        for Proxy { grpc, http, .. } in *pool {
+            writeln!(config, "server s{} {grpc} check port {}", grpc.port(), http.port()).unwrap();
+        }
     }
     config
 }

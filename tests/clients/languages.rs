@@ -34,7 +34,7 @@ impl Program {
     }
 }
 
-fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -51,7 +51,7 @@ fn is_toolchain_available(program: &str, args: &[&str], missing: &str) -> bool {
 }
 
 /// Runs a client's `build-conformance` script, and returns the last line of its output.
-async fn build(client: &str) -> String {
+pub async fn build(client: &str) -> String {
     let script = root().join("clients").join(client).join("build-conformance");
     let built = tokio::process::Command::new(script).output().await.unwrap();
     let errors = String::from_utf8_lossy(&built.stderr);

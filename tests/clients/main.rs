@@ -12,9 +12,11 @@ mod driver;
 mod fixture;
 mod languages;
 mod load;
+mod one_address;
 mod routing;
 mod rules;
 mod scenarios;
+mod sigterm;
 #[path = "../support/mod.rs"]
 mod support;
 mod table;
@@ -52,6 +54,7 @@ macro_rules! rules {
             a_short_period_ends
             at_most_for_signals_the_holder_and_frees_the_lock
             close_signals_the_holder_before_the_lock_is_free
+            the_work_decides_about_its_period_after_close
             a_downgraded_lease_admits_readers_and_is_renewed
             a_lease_can_be_detached_and_attached
             the_outermost_block_releases_the_lock

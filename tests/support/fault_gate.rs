@@ -2,7 +2,7 @@
 //! drop traffic, and close, reset or refuse connections.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -63,6 +63,7 @@ pub struct FaultGate {
     swallow: Arc<AtomicBool>,
     trigger: Arc<ReplyTrigger>,
     port: Arc<AtomicU16>,
+    accepted: Arc<AtomicU64>,
     _tasks: JoinSet<()>,
 }
 
@@ -83,11 +84,14 @@ impl FaultGate {
         };
         let port = Arc::new(AtomicU16::new(port));
         let target_port = port.clone();
+        let accepted = Arc::new(AtomicU64::new(0));
+        let counter = accepted.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut pumps = JoinSet::new();
             loop {
                 let (client, _) = listener.accept().await.unwrap();
+                counter.fetch_add(1, Ordering::Relaxed);
                 while pumps.try_join_next().is_some() {}
                 if valve.hold.borrow().refuse {
                     let _ = client.set_zero_linger();
@@ -105,7 +109,12 @@ impl FaultGate {
                 pumps.spawn(valve.relay(client, server));
             }
         });
-        Self { address, hold, cuts, swallow, trigger, port, _tasks: tasks }
+        Self { address, hold, cuts, swallow, trigger, port, accepted, _tasks: tasks }
+    }
+
+    /// Returns the number of connections that clients have opened so far.
+    pub fn accepted(&self) -> u64 {
+        self.accepted.load(Ordering::Relaxed)
     }
 
     /// Forwards to the server on `port` from now on, and closes all existing connections.

@@ -90,6 +90,25 @@ pub async fn close_signals_the_holder_before_the_lock_is_free(mut stage: RuleFix
     stage.finish().await;
 }
 
+pub async fn the_work_decides_about_its_period_after_close(mut stage: RuleFixture) {
+    let jobs = [(1, "done"), (2, "failed")];
+    for (id, name) in jobs {
+        stage.program.lock(id, name, json!({"ttl": LONG_MS, "at_most_every": DAILY_MS})).await;
+    }
+    stage.program.send_and_expect(json!({"do": "close", "id": 9}), "closed").await;
+
+    for (id, name) in jobs {
+        stage.program.expect_event(id, "lost").await;
+        stage.assert_taken(name, json!({})).await;
+        stage.program.send(&json!({"do": "release", "id": id, "failed": name == "failed"}));
+        stage.program.next_event(id).await;
+    }
+
+    stage.assert_free("failed", json!({})).await;
+    stage.assert_taken("done", json!({})).await;
+    stage.program.end().await;
+}
+
 pub async fn a_downgraded_lease_admits_readers_and_is_renewed(mut stage: RuleFixture) {
     let token = stage.program.lock(1, "a", json!({"ttl": TTL_MS})).await;
     stage.assert_taken("a", json!({"shared": true})).await;

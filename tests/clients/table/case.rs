@@ -38,6 +38,9 @@ pub enum Fault {
 pub enum Proxies {
     One,
     Two,
+    /// Two proxies behind one TCP address. Once the client has met the fault, new connections reach
+    /// the second proxy. Open ones stay with the first.
+    Balanced,
 }
 
 /// How the work ends. Work that succeeds or fails ignores its loss signal.
@@ -47,6 +50,8 @@ pub enum Work {
     Fails,
     /// The caller cancels the job during the fault, unless the loss signal has stopped the work.
     Cancelled,
+    /// A shutdown closes the client. The work outlasts its notice, and then fails.
+    Interrupted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +75,11 @@ pub struct Case {
 
 /// The cases that every sample contains: failover, a leader's loss, and mistakes that are easy to
 /// make in a client.
-const ALWAYS_SAMPLED: [&str; 9] = [
+const ALWAYS_SAMPLED: [&str; 13] = [
+    "Work/NoQuorum/Balanced/Succeeds/Plain",
+    "Work/Hung/Balanced/Interrupted/LongHold",
+    "Acquire/NoQuorum/Balanced/Interrupted/MinimumHold",
+    "Work/Outage/One/Interrupted/LongHold",
     "Work/Refused/Two/Succeeds/Plain",
     "Work/Hung/Two/Succeeds/Plain",
     "Work/Outage/One/Cancelled/Leader",
@@ -92,8 +101,8 @@ impl Case {
         let locks = [Plain, MinimumHold, LongHold, Reentered, Leader];
         let mut cases = Vec::new();
         for (step, fault) in faults.into_iter().flat_map(|fault| steps.map(|step| (step, fault))) {
-            for proxies in [Proxies::One, Proxies::Two] {
-                for work in [Work::Succeeds, Work::Fails, Work::Cancelled] {
+            for proxies in [Proxies::One, Proxies::Two, Proxies::Balanced] {
+                for work in [Work::Succeeds, Work::Fails, Work::Cancelled, Work::Interrupted] {
                     cases.extend(locks.map(|lock| Self { step, fault, proxies, work, lock }));
                 }
             }
@@ -124,6 +133,8 @@ impl Case {
             (Step::Work, _)
             | (Step::Release | Step::StaleRelease, Fault::Outage)
             | (Step::Acquire, Fault::Revocation) => TTL,
+            // A client may let a plain lease expire after its shutdown.
+            _ if self.work == Work::Interrupted && self.period().is_none() => TTL,
             _ => Duration::from_millis(LONG_MS),
         }
     }

@@ -11,7 +11,7 @@ use crate::driver::ConformanceDriver;
 use crate::support::{redlockd, until};
 
 /// How long before the expiry a job receives its loss signal.
-const NOTICE: Duration = Duration::from_secs(1);
+pub const NOTICE: Duration = Duration::from_secs(1);
 
 /// The work under `redlockd run`. It exits with the code `$0` when it reads a line.
 const SCRIPT: &str = r#"
@@ -37,7 +37,8 @@ impl<'a> Job<'a> {
         let mut command = json!({
             "do": "open", "id": id, "name": name, "servers": urls.join(","),
             "ttl": case.ttl().as_millis(), "notice": NOTICE.as_millis(),
-            "failed": case.work == Work::Fails, "stops": case.work == Work::Cancelled,
+            "failed": matches!(case.work, Work::Fails | Work::Interrupted),
+            "stops": case.work == Work::Cancelled,
         });
         match case.lock {
             Lock::Leader => command["lead"] = true.into(),
@@ -133,6 +134,7 @@ fn run_command(case: Case, name: &str) -> Command {
         command.arg("--").arg(redlockd().get_program()).args(["run", name]);
     }
     let code = if case.work == Work::Fails { "7" } else { "0" };
-    command.args(["--", "sh", "-c", SCRIPT, code]).stderr(Stdio::null());
+    let handler = if case.work == Work::Interrupted { "trap 'exit 0' TERM" } else { "" };
+    command.args(["--", "sh", "-c", &format!("{handler}{SCRIPT}"), code]).stderr(Stdio::null());
     command
 }

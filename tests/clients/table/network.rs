@@ -9,6 +9,7 @@ use super::case::{Case, Fault, Proxies, Step};
 use super::relay::{Message, Mode, Relay};
 use super::servers::SharedServers;
 use crate::fixture::TTL;
+use crate::support::fault_gate::FaultGate;
 
 /// The time that a client or proxy gets to notice a change of the network.
 pub const SETTLE_TIME: Duration = Duration::from_millis(500);
@@ -24,6 +25,8 @@ pub struct Network {
     case: Case,
     first: Relay,
     second: Option<Relay>,
+    /// The one address in front of both relays, if the case has one.
+    balancer: Option<FaultGate>,
     isolated_proxy: SocketAddr,
 }
 
@@ -31,13 +34,20 @@ impl Network {
     pub async fn start(case: Case, servers: &SharedServers) -> Self {
         let second = match case.proxies {
             Proxies::One => None,
-            Proxies::Two => Some(Relay::start(servers.second.grpc).await),
+            Proxies::Two | Proxies::Balanced => Some(Relay::start(servers.second.grpc).await),
         };
         let first = Relay::start(servers.first.grpc).await;
-        Self { case, first, second, isolated_proxy: servers.isolated.grpc }
+        let balancer = match case.proxies {
+            Proxies::One | Proxies::Two => None,
+            Proxies::Balanced => Some(FaultGate::in_front_of(first.port()).await),
+        };
+        Self { case, first, second, balancer, isolated_proxy: servers.isolated.grpc }
     }
 
     pub fn urls(&self) -> Vec<String> {
+        if let Some(balancer) = &self.balancer {
+            return vec![format!("http://{}", balancer.address)];
+        }
         [&self.first].into_iter().chain(&self.second).map(Relay::url).collect()
     }
 
@@ -73,7 +83,7 @@ impl Network {
     /// Returns whether the client has met the fault, as far as a relay can detect that.
     pub fn is_hit(&self) -> bool {
         // After a disconnect, a client may move to the second proxy without another attempt.
-        let may_have_left = self.second.is_some() && self.case.step != Step::Acquire;
+        let may_have_left = self.case.proxies == Proxies::Two && self.case.step != Step::Acquire;
         match (self.case.fault, self.case.step) {
             (Fault::Refused | Fault::Outage, _)
             | (Fault::Revocation, Step::Work | Step::Release | Step::StaleRelease) => true,
@@ -88,9 +98,14 @@ impl Network {
 
     /// Leaves the job with a working proxy: the second one if it has two, and else the first.
     pub async fn recover(&mut self) {
-        let Self { case, first, second, .. } = self;
+        let Self { case, first, second, balancer, .. } = self;
         if let Some(second) = second {
+            if let Some(balancer) = balancer {
+                balancer.redirect_new_connections_to(second.port());
+            }
             match case.fault {
+                // A proxy at its rate limit is ready, so a load balancer keeps using it.
+                Fault::RateLimit if balancer.is_some() => first.heal().await,
                 Fault::RequestLost | Fault::ResponseLost => first.refuse().await,
                 Fault::Outage | Fault::Revocation => first.heal().await,
                 Fault::Refused | Fault::Hung | Fault::NoQuorum | Fault::RateLimit => {}

@@ -15,6 +15,7 @@ struct Job {
     command: Value,
     finish: CancellationToken,
     cancel: CancellationToken,
+    shutdown: CancellationToken,
     close: CancellationToken,
 }
 
@@ -35,6 +36,7 @@ async fn program() {
                 "start" => drop(tokio::task::spawn_local(job.clone().run())),
                 "finish" => job.finish.cancel(),
                 "cancel" => job.cancel.cancel(),
+                "shutdown" => job.shutdown.cancel(),
                 _ => job.close.cancel(),
             }
         }
@@ -52,6 +54,7 @@ impl Job {
                 return Ok("unavailable");
             };
             let client = client.insert(connected);
+            tokio::spawn(self.clone().shut_down_on_request(client.clone()));
             match (self.command["lead"] == true, self.command["stops"] == true) {
                 (true, _) => self.lead(client).await,
                 (false, true) => self.run_block(client).await,
@@ -63,6 +66,12 @@ impl Job {
             Err(error) => emit_error(&self.command, &error),
         }
         self.close.cancelled().await;
+    }
+
+    async fn shut_down_on_request(self, client: Client) {
+        if self.close.run_until_cancelled(self.shutdown.cancelled()).await.is_some() {
+            client.shutdown().await;
+        }
     }
 
     async fn work(&self, client: &Client, lease: &Lease) -> Result<&'static str, AcquireError> {

@@ -4,12 +4,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::OptionFuture;
 use redlockd::proto::acquire_response::Outcome;
+use serde_json::json;
 use tokio::sync::MutexGuard;
 use tokio::time::{sleep, sleep_until};
 
 use super::case::{Case, Fault, Step, Work};
 use super::expected::{Expected, Freed, expected};
-use super::job::Job;
+use super::job::{Job, NOTICE};
 use super::network::{Network, OUTAGE, SETTLE_TIME};
 use super::relay::NAME_PREFIX;
 use super::servers::SharedServers;
@@ -81,7 +82,7 @@ impl Scenario<'_> {
             self.check_lease().await?;
             match self.case.step {
                 Step::Release | Step::StaleRelease => self.disturb_release().await?,
-                _ => self.end_work(),
+                _ => self.end_work().await?,
             }
         }
         self.check_history().await?;
@@ -154,23 +155,52 @@ impl Scenario<'_> {
         if is_stale || self.case.fault == Fault::Revocation {
             self.servers.revoke(&self.name, is_stale).await?;
         }
-        self.end_work();
-        self.wait_for("the fault", async |it| it.network.is_hit()).await?;
+        self.end_work().await?;
+        if self.case.work == Work::Interrupted {
+            // A closed client may send no release, and need not retry one for longer than 10 s.
+            sleep(SETTLE_TIME).await;
+        } else {
+            self.wait_for("the fault", async |it| it.network.is_hit()).await?;
+            if self.case.fault == Fault::Outage {
+                // The caller must not wait for the end of the outage.
+                self.wait_for_result().await?;
+            }
+        }
         if self.case.fault == Fault::Outage {
-            // The caller must not wait for the end of the outage.
-            self.wait_for_result().await?;
             sleep_until(outage_end.into()).await;
         }
         self.network.recover().await;
         Ok(())
     }
 
-    fn end_work(&mut self) {
+    async fn end_work(&mut self) -> Checked {
         match self.case.work {
             Work::Succeeds | Work::Fails => self.job.finish(),
             Work::Cancelled if self.expected.is_signalled => {}
             Work::Cancelled => self.job.cancel(),
+            Work::Interrupted => self.interrupt_work().await?,
         }
+        Ok(())
+    }
+
+    /// Shuts the job down, and checks that its period stays for as long as its work runs.
+    async fn interrupt_work(&mut self) -> Checked {
+        let Job::Library { driver, id } = self.job else {
+            if !self.expected.is_signalled {
+                self.job.cancel();
+            }
+            return Ok(());
+        };
+        driver.send(&json!({"do": "shutdown", "id": id}));
+        self.wait_for("the loss signal", async |it| it.job.has_event("lost")).await?;
+        sleep(NOTICE + SETTLE_TIME).await;
+
+        if self.expected.has_period {
+            let rival = self.servers.acquire(&self.name, Duration::ZERO).await?;
+            ensure(matches!(rival, Outcome::Contended(_)), "the period ended before the work")?;
+        }
+        self.job.finish();
+        Ok(())
     }
 
     /// Checks that the work has either its lock or its loss signal, whichever is expected.
