@@ -95,6 +95,7 @@ Long checks
   prove-memory     Measure the memory per waiter for each transport (WAITERS=300)
   prove-client     Build an external program against redlock-client and take a lock
   prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
+  prove-haproxy    Partition and restart proxies with every client behind one TCP address (ROLLS=4)
   prove-conformance Run the whole fault table on every client (CASES=Work/Outage ARGS=go)
   prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
   prove-parity     Compare the default settings with redis-py's Lock during everyday events (ARGS=--help)
@@ -202,6 +203,11 @@ prove-balancers:
 	@for balancer in nginx haproxy; do \
 	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test clients -- --skip double:: || exit 1; \
 	done
+
+.PHONY: prove-haproxy
+prove-haproxy:
+	@$(NEED_CLIENTS) redis-server=redis-server
+	ROLLS=$(or $(ROLLS),4) $(LONG_TEST) --test clients one_address:: -- --include-ignored --nocapture --test-threads 1
 
 prove-conformance:
 	@$(NEED_CLIENTS) redis-server=redis-server
