@@ -86,12 +86,16 @@ test("a program is notified of its lost lease after a suspend", { skip: process.
   const folder = fs.mkdtempSync(path.join(os.tmpdir(), "redlockd-"));
   t.after(() => fs.rmSync(folder, { recursive: true }));
   const [file, suspended] = [path.join(folder, "machine.cjs"), path.join(folder, "suspended")];
-  // Makes `os.uptime()` jump ahead by an hour once the marker file exists.
+  // Makes `os.uptime()` jump ahead by an hour once the marker file exists, in every thread.
   fs.writeFileSync(file, `
     const fs = require("node:fs");
     const os = require("node:os");
     const uptime = os.uptime;
     os.uptime = () => uptime() + (fs.existsSync(${JSON.stringify(suspended)}) ? 3600 : 0);
+    const threads = require("node:worker_threads");
+    threads.Worker = class extends threads.Worker {
+      constructor(source, options) { super(source, { ...options, execArgv: ["--require", __filename] }); }
+    };
   `);
   const program = new Program(t, process.execPath, ["--input-type=module", "--eval", `
     import { lock } from ${JSON.stringify(new URL("../index.js", import.meta.url))};

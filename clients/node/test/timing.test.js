@@ -160,11 +160,13 @@ test("`atMostFor` signals the loss `notice` early and releases on time, with the
 test("`close` signals each holder, and releases when the holder does or after `notice`", async () => {
   const client = await sim.start({ Acquire: ({ name }) => granted({ lockId: name, validity: "60s" }) });
   const lock = (name, more) => sim.run(client.lock(name, { ttl: 60_000, notice: 3_000, ...more }));
-  const [prompt, slow] = [await lock("prompt"), await lock("slow", { atMostEvery: 50_000 })];
+  const [prompt, slow] = [await lock("prompt"), await lock("slow")];
+  const periodic = await lock("periodic", { atMostEvery: 50_000_000 });
   prompt.signal.addEventListener("abort", () => sim.sleep(700).then(() => prompt.release()));
   const closed = client.close();
   assert.deepEqual([slow.isValid, slow.signal.reason.validFor], [false, 3_000]);
   await sim.run(closed);
+  await sim.run(sim.sleep(1_000).then(() => periodic.release()));
   const releases = sim.calls("Release").map(({ at, message }) => [at, message.lockId, message.keepFor]);
-  assert.deepEqual(releases, [[700, "prompt", undefined], [3_000, "slow", "47.000s"]]);
+  assert.deepEqual(releases, [[700, "prompt", undefined], [3_000, "slow", undefined], [4_000, "periodic", "49996.000s"]]);
 });
