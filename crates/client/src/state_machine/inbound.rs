@@ -375,10 +375,13 @@ impl LockStateMachine {
                 if failed.code == INVALID_ARGUMENT || is_auth_error(failed.code) =>
             {
                 if let Some(state) = &entry.state {
-                    state.mark_lost(Lost {
-                        reason: LossReason::Refused,
-                        detail: failed.message.clone(),
-                    });
+                    let mut detail = failed.message.clone();
+                    if is_auth_error(failed.code) {
+                        detail = format!(
+                            "the proxy no longer permits this client to hold the lock: {detail}"
+                        );
+                    }
+                    state.mark_lost(Lost { reason: LossReason::Refused, detail });
                 }
                 self.set_phase(id, LockPhase::Detached { retry_at: None });
                 self.reset_adoptions(id);
