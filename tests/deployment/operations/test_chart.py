@@ -87,6 +87,11 @@ class Chart(Sandbox):
             "redis.urls is empty": {"redis": {}},
             "image.repository is empty": {"image": {}},
             "has a password": {"redis": {"urls": ["redis://:example@redis.example"]}},
+            "nodes.password has": {"config": {"nodes": {"password": "example"}}},
+            "fencing.url has": {"config": {"fencing": {"url": "redis://:example@redis.example"}}},
+            "no scheme": {"redis": {"urls": ["redis.example:6379"]}},
+            "fixed ports": {"config": {"listen": "0.0.0.0:6000"}},
+            "ends with a tag": {"image": {"repository": "registry.example/redlockd:1"}},
             "onDataLoss": {"redis": {"onDataLoss": "continue"}},
             "acessSecret": {"acessSecret": {"name": "access"}},
         }

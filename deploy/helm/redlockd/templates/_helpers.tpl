@@ -34,6 +34,8 @@ access.file: {{ toJson .Values.accessSecret }}
 {{- range $key, $value := .table }}
 {{- if kindIs "map" $value }}
 {{- include "redlockd.dottedKeys" (dict "prefix" (print $.prefix $key ".") "table" $value) }}
+{{- else if or (hasSuffix "password" $key) (regexMatch "://[^@\"]*:[^\"]*@" (toRawJson $value)) }}
+{{- fail (print "config." $.prefix $key " has a password, which a ConfigMap would expose; use redis.passwordSecret") }}
 {{- else if not (kindIs "invalid" $value) }}
 {{ $.prefix }}{{ $key }} = {{ toRawJson $value }}
 {{- end }}

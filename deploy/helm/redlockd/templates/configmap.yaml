@@ -5,6 +5,15 @@
 {{- if regexMatch "://[^@]*:.*@" . }}
 {{- fail "a URL in redis.urls has a password, which a ConfigMap would expose; use redis.passwordSecret" }}
 {{- end }}
+{{- if not (contains "://" .) }}
+{{- fail "an entry of redis.urls has no scheme; write it as redis://HOST:PORT" }}
+{{- end }}
+{{- end }}
+{{- if or .Values.config.listen .Values.config.metrics_listen }}
+{{- fail "the Service and the probes use fixed ports; remove config.listen and config.metrics_listen" }}
+{{- end }}
+{{- if regexMatch ":[^/]*$" .Values.image.repository }}
+{{- fail "image.repository ends with a tag; set it in image.tag" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap
