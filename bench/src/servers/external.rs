@@ -114,7 +114,7 @@ impl ExternalServerArgs {
             return Ok(());
         }
         Err(format!(
-            "{server}: the benchmark would put this server under maximum load; pass --yes-load \
+            "{server}: the benchmark would put this server under load; pass --yes-load \
              {host} to confirm"
         )
         .into())

@@ -50,8 +50,9 @@ impl SaturationCriteria {
             return Some(format!("{failed} of {due} cycles failed"));
         }
         let bound_ms = self.p99.as_secs_f64() * 1000.0;
-        (step.acquire.p99_ms > bound_ms)
-            .then(|| format!("acquire p99 of {:.1} ms exceeds the limit", step.acquire.p99_ms))
+        (step.acquire.p99_ms > bound_ms).then(|| {
+            format!("acquire p99 of {:.1} ms exceeds --p99 ({bound_ms} ms)", step.acquire.p99_ms)
+        })
     }
 }
 
