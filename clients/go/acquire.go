@@ -16,6 +16,9 @@ const (
 	// maxRequestWait is the longest wait of one request. It is below the default timeouts of common
 	// load balancers. A longer wait takes several requests.
 	maxRequestWait = 20 * time.Second
+	// trialWait is the wait of a request that also tests the proxy's quorum. It ends before a health
+	// check.
+	trialWait = 1500 * time.Millisecond
 	// maxFurtherWait is the largest furtherWait. A proxy treats this value as no time limit.
 	maxFurtherWait = 10 * 365 * 24 * time.Hour
 )
@@ -37,6 +40,8 @@ type acquisition struct {
 	request acquireRequest
 	// attempts counts the requests. Abandon requests to several proxies increment it concurrently.
 	attempts atomic.Int32
+	// wasContended is set once a proxy has reported the lock as held.
+	wasContended bool
 	// ttlError is the rejection of the stretched TTL that caused the switch to a long hold.
 	ttlError *Invalid
 	// unsupportedFields holds the optional fields that were rejected since the last proxy failure.
@@ -95,6 +100,7 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 				return nil, failed
 			}
 			errs = proxyErrors{}
+			a.wasContended = true
 			// A pause would cost the caller its queue position, so pause only if the proxy did not
 			// queue the request.
 			if a.client.clock.now()-sent < maxBackoff {
@@ -130,7 +136,7 @@ func (a *acquisition) run(ctx context.Context) (*grant, error) {
 func (a *acquisition) nextRequest(remaining, elapsed time.Duration) acquireRequest {
 	request := a.request
 	request.Attempt = a.attempts.Add(1)
-	request.Wait = jsonDuration(ceilMillis(atMost(maxRequestWait, atLeast(0, remaining))))
+	request.Wait = jsonDuration(ceilMillis(atMost(a.maxWait(elapsed), atLeast(0, remaining))))
 	if request.Attempt > 1 && request.Wait > 0 {
 		request.Waited = jsonDuration(elapsed.Truncate(time.Millisecond))
 	}
@@ -141,6 +147,16 @@ func (a *acquisition) nextRequest(remaining, elapsed time.Duration) acquireReque
 		request.omit(field)
 	}
 	return request
+}
+
+// maxWait returns the longest wait of the next attempt. Behind one address, a health check may reach
+// a different proxy, so only the end of a request reveals a lost quorum.
+func (a *acquisition) maxWait(elapsed time.Duration) time.Duration {
+	first := a.client.first.Load()
+	if first.next != first || a.wasContended || elapsed >= retryTimeout || a.client.skipsRetries {
+		return maxRequestWait
+	}
+	return trialWait
 }
 
 // isBatchable reports whether the request may be sent in a call batch. Only a first attempt may, which

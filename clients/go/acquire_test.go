@@ -243,3 +243,25 @@ func TestLookupPassesOverAProxyWithoutAQuorum(t *testing.T) {
 		expectEqual(t, "requests at the first proxy", len(first.requests("Get")), 1)
 	})
 }
+
+func TestWaitAtOneAddressIsShortUntilContendedOrFor10Seconds(t *testing.T) {
+	for want, response := range map[string]http.HandlerFunc{
+		"[1.5s 20s 20s 20s 20s]":    respondOK(`{"contended": {}}`),
+		"[1.5s 1.5s 1.5s 1.5s 20s]": noQuorum,
+	} {
+		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+			only := client.first.Load()
+			only.next = only
+			proxy.on("Acquire", delayed(2600*time.Millisecond, response))
+			if _, _, err := client.Lock(context.Background(), "a", Options{Wait: time.Minute}); err == nil {
+				t.Fatal("the lock was granted")
+			}
+
+			var waits []time.Duration
+			for _, request := range proxy.requests("Acquire")[:5] {
+				waits = append(waits, request.duration("wait"))
+			}
+			expectEqual(t, "waits", fmt.Sprint(waits), want)
+		})
+	}
+}

@@ -43,13 +43,14 @@ max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back
 await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{this.addPermit()}}addPermit(){if(this.#front.length===0&&this.#back.length>0)this.#front=
 this.#back.splice(0).reverse();if(this.#free>=0&&this.#front.length>0)this.#front.pop()?.();else this.#free++}removePermit(){this.#free--}};var isFinal=error=>[
 import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(
-proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2}get size(){return this.#all.
-length}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,
-first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;try{return await semaphore.run(()=>{cancellation?.throwIfCancelled();proxy=first??
-this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);
-first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%
-this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time:\\
- \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2;for(const proxy of all)
+proxy.alternatives=all.filter(other=>other!==proxy)}get size(){return this.#all.length}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===
+proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;
+try{return await semaphore.run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||
+isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=
+new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.
+now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(
+wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
 function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -116,77 +117,83 @@ content-type: application/json\\r
 \`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;const connection=this.#takeConnection();return connection.
 send(()=>{const text=typeof body==="string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
-\${text}\`},connection.isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)})}markSuspect(){this.#suspectUntil=performance.now()}closeIdle(){
-for(const{connection}of this.#idle.splice(0))connection.destroy()}#onFirstOutcome(outcome){if(outcome instanceof Error){this.#suspectUntil=-Infinity;this.#lastFailedConnect=
-performance.now();return}for(const{connection}of this.#idle)if(this.#needsReplacement(connection))connection.destroy()}#needsReplacement({openedAt}){return openedAt<=
-this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(-1)?.connection.isOpen===false)
-this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&!this.#needsReplacement(connection)?connection:void 0}pace(){if(this.#route.isEncrypted&&
-!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){const idle=this.#nextIdle();if(idle){this.#idle.
-pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,since:this.#checks});this.#idleCheck??=setInterval(
-()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)
-if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);
-this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
+\${text}\`},connection.isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)})}get hasIdleConnection(){return this.#idle.length>0}markSuspect(){
+this.#suspectUntil=performance.now()}closeIdle(){for(const{connection}of this.#idle.splice(0))connection.destroy()}#onFirstOutcome(outcome){if(outcome instanceof
+Error){this.#suspectUntil=-Infinity;this.#lastFailedConnect=performance.now();return}for(const{connection}of this.#idle)if(this.#needsReplacement(connection))connection.
+destroy()}#needsReplacement({openedAt}){return openedAt<=this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=RECONNECT_INTERVAL}#nextIdle(){
+while(this.#idle.at(-1)?.connection.isOpen===false)this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&!this.#needsReplacement(connection)?
+connection:void 0}pace(){if(this.#route.isEncrypted&&!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
+const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,
+since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/
+IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);
+if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
 /redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var LOCK_SERVICE_PATHS={
 Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
-/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,[]):{};var isUnavailable=result=>failureDetails(
-result).isUnavailable;var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){this.address=
-address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(LOCK_SERVICE_PATHS[method],
-message,(response,token)=>decodeResponse(response,[message],token),options)}closeIdle(){this.#pool.closeIdle()}pace(){return this.#pool.pace()}renewBatch(renewals){
-return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(
-CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,
-onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):
-void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.post(path,
-token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(outcome,token);if(Array.isArray(
-response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(error))this.#pool.markSuspect();
-if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout,path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:
-"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(
-fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)
-onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{if(exchange.isSent)this.closeIdle();fail(new import_error_classes.Unavailable(
-"the request timed out"))},timeout);if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){
-this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&
-!await this.#isAlive()){for(const fail of waiting)fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=
-false}async#isAlive(){try{await this.#send(HEALTH_PATH,{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(
-error);return isStaleConnection?this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
+/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(response,[]);return{isNotServing:response.
+text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
+LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}closeIdle(){
+this.#pool.closeIdle()}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(
+response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{
+timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
+path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;
+const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(
+outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(
+error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout,
+path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=
+void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.
+now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{if(exchange.isSent)
+this.closeIdle();fail(new import_error_classes.Unavailable("the request timed out"))},timeout);if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.
+add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(
+CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.length>0&&await this.#findReasonToLeave();if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(
+problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){const health=await this.#checkHealth();if(health==="silent")return"the proxy did not respond to\\
+ a health check";if(health==="serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()==="serving")return"the proxy has no quo\\
+rum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(HEALTH_PATH,{service:"redlock.v1.LockService"},decodeHealthResponse);
+return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(error);if(isStaleConnection)return this.#checkHealth();
+return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
 now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
 late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered},
 lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||
 clock2.now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){
 const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;throw error}};return proxies2.retry(attempt,
-{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=2e4;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWait","abandon"];var REQUEST_ID_BYTES=16;
-var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
-randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
+{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=2e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
+it","abandon"];var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===
+randomPool.length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
+var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId=newRequestId();#attempt=0;#wasContended=false;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait;this.#lane=context2.batcher.lanes.find(
 spec.name)}async acquire(){try{return await this.#waitForGrant()}catch(error){for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#abandon(
 proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
 clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation};const result=await proxies2.
-retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(
-result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.
-signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,false);if(response.contended){const{owner="",
-reason="",name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return{
-sent,proxy,error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,response.granted??{})}catch(error){this.#releaseUnwanted(
-proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-
-now,0)),MAX_REQUEST_WAIT);const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:
-this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);
-return await this.#context.batcher.call(proxy,"Acquire",message,options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){
-const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_\\
-ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,
-attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK\\
-_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
-void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
-0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
-const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
-holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
-\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){
-const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
-"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(
-clock2,sent,granted);if(expiry-this.#spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the gran\\
-t arrived");return{name:this.#spec.name,lockId,token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(
-proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).
-then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.
-waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(
-at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;
-cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field===
-"holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;this.#wasContended=true;const delay=clock2.now()-result.sent>=
+MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(
+delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,
+false);if(response.contended){const{owner="",reason="",name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?
+parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,
+response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(
+proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,
+isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
+proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,
+options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===
+void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,
+atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
+"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(
+notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
+ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
+const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
+now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
+includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
+error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an\\
+ atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
+fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a va\\
+lid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(clock2,sent,granted);if(expiry-this.#spec.
+notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,
+token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(
+failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
+const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
+semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
+options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.
+name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.
+message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();

@@ -16,6 +16,8 @@ import { failureDetails, formatDuration, parseDuration } from "./response.js";
 
 /** The longest wait of one request, which is below the default timeouts of load balancers. */
 const MAX_REQUEST_WAIT = 20_000;
+/** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
+const TRIAL_WAIT = 1_500;
 /** The largest `furtherWait`. A proxy treats this value, ten years, as no time limit. */
 const MAX_FURTHER_WAIT = 315_360_000_000;
 /** The shortest wait after which the next request follows without a backoff. */
@@ -47,6 +49,7 @@ export class AcquireRequest {
   #lane;
   #requestId = newRequestId();
   #attempt = 0;
+  #wasContended = false;
   /** @type {number | undefined} */
   #firstSent;
   /**
@@ -101,6 +104,7 @@ export class AcquireRequest {
       if ("lockId" in result) return result;
       // Each proxy has its own wait queue, so stay at this one.
       first = result.proxy;
+      this.#wasContended = true;
       const delay = clock.now() - result.sent >= MIN_QUEUED_TIME ? 0 : backoff(result.error.retryAfter);
       if (clock.now() + delay >= this.#waitDeadline) throw result.error;
       if (delay > 0) await sleep(delay, undefined, { signal: this.#cancellation.signal });
@@ -135,7 +139,8 @@ export class AcquireRequest {
   async #send(proxy, isAbandon) {
     for (;;) {
       const now = this.#context.clock.now();
-      const wait = isAbandon ? 0 : Math.min(Math.ceil(Math.max(this.#waitDeadline - now, 0)), MAX_REQUEST_WAIT);
+      const maxWait = this.#needsTrial(proxy, now) ? TRIAL_WAIT : MAX_REQUEST_WAIT;
+      const wait = isAbandon ? 0 : Math.min(Math.ceil(Math.max(this.#waitDeadline - now, 0)), maxWait);
       const message = this.#message(now, wait, isAbandon);
       /** @type {CallOptions} */
       const options = {
@@ -151,6 +156,17 @@ export class AcquireRequest {
         this.#adaptOrThrow(/** @type {Error} */ (error), message);
       }
     }
+  }
+
+  /**
+   * Returns whether to wait briefly, because a health check may reach a different proxy.
+   * @type {(proxy: RedlockProxy, now: number) => boolean}
+   */
+  #needsTrial(proxy, now) {
+    if (this.#wasContended || this.#context.proxies.size > 1) return false;
+    // A load balancer sends a new connection to a proxy that it considers ready.
+    if (this.#firstSent === undefined) return proxy.hasIdleConnection;
+    return now - this.#firstSent < RETRY_TIMEOUT;
   }
 
   /** @type {(now: number, wait: number, isAbandon: boolean) => Message} */

@@ -82,6 +82,7 @@ export class ProxyPool {
   constructor(all, clock) {
     this.#all = all;
     this.#clock = clock;
+    for (const proxy of all) proxy.alternatives = all.filter((other) => other !== proxy);
   }
 
   get size() { return this.#all.length; }

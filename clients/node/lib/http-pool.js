@@ -88,6 +88,8 @@ export class HttpPool {
     });
   }
 
+  get hasIdleConnection() { return this.#idle.length > 0; }
+
   /** Makes later requests try a new connection. */
   markSuspect() {
     this.#suspectUntil = performance.now();

@@ -61,12 +61,20 @@ const LOCK_SERVICE_PATHS = {
  * Accepts any response to a health check, except a gateway error.
  * @type {Decode}
  */
-const decodeHealthResponse = (response) => (GATEWAY_ERRORS.includes(response.status) ? decodeResponse(response, []) : {});
+const decodeHealthResponse = (response) => {
+  if (GATEWAY_ERRORS.includes(response.status)) return decodeResponse(response, []);
+  return { isNotServing: response.text.includes('"NOT_SERVING"') };
+};
 
 /** @param {unknown} result an error, or the result of one call in a batch */
 const isUnavailable = (result) => failureDetails(result).isUnavailable;
 
 export class RedlockProxy {
+  /**
+   * The client's other proxies.
+   * @type {RedlockProxy[]}
+   */
+  alternatives = [];
   #clock;
   #pool;
   #tokenFile;
@@ -96,6 +104,8 @@ export class RedlockProxy {
   call(method, message, options) {
     return this.#send(LOCK_SERVICE_PATHS[method], message, (response, token) => decodeResponse(response, [message], token), options);
   }
+
+  get hasIdleConnection() { return this.#pool.hasIdleConnection; }
 
   /** Makes the next call use a new connection. See `HttpPool.closeIdle`. */
   closeIdle() {
@@ -176,25 +186,36 @@ export class RedlockProxy {
     while (this.#waiting.size > 0) {
       await sleep(CALL_TIMEOUT);
       const waiting = [...this.#waiting];
-      if (waiting.length > 0 && !await this.#isAlive()) {
-        for (const fail of waiting) fail(new Unavailable("the proxy did not respond to a health check"));
-      }
+      const problem = waiting.length > 0 && await this.#findReasonToLeave();
+      if (problem) for (const fail of waiting) fail(new Unavailable(problem));
     }
     this.#isCheckingHealth = false;
   }
 
+  /** Resolves to the reason why waiters should move to the next proxy, if there is one. */
+  async #findReasonToLeave() {
+    const health = await this.#checkHealth();
+    if (health === "silent") return "the proxy did not respond to a health check";
+    if (health === "serving") return undefined;
+
+    for (const other of this.alternatives) {
+      if (await other.#checkHealth() === "serving") return "the proxy has no quorum or is shutting down";
+    }
+    return undefined;
+  }
+
   /**
-   * Sends a health check. Any response from the proxy counts, because an unhealthy proxy fails its
-   * waiters.
-   * @returns {Promise<boolean>}
+   * Sends a health check. A rejection counts as serving, because a gateway may not route the check.
+   * @returns {Promise<"serving" | "notServing" | "silent">}
    */
-  async #isAlive() {
+  async #checkHealth() {
     try {
-      await this.#send(HEALTH_PATH, {}, decodeHealthResponse);
-      return true;
+      const { response } = await this.#send(HEALTH_PATH, { service: "redlock.v1.LockService" }, decodeHealthResponse);
+      return response.isNotServing ? "notServing" : "serving";
     } catch (error) {
-      const { isResponse = false, isStaleConnection } = failureDetails(error);
-      return isStaleConnection ? this.#isAlive() : isResponse;
+      const { isResponse, isStaleConnection } = failureDetails(error);
+      if (isStaleConnection) return this.#checkHealth();
+      return isResponse ? "serving" : "silent";
     }
   }
 }

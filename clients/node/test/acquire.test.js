@@ -131,3 +131,18 @@ test("`close` abandons at once and waits at most 2 s", async () => {
   await sim.run(client.close());
   assert.deepEqual([sim.times("Acquire"), sim.now], [[0, 100], 2_100]);
 });
+
+for (const [status, times] of [["SERVING", [0, 2_000]], ["NOT_SERVING", [0]]]) {
+  test(`a waiter leaves a proxy without a quorum only for a better one: ${status}`, async () => {
+    const Acquire = () => sim.sleep(15_000).then(() => granted({ servedFor: "15s" }));
+    const Check = ({ service }) => ({ status: service === "redlock.v1.LockService" ? "NOT_SERVING" : "SERVING" });
+    await acquire({ wait: 60_000 }, { Acquire, Check }, { Check: () => ({ status }) });
+    assert.deepEqual(sim.times("Acquire"), times);
+  });
+}
+
+test("with one address, retries wait briefly only for the first 10 s", async () => {
+  const Acquire = ({ attempt }) => (attempt > 4 ? granted() : sim.sleep(3_000).then(() => refused(503, "unavailable")));
+  await acquire({ wait: 60_000 }, { Acquire });
+  assert.deepEqual(sent("wait"), ["20.000s", "1.500s", "1.500s", "1.500s", "20.000s"]);
+});

@@ -5,7 +5,7 @@ import dns from "node:dns";
 import { test } from "node:test";
 
 import { registerHost, sharedLookup } from "../lib/lookup.js";
-import { HANG } from "./mock.js";
+import { HANG, granted } from "./mock.js";
 import { client, mock, until } from "./support.js";
 
 test("one timeout closes all idle connections", async (t) => {
@@ -17,6 +17,15 @@ test("one timeout closes all idle connections", async (t) => {
   proxy.handlers.Get = (_, { socket }) => (dead.has(socket) ? HANG : { free: {} });
   assert.equal(await locks.leader("a"), null);
   assert.ok(proxy.calls.filter(({ socket }) => dead.has(socket)).length <= 1);
+});
+
+test("a wait on a reused connection is short until the lock is contended", async (t) => {
+  const proxy = await mock(t, { Acquire: ({ wait }) => (wait === "20.000s" ? granted() : { contended: {} }) });
+  const locks = client([proxy]);
+  await locks.leader("a");
+
+  await locks.using("a", { wait: 600_000 }, () => {});
+  assert.equal(proxy.callsTo("Acquire")[0].message.wait, "1.500s");
 });
 
 test("a lookup that fails or hangs gets the last answer, also for a proxy that was never used", async (t) => {

@@ -22,6 +22,9 @@ from .state import LeaseState
 # Longest wait of one request in seconds. Load balancers commonly time out after 30 s or more.
 _MAX_WAIT_SLICE = 20.0
 
+# Seconds that a request waits if it also tests the proxy's quorum. It ends before a health check.
+_TRIAL_WAIT = 1.5
+
 # Largest `furtherWait` in seconds. A proxy treats this value, ten years, as no time limit.
 _MAX_FURTHER_WAIT = 315_360_000.0
 
@@ -82,10 +85,12 @@ class Acquisition:
         wait_deadline = self._started + self._request.wait
         failover = Failover(manager.proxies)
         early_refusals = 0
+        was_contended = False
         while True:
             proxy, began = failover.next(), clock.now()
             can_wait = began < wait_deadline and len(manager.waiters) < MAX_WAITERS
-            wait = min(wait_deadline - began, _MAX_WAIT_SLICE) if can_wait else 0.0
+            max_wait = _TRIAL_WAIT if not was_contended and self._needs_trial(proxy) else _MAX_WAIT_SLICE
+            wait = min(wait_deadline - began, max_wait) if can_wait else 0.0
             try:
                 outcome = await self._try_at(proxy, wait, wait_deadline - began - wait)
             except Unavailable as error:
@@ -99,11 +104,20 @@ class Acquisition:
                 return outcome
             if clock.now() >= wait_deadline:
                 raise outcome
+            was_contended = True
             failover = Failover(manager.proxies, proxy)
             # The next slice of a wait follows at once, so that the caller keeps its queue position.
             if not wait or clock.now() - began < min(wait / 2, 1.0):
                 early_refusals += 1
                 await Wait(min(clock.now() + backoff(early_refusals), wait_deadline))
+
+    def _needs_trial(self, proxy: Proxy) -> bool:
+        """Returns whether to wait briefly, because a health check may reach a different proxy."""
+        manager = self._manager
+        if len(manager.proxies) > 1 or clock.now() - self._started >= manager.retry_timeout:
+            return False
+        # A load balancer sends a new connection to a proxy that it considers ready.
+        return self._attempt > 0 or proxy.has_idle_connection
 
     async def _try_at(self, proxy: Proxy, wait: float, further_wait: float) -> LeaseState | Contended:
         fields: Message = {}

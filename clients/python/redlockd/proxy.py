@@ -123,6 +123,11 @@ class Proxy:
         return clock.now() - self._last_failure < _AVOID_DURATION
 
     @property
+    def has_idle_connection(self) -> bool:
+        """Whether the next call may reuse a connection."""
+        return bool(self._idle)
+
+    @property
     def accepts_batches(self) -> bool:
         """Whether the proxy has not recently rejected a RenewBatch call."""
         return clock.now() - self._last_batch_rejection >= _BATCH_RETRY_INTERVAL

@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from mock_case import MockTestCase, override
+from mock_proxy import granted
 
 FREE = 200, {"free": {}}
 
@@ -32,3 +33,13 @@ class OneAddressTest(MockTestCase):
         self.set_call_timeout(1)
         self.assertIsNone(client.leader("a"))
         self.assertLessEqual(len(unanswered), 1)
+
+    def test_wait_on_a_reused_connection_is_short_until_the_lock_is_contended(self) -> None:
+        replies = [(503, {"code": "unavailable", "message": "no quorum"}), (200, {"contended": {}})]
+        proxy = self.start(override(get=lambda _: FREE, acquire=lambda _: replies.pop(0) if replies else granted()))
+        client = self.client(proxy)
+        client.leader("a")
+
+        with client.lock("a", wait=600):
+            waits = [request["wait"] for request in proxy.messages("Acquire")]
+        self.assertEqual(waits, ["1.500000s", "1.500000s", "20.000000s"])

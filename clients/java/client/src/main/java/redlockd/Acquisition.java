@@ -21,6 +21,9 @@ final class Acquisition {
   /** The longest wait of one request, which is below the usual timeouts of load balancers. */
   private static final long MAX_WAIT = 20 * SECOND;
 
+  /** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
+  private static final long TRIAL_WAIT = 1_500 * MILLISECOND;
+
   /** The largest {@code further_wait}. A proxy treats this value, ten years, as no time limit. */
   private static final long MAX_FURTHER_WAIT = 315_360_000 * SECOND;
 
@@ -39,6 +42,7 @@ final class Acquisition {
   private final Set<Proxy> unanswered = new LinkedHashSet<>();
 
   private boolean isReplacing;
+  private boolean wasContended;
   private long startedAt;
   private Proxy proxy;
   private CompletableFuture<Reply<AcquireResponse>> call;
@@ -112,6 +116,12 @@ final class Acquisition {
     return startedAt + options.waitFor - LeaseClock.now();
   }
 
+  /** Returns whether to wait briefly, because a health check may reach a different proxy. */
+  private boolean needsTrial() {
+    boolean hasOneAddress = proxy.next == proxy;
+    return hasOneAddress && !wasContended && LeaseClock.now() - startedAt < ProxyRing.RETRY_TIMEOUT;
+  }
+
   /** Increments the request's attempt number, and clears the previous attempt's wait fields. */
   private AcquireRequest.Builder prepareNextAttempt() {
     request.clearWait().clearWaited().clearFurtherWait();
@@ -123,7 +133,7 @@ final class Acquisition {
       return;
     }
     long left = waitLeft();
-    long wait = Math.min(MAX_WAIT, left);
+    long wait = Math.min(needsTrial() ? TRIAL_WAIT : MAX_WAIT, left);
     prepareNextAttempt().setWait(Durations.proto(wait));
     if (wait > 0 && request.getAttempt() > 1) {
       request.setWaited(Durations.proto(LeaseClock.now() - startedAt));
@@ -182,6 +192,7 @@ final class Acquisition {
 
   private void onContended(Contended details, boolean hasWaited) {
     errors.clear();
+    wasContended = true;
     if (waitLeft() <= 0) {
       String name = details.getName().isEmpty() ? request.getName() : details.getName();
       fail(new ContendedException(name, details));

@@ -3,7 +3,7 @@ package redlockd;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static redlockd.Durations.FOREVER;
 
-import com.google.protobuf.Empty;
+import com.google.protobuf.Int32Value;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
@@ -72,7 +72,7 @@ final class InMemoryProxy implements Transport {
     } else if (request instanceof GetRequest get) {
       return table.get(get.getName());
     }
-    return Empty.getDefaultInstance();
+    return Int32Value.getDefaultInstance();
   }
 
   private RenewBatchResponse renewBatch(RenewBatchRequest request) {

@@ -4,9 +4,10 @@ import static redlockd.Durations.SECOND;
 
 import com.google.protobuf.Any;
 import com.google.protobuf.Descriptors.FieldDescriptor;
-import com.google.protobuf.Empty;
+import com.google.protobuf.Int32Value;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.Message;
+import com.google.protobuf.StringValue;
 import com.google.rpc.BadRequest;
 import com.google.rpc.RetryInfo;
 import io.grpc.Metadata;
@@ -44,11 +45,14 @@ final class Proxy {
   private static final Pattern HTTP_REJECTION =
       Pattern.compile("HTTP status code (400|405|413|501)\\b");
 
-  /** The standard health check. Any response counts as alive, so its fields are not decoded. */
-  private static final MethodDescriptor<Empty, Empty> HEALTH_CHECK =
+  /** The health status of a proxy that has no quorum or is shutting down. */
+  private static final int NOT_SERVING = 2;
+
+  /** The standard health check, whose messages have the same encoding as these wrappers. */
+  private static final MethodDescriptor<StringValue, Int32Value> HEALTH_CHECK =
       MethodDescriptor.newBuilder(
-              ProtoUtils.marshaller(Empty.getDefaultInstance()),
-              ProtoUtils.marshaller(Empty.getDefaultInstance()))
+              ProtoUtils.marshaller(StringValue.getDefaultInstance()),
+              ProtoUtils.marshaller(Int32Value.getDefaultInstance()))
           .setType(MethodDescriptor.MethodType.UNARY)
           .setFullMethodName("grpc.health.v1.Health/Check")
           .build();
@@ -125,7 +129,7 @@ final class Proxy {
     return request instanceof RenewRequest || request instanceof RenewBatchRequest;
   }
 
-  /** Starts an Acquire call. A waiting call fails early if the proxy stops responding. */
+  /** Starts an Acquire call. A waiting call fails early if the proxy fails a health check. */
   CompletableFuture<Reply<AcquireResponse>> acquire(AcquireRequest request) {
     long wait = Durations.nanos(request.getWait());
     if (wait == 0) {
@@ -150,13 +154,37 @@ final class Proxy {
   private void checkHealth() {
     nextHealthCheck = loop.schedule(CALL_TIMEOUT, this::checkHealth);
     List<CompletableFuture<?>> affected = List.copyOf(waiters);
-    call(HEALTH_CHECK, Empty.getDefaultInstance())
+    requestHealth()
         .whenComplete(
             (reply, error) -> {
               if (error instanceof UnavailableException failure && !failure.isFromProxy) {
                 affected.forEach(waiter -> waiter.completeExceptionally(failure));
+              } else if (error == null && !isServing(reply)) {
+                failIfAnotherServes(affected);
               }
             });
+  }
+
+  private void failIfAnotherServes(List<CompletableFuture<?>> affected) {
+    UnavailableException failure = unavailable("the proxy has no quorum or is shutting down");
+    for (Proxy other = next; other != this; other = other.next) {
+      other
+          .requestHealth()
+          .thenAccept(
+              reply -> {
+                if (isServing(reply)) {
+                  affected.forEach(waiter -> waiter.completeExceptionally(failure));
+                }
+              });
+    }
+  }
+
+  private CompletableFuture<Reply<Int32Value>> requestHealth() {
+    return call(HEALTH_CHECK, StringValue.of(LockServiceGrpc.SERVICE_NAME));
+  }
+
+  private static boolean isServing(Reply<Int32Value> health) {
+    return health.response().getValue() != NOT_SERVING;
   }
 
   private <Q extends Message, R> void send(

@@ -4,6 +4,8 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static redlockd.Await.LONG;
 
+import com.google.protobuf.Int32Value;
+import com.google.protobuf.StringValue;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -68,6 +70,30 @@ class ProtocolTest {
     assertThat(requests.get(0).hasWaited()).isFalse();
     assertThat(Durations.nanos(requests.get(1).getWaited())).isPositive();
     assertThat(second.requests(Object.class)).isEmpty();
+  }
+
+  @Test
+  void waiterLeavesProxyWithoutQuorum() throws Exception {
+    StringValue healthCheck = StringValue.of("redlock.v1.LockService");
+    Int32Value notServing = Int32Value.of(2);
+    first.respond = request -> request.equals(healthCheck) ? notServing : null;
+    locks.hold("a", "other");
+
+    client.lockAsync("a", LONG.waitFor(LockOptions.FOREVER));
+    Await.until("the move", () -> !second.requests(AcquireRequest.class).isEmpty());
+    assertThat(second.requests(AcquireRequest.class).get(0).hasWaited()).isTrue();
+  }
+
+  @Test
+  void waitAtOneAddressIsShortUntilContended() {
+    locks.hold("a", "other");
+    try (LockClient single = LockClient.builder().buildWith(first)) {
+      single.lockAsync("a", LONG.waitFor(LockOptions.FOREVER));
+      Await.until("a second request", () -> first.requests(AcquireRequest.class).size() > 1);
+      assertThat(first.requests(AcquireRequest.class))
+          .extracting(request -> Durations.nanos(request.getWait()) / Durations.MILLISECOND)
+          .startsWith(1_500L, 20_000L);
+    }
   }
 
   @Test
