@@ -254,13 +254,23 @@ fn record_hang(world: &World, what: &str) {
     world.shared.state().history.calls.push(call);
 }
 
+/// Returns whether all proxies are idle at the same instant. A hung client may still wait for a lock.
+async fn are_proxies_idle(world: &World) -> bool {
+    let are_idle = || (0..world.size.proxies).all(|number| world.proxy(number).is_idle());
+    if !are_idle() {
+        return false;
+    }
+
+    // A request that was cancelled at this instant cleans up in a task that has not run yet.
+    world.shared.sleep(Duration::from_millis(1)).await;
+    are_idle()
+}
+
 /// Waits until all proxies are idle, records leftover keys, and acquires each lock once more.
 pub async fn settle(world: &Arc<World>, names: &[String], longest_ttl: Duration) {
     let shared = &world.shared;
     let bound = shared.now() + CLEANUP_TIMEOUT;
-    // All proxies must be idle at the same instant, because a hung client may still wait for a
-    // lock.
-    while !(0..world.size.proxies).all(|number| world.proxy(number).is_idle()) {
+    while !are_proxies_idle(world).await {
         if shared.now() > bound {
             return record_hang(world, "the proxies to be idle");
         }
