@@ -351,6 +351,13 @@ fn rare_runs_of_identity_and_maintenance_pass() {
     }
 }
 
+/// A proxy restores its ID on one server, which has inherited the address of another node.
+#[test]
+fn a_proxy_follows_a_new_id_after_its_servers_have_swapped_addresses() {
+    let run = crate::healing::random(8_013_140, FencingCounterKind::Designated, false);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
 /// One of two swapped servers is renamed while the other node is still known by its `run_id`.
 #[test]
 fn a_renamed_server_is_no_duplicate_of_its_previous_node() {

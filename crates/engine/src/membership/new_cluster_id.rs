@@ -108,11 +108,18 @@ impl MembershipView {
         self.list_quorum().reached(successors.count())
     }
 
-    /// Returns whether the node's last endpoint refuses connections, or has a server with `id`.
+    /// Returns whether the node's last endpoint refuses connections, has a server with `id`, or now
+    /// belongs to another node.
     fn is_old_server_gone(&self, node: NodeIndex, id: ClusterId) -> bool {
         // The connections of a reload have no last endpoint.
         let Some(endpoint) = &self.nodes[node].server.accepted else { return false };
-        self.id_history.stopped.contains(endpoint)
+        // The proxy can have restored its own ID on the node that has inherited the address.
+        let is_other_node = self.readings_with(self.cluster_id).any(|(_, reading)| {
+            reading.endpoint == *endpoint && reading.identity.node != self.cluster.nodes[node]
+        });
+
+        is_other_node
+            || self.id_history.stopped.contains(endpoint)
             || self.readings_with(Some(id)).any(|(_, reading)| reading.endpoint == *endpoint)
             || mutant!("new-id-is-followed-anywhere")
     }
