@@ -41,7 +41,7 @@ enum Phase {
     Yielding { requests: Vec<Arc<str>>, next_read: Duration, releases: u32 },
 }
 
-/// What a waiter must do before its next attempt.
+/// The step that a yielding waiter takes before its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum YieldStep {
     /// Withdraw its own turn request, so that no two proxies yield to each other. Then read the

@@ -435,6 +435,7 @@ fn next(
         && let Some(step) = coordinator.turns.yield_step(&spec.name, now)
     {
         schedule.wants_turn = step != YieldStep::Begin;
+        // A yield to a requester counts as a refusal, so the next attempt avoids a split vote.
         schedule.failures = u32::from(schedule.wants_turn);
         return WaiterAction::Yield(step);
     }
