@@ -27,7 +27,7 @@ operations.n = function(key, text, ms, list)
     if note ~= key and call('PTTL', note) > 0 then notes[#notes + 1] = note end
   end
   notes[#notes + 1] = key
-  call('SET', list, table.concat(notes, '\n'), 'PX', math.max(ms, call('PTTL', list)))
+  call('SET', list, table.concat(notes, '\n'), 'PX', math.max(tonumber(ms), call('PTTL', list)))
   return 1
 end
 

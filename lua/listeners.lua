@@ -1,4 +1,4 @@
--- Counts the connections that subscribe to lock events. Both scripts start with this file.
+-- Counts the connections that subscribe to lock events. Both scripts include this file.
 --
 -- KEYS   none of its own
 -- ARGV   none of its own

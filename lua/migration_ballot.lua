@@ -32,7 +32,8 @@ operations.b = function(key, request)
     own, own_commit, own_abort, since = number, 0, 0, 0
   end
   if own == number and (action == 'merge' or action == 'resync') then
-    own_commit, own_abort = math.max(own_commit, commit), math.max(own_abort, abort)
+    own_commit = math.max(tonumber(own_commit), tonumber(commit))
+    own_abort = math.max(tonumber(own_abort), tonumber(abort))
     if action == 'merge' and has_table and since + 0 == 0 then since = now end
   end
   local ballot = own .. ' ' .. own_commit .. ' ' .. own_abort

@@ -86,7 +86,7 @@ local function add_tombstones(key, members, ms, lock_keys)
   -- The marker outlasts every dropped tombstone. A resync that finds it copies fewer leases.
   call('ZADD', key, last, 'overflow')
   local newest_dropped = call('ZRANGE', key, excess, excess, 'WITHSCORES')[2]
-  call('ZREMRANGEBYSCORE', key, '-inf', math.min(newest_dropped, last - 1))
+  call('ZREMRANGEBYSCORE', key, '-inf', math.min(tonumber(newest_dropped), last - 1))
 end
 
 arity.e = 3

@@ -20,7 +20,10 @@ use super::resp::{self, RespReply};
 use super::server_info::{field, parse_replication};
 use super::{ConnectionError, ServerInfo};
 
-const EVICTION_SCRIPT: &str = include_str!("../../../../lua/eviction.lua");
+const EVICTION_SCRIPT: &str = concat!(
+    include_str!("../../../../lua/portability.lua"),
+    include_str!("../../../../lua/eviction.lua")
+);
 
 /// The Redis key that stores a baseline for the server's `evicted_keys` statistic. A count above
 /// the baseline means new data loss.

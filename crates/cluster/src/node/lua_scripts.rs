@@ -46,6 +46,7 @@ impl Scripts {
 }
 
 const FAST_RELEASE: &str = concat!(
+    include_str!("../../../../lua/portability.lua"),
     include_str!("../../../../lua/listeners.lua"),
     include_str!("../../../../lua/fast_release.lua"),
     include_str!("../../../../lua/events.lua"),
@@ -53,6 +54,7 @@ const FAST_RELEASE: &str = concat!(
 );
 
 const BATCH: &str = concat!(
+    include_str!("../../../../lua/portability.lua"),
     include_str!("../../../../lua/listeners.lua"),
     include_str!("../../../../lua/batch.lua"),
     include_str!("../../../../lua/tokens.lua"),

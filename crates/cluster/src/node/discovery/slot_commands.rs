@@ -11,6 +11,7 @@ use crate::hash::sha1;
 use crate::node::lua_scripts::Scripts;
 use crate::node::resp;
 
+const PORTABILITY: &str = include_str!("../../../../../lua/portability.lua");
 const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
 
 /// A key that never exists, read to detect that a hash slot is migrating.
@@ -39,7 +40,7 @@ pub(super) struct SlotCommandRewriter {
 
 impl SlotCommandRewriter {
     pub(super) fn new(slot: u16, scripts: &Scripts) -> Self {
-        let mut prelude = format!("local slot = {slot}\n{PRELUDE}");
+        let mut prelude = format!("{PORTABILITY}local slot = {slot}\n{PRELUDE}");
         if mutant!("slot-scans-keep-the-prefix") {
             prelude = prelude.replace("page[2][i] = sub(key, from)", "");
         }
