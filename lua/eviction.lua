@@ -4,7 +4,10 @@
 -- KEYS   the node's record, the baseline (`RUN_ID EVICTED_KEYS`), the statistics at the last check
 --        (`RUN_ID COMMANDS RESETS`), the server's identity
 -- ARGV   the server's run_id, the count to assume if this process has no baseline
--- Reply  {evicted_keys, 1 if this call invalidated the record, else 0}
+--        optionally these three, which the proxy has read in this order: the statistics at the last
+--        check, INFO stats and INFO commandstats
+-- Reply  {evicted_keys, 1 if this call invalidated the record, else 0}, or nil if the script may not
+--        run INFO and therefore needs the optional arguments
 --
 -- CONFIG RESETSTAT can hide evictions, so it counts as one. It lowers the number of processed
 -- commands. Since Redis 7.0 it also leaves its own line, with its duration, in INFO commandstats.
@@ -12,7 +15,8 @@
 -- A script, because the baseline must not change unless the record is invalid. Safe to repeat.
 
 local record_key, baseline_key, statistics_key, run_id = KEYS[1], KEYS[2], KEYS[3], ARGV[1]
-local stats = redis.call('INFO', 'stats')
+local stats = ARGV[4] or redis.pcall('INFO', 'stats')
+if type(stats) ~= 'string' then return nil end
 local evicted = string.match(stats, '\nevicted_keys:(%d+)')
 local owner, baseline = string.match(redis.call('GET', baseline_key) or '', '^(%S+) (%d+)$')
 if owner ~= run_id then baseline = ARGV[2] end
@@ -20,9 +24,9 @@ if owner ~= run_id then baseline = ARGV[2] end
 if owner ~= run_id and redis.call('GET', KEYS[4]) then baseline = '0' end
 
 local commands = string.match(stats, '\ntotal_commands_processed:(%d+)') or '0'
-local per_command = redis.pcall('INFO', 'commandstats')
+local per_command = ARGV[5] or redis.pcall('INFO', 'commandstats')
 local resets = type(per_command) == 'string' and string.match(per_command, 'config|resetstat:(calls=[1-9]%d*,usec=%d+)') or '-'
-local process, earlier_commands, earlier_resets = string.match(redis.call('GET', statistics_key) or '', '^(%S+) (%d+) (%S+)$')
+local process, earlier_commands, earlier_resets = string.match(ARGV[3] or redis.call('GET', statistics_key) or '', '^(%S+) (%d+) (%S+)$')
 local was_reset = process == run_id and (tonumber(commands) < tonumber(earlier_commands) or resets ~= earlier_resets)
 
 -- A full server accepts DEL, and then all further writes of the script. This key is always unused.

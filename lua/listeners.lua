@@ -17,8 +17,8 @@ local watchers, waiters
 local function listeners()
   if not watchers then
     local counts = try('PUBSUB', 'NUMSUB', 'redlockd:watchers', 'redlockd:waiters')
-    -- If this user may not run PUBSUB, assume that there are waiters but no watchers.
-    watchers = type(counts[2]) == 'number' and counts[2] or 0
+    -- If the script may not run PUBSUB, it must publish every event.
+    watchers = type(counts[2]) == 'number' and counts[2] or 1
     waiters = type(counts[4]) == 'number' and counts[4] or 1
   end
   return watchers, waiters

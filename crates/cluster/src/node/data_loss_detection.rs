@@ -35,6 +35,9 @@ const BASELINE_KEY: &str = "redlockd:evictions";
 /// can be detected.
 const STATISTICS_KEY: &str = "redlockd:evictions:statistics";
 
+/// The number of commands that [`DataLossDetector::write_statistics_reads`] encodes.
+pub(super) const STATISTICS_READS: usize = 3;
+
 /// The failover and eviction detection state of one Redis address. All connections to that address
 /// share it.
 #[derive(Debug, Default)]
@@ -269,25 +272,30 @@ impl DataLossDetector {
         self.invalidations.load(Ordering::Relaxed)
     }
 
-    pub(super) fn write_eviction_check(&self, out: &mut Vec<u8>) {
+    /// Encodes the [`STATISTICS_READS`] commands whose replies the eviction check needs if scripts
+    /// may not run `INFO`.
+    pub(super) fn write_statistics_reads(out: &mut Vec<u8>) {
+        // In the other order, a concurrent check could store a later count, which looks like a reset.
+        resp::write_command(out, &["MGET", STATISTICS_KEY]);
+        resp::write_command(out, &["INFO", "stats"]);
+        resp::write_command(out, &["INFO", "commandstats"]);
+    }
+
+    /// Encodes the eviction check. `statistics` is empty, or has the replies to
+    /// [`Self::write_statistics_reads`].
+    pub(super) fn write_eviction_check(&self, out: &mut Vec<u8>, statistics: &[RespReply]) {
         let evictions = self.evictions();
-        let assumed =
-            evictions.accounted.filter(|_| !evictions.may_lose_baseline).unwrap_or(0).to_string();
+        let assumed = match evictions.accounted {
+            Some(count) if !evictions.may_lose_baseline => count.to_string(),
+            _ => "0".to_owned(),
+        };
         let run_id = self.run_id.get().map_or("", |run_id| run_id);
-        resp::write_command(
-            out,
-            &[
-                "EVAL",
-                EVICTION_SCRIPT,
-                "4",
-                RECORD_KEY,
-                BASELINE_KEY,
-                STATISTICS_KEY,
-                IDENTITY_KEY,
-                run_id,
-                &assumed,
-            ],
-        );
+
+        let mut words = vec!["EVAL", EVICTION_SCRIPT, "4"];
+        words.extend([RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, IDENTITY_KEY]);
+        words.extend([run_id, &assumed]);
+        words.extend(statistics.iter().map(|reply| reply.as_ref().map_or("", first_text)));
+        resp::write_command(out, &words);
     }
 
     /// Processes the reply of the Lua script that checks for evicted keys.
@@ -318,5 +326,14 @@ impl DataLossDetector {
         (evictions.latest, evictions.accounted, evictions.has_baseline) = (count, count, true);
         self.invalidations.fetch_add((has_changed || invalidated == 1).into(), Ordering::Relaxed);
         Ok(())
+    }
+}
+
+/// Returns a string reply or the first entry of a list. Anything else counts as empty.
+fn first_text(reply: &RespValue) -> &str {
+    match reply {
+        RespValue::Bytes(text) => str::from_utf8(text).unwrap_or_default(),
+        RespValue::List(entries) => entries.first().map_or("", first_text),
+        _ => "",
     }
 }

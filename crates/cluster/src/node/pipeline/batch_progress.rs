@@ -389,15 +389,15 @@ impl<'a> BatchProgress<'a> {
             block,
             time,
         })?;
-        // As in `listeners.lua`: without PUBSUB permission, assume waiters but no watchers.
+        // As in `listeners.lua`: without PUBSUB permission, assume waiters and watchers.
         let (has_watchers, has_waiters) = match &listeners {
             Ok(RespValue::List(list)) => match list[..] {
                 [_, RespValue::Integer(watchers), _, RespValue::Integer(waiters)] => {
                     (watchers > 0, waiters > 0)
                 }
-                _ => (false, true),
+                _ => (true, true),
             },
-            _ => (false, true),
+            _ => (true, true),
         };
         self.planner.has_watchers.store(has_watchers, Ordering::Relaxed);
         self.planner.has_waiters.store(has_waiters, Ordering::Relaxed);

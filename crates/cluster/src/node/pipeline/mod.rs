@@ -41,7 +41,7 @@ use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::FxHashSet;
 
 use super::acquire_transaction::{self, AcquireTransactionState, TransactionSupport, bucket_of};
-use super::data_loss_detection::DataLossDetector;
+use super::data_loss_detection::{DataLossDetector, STATISTICS_READS};
 use super::lua_scripts::{self, RespValue, Scripts};
 use super::resp::{self, RespReply};
 use super::{BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, ServerInfo};
@@ -138,7 +138,17 @@ impl PipelinePlanner {
     ///
     /// The check invalidates the node's stored membership record.
     async fn check_evictions(&self, wire: &impl CommandTransport) -> Result<(), ConnectionError> {
-        let mut answers = wire.exchange(1, |out| self.monitor.write_eviction_check(out)).await?;
+        let mut answers =
+            wire.exchange(1, |out| self.monitor.write_eviction_check(out, &[])).await?;
+
+        // Redis Enterprise does not let scripts run INFO.
+        if let [Ok(RespValue::Nil)] = answers[..] {
+            let statistics =
+                wire.exchange(STATISTICS_READS, DataLossDetector::write_statistics_reads).await?;
+            answers =
+                wire.exchange(1, |out| self.monitor.write_eviction_check(out, &statistics)).await?;
+        }
+
         self.monitor.on_eviction_check(answers.pop().unwrap_or(Ok(RespValue::Nil)))
     }
 
@@ -178,7 +188,7 @@ impl PipelinePlanner {
             call.process_replies(answers)?;
         }
         if self.monitor.needs_eviction_check() {
-            self.check_evictions(wire).await?;
+            Box::pin(self.check_evictions(wire)).await?;
         }
         let mut replies = call.finish()?;
         if previous.is_some_and(|previous| has_rejoined(&previous, &replies.record)) {
