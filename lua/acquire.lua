@@ -29,7 +29,9 @@ local function supersedes(value, stored)
 end
 
 local function acquire(key, value, ttl)
-  if not call('SET', key, value, 'NX', 'PX', ttl) then
+  -- On Kvrocks, SET NX overwrites a key of another type, such as a shared lock.
+  local is_taken = args[2] == '2' and read(key) ~= nil
+  if is_taken or not call('SET', key, value, 'NX', 'PX', ttl) then
     local stored = read(key)
     if not stored or not supersedes(value, stored) then return describe_key(key, stored) end
     -- Only a release may shorten a key's TTL.

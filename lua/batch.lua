@@ -7,8 +7,8 @@
 --
 -- KEYS   the membership record key, the token block ceiling key, then one key per operation
 -- ARGV   the run_id from the connection's probe
---        1 on a lock node; on the designated counter's server the connection's replication ID, or 0
---        if it is unknown
+--        1 on a lock node, or 2 if that node is opaque (see `node/pipeline/mod.rs`); on the designated
+--        counter's server the connection's replication ID, or 0 if it is unknown
 --        for each run of operations of one type: the letter, the count, and each one's arguments
 -- Reply  the node's TIME (seconds, microseconds)
 --        the record and the ceiling from before the operations (empty if missing, and on the
@@ -27,7 +27,8 @@
 -- The run_id of this server process. A connection never outlives the process that it probed.
 local run_id = args[1]
 -- `key` is the index of the last key whose operation has an entry in `reply`.
-local reply, key = call('TIME'), 2
+local reply, key = try('TIME'), 2
+if reply.err then return {err = reply.err .. ' (TIME in a script)'} end
 -- The node's membership record. Resync operations check their recovery ID against it.
 local record = ''
 

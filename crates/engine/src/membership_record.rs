@@ -178,6 +178,10 @@ pub struct RecordedRecovery {
 /// `lua/eviction.lua`).
 pub const EVICTED: &str = "evicted";
 
+/// The `run_id` that stands for every server whose `INFO` does not identify its process.
+#[doc(hidden)]
+pub const ANONYMOUS: &str = "anonymous";
+
 /// The marker that replaces `run_id` in the membership record of a spare node.
 ///
 /// A spare node is configured but is not in the node list. No server has this `run_id`, so the node

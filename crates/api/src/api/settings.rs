@@ -42,6 +42,7 @@ impl Api {
             let policy = DataLossPolicy::parse(&on_data_loss).filter(|_| nodes.is_empty());
             let problem = "the policy must be `wait` or `resume`, and `nodes` must be empty";
             let policy = policy.ok_or_else(|| invalid_field("on_data_loss", problem.to_owned()))?;
+            group.read_membership(|view| view.check_policy(policy)).transpose()?;
             if !dry_run {
                 let fields = vec![
                     ("group", json!(*group.name)),

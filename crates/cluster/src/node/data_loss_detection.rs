@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
 use redlockd_engine::membership::ReplicationInfo;
+use redlockd_engine::membership_record::ANONYMOUS;
 use redlockd_engine::mutant;
 use tracing::warn;
 
@@ -125,6 +126,14 @@ impl DataLossDetector {
         }
     }
 
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.run_id.get().is_some_and(|run_id| **run_id == *ANONYMOUS)
+    }
+
+    pub(super) fn lacks_replication_id(&self) -> bool {
+        self.replid.get().is_some_and(|replid| replid.is_empty())
+    }
+
     pub(super) fn evicted_keys(&self) -> Option<u64> {
         self.evictions().latest
     }
@@ -149,6 +158,11 @@ impl DataLossDetector {
     ///
     /// They are requested after a round trip.
     pub(super) fn sections(&self, is_check_requested: bool) -> &'static [&'static str] {
+        // An anonymous server votes only under `resume`, and its tokens come from its clock.
+        if self.is_anonymous() {
+            return &[];
+        }
+
         let may_fail_over =
             is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
         let may_evict = (is_check_requested && self.endpoint.checks_eviction)
@@ -200,7 +214,7 @@ impl DataLossDetector {
         }
         if field(info, "run_id")
             .zip(self.run_id.get())
-            .is_some_and(|(now, probed)| *text::visible(now) != **probed)
+            .is_some_and(|(now, probed)| *text::visible(now) != **probed && **probed != *ANONYMOUS)
         {
             return Err(ConnectionError::Closed(
                 "the server's run_id has changed, so the connection now reaches a different Redis process".into(),
@@ -255,7 +269,7 @@ impl DataLossDetector {
     /// Returns whether the proxy must check the server for newly evicted keys before counting its
     /// replies as votes.
     pub(super) fn needs_eviction_check(&self) -> bool {
-        if !self.endpoint.checks_eviction || self.tolerates_evictions() {
+        if !self.endpoint.checks_eviction || self.tolerates_evictions() || self.is_anonymous() {
             return false;
         }
         let evictions = self.evictions();

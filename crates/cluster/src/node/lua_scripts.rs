@@ -166,6 +166,12 @@ pub(super) fn bind_counter<'a>(args: &mut [ScriptArg<'a>], replid: &'a str) {
     }
 }
 
+/// Makes the script take fencing tokens from the clock. `args` comes from [`encode`] for a lock
+/// node.
+pub(super) fn mark_opaque(args: &mut [ScriptArg<'_>]) {
+    args[1] = ScriptArg::Number(2);
+}
+
 /// Returns the one-letter code that identifies the operation's type to the batch script.
 fn opcode(op: &Op) -> &'static str {
     match op.view() {

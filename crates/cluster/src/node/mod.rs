@@ -158,6 +158,10 @@ pub trait Connection: Send + Sync {
     #[doc(hidden)]
     fn tolerate_evictions(&self, _is_tolerated: bool) {}
 
+    /// Sets whether the node list in effect has no other node.
+    #[doc(hidden)]
+    fn set_only_node(&self, _is_only_node: bool) {}
+
     /// Returns the server's latest `evicted_keys` statistic, or `None` if it has reported none.
     #[doc(hidden)]
     fn evicted_keys(&self) -> Option<u64> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership::ReplicationInfo;
+use redlockd_engine::membership_record::ANONYMOUS;
 
 use super::lua_scripts::RespValue;
 use super::resp::RespReply;
@@ -26,21 +27,13 @@ pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
         .find_map(|(at, _)| info[at + name.len()..].lines().next()?.strip_prefix(':'))
 }
 
-/// Parses an `INFO` reply into the server's identity, role and settings. Fails if a required field
-/// is missing.
+/// Parses an `INFO` reply into the server's identity, role and settings. Fails if the server is not
+/// a Redis server.
 pub(super) fn parse_info(
     info: &str,
     settings: ServerSettings,
 ) -> Result<ServerInfo, ConnectionError> {
     let field = |name: &str| field(info, name);
-    let required = |name: &str| {
-        field(name).ok_or_else(|| {
-            ConnectionError::Closed(
-                format!("the INFO reply has no `{name}` field; check that this is a Redis server")
-                    .into(),
-            )
-        })
-    };
     if field("redis_mode").or(field("server_mode")) == Some("sentinel") {
         return Err(ConnectionError::Closed(
             "the server is a Sentinel; list all Sentinels and the service in one URL, as in \
@@ -48,15 +41,25 @@ pub(super) fn parse_info(
                 .into(),
         ));
     }
-    let version = match field("valkey_version") {
-        Some(version) => format!("valkey {version}"),
-        None => format!("redis {}", required("redis_version")?),
+
+    let Some(version) = product_and_version(info) else {
+        return Err(ConnectionError::Closed(
+            "the INFO reply has no `redis_version` field; check that this is a Redis server".into(),
+        ));
     };
+
+    let uptime = field("uptime_in_seconds");
+    let role = field("role");
+    let run_id = match field("run_id") {
+        Some(run_id) if !run_id.is_empty() && uptime.is_some() && role.is_some() => run_id,
+        _ => ANONYMOUS,
+    };
+
     Ok(ServerInfo {
-        run_id: required("run_id")?.into(),
+        run_id: run_id.into(),
         version: version.into(),
-        uptime: Duration::from_secs(required("uptime_in_seconds")?.parse().unwrap_or_default()),
-        role: required("role")?.into(),
+        uptime: Duration::from_secs(uptime.and_then(|text| text.parse().ok()).unwrap_or_default()),
+        role: role.unwrap_or("master").into(),
         cluster: field("cluster_enabled") == Some("1"),
         loading: field("loading") == Some("1"),
         replication: parse_replication(info),
@@ -67,11 +70,21 @@ pub(super) fn parse_info(
     })
 }
 
+/// Returns a text such as `valkey 9.1.0`.
+fn product_and_version(info: &str) -> Option<String> {
+    // The other products also report the Redis version that they imitate.
+    ["valkey", "kvrocks", "dragonfly", "redis"].into_iter().find_map(|product| {
+        let version = field(info, &format!("{product}_version"))?;
+        Some(format!("{product} {version}"))
+    })
+}
+
 /// Extracts the replication ID and the replica state from an `INFO` reply.
 pub(super) fn parse_replication(info: &str) -> ReplicationInfo {
     let field = |name: &str| field(info, name).unwrap_or_default();
     let second = field("master_replid2");
-    let is_standalone = field("role") == "master" && matches!(field("connected_slaves"), "" | "0");
+    let is_standalone =
+        matches!(field("role"), "" | "master") && matches!(field("connected_slaves"), "" | "0");
     ReplicationInfo {
         replid: field("master_replid").into(),
         was_replica: !second.bytes().all(|b| b == b'0'),

@@ -12,6 +12,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use bytes::{Buf, BytesMut};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
+use redlockd_engine::membership_record::ANONYMOUS;
 use rustls::ClientConfig;
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
@@ -274,6 +276,13 @@ impl RedisConnection {
         let (settings, backlog_ttl) = settings(answers);
         *self.backlog_ttl.lock() = backlog_ttl;
         let mut probe = parse_info(&info, settings)?;
+        if *probe.run_id == *ANONYMOUS && !self.planner.is_lock_node {
+            return Err(ConnectionError::Closed(
+                "the INFO reply lacks run_id, role or uptime_in_seconds, which a counter server \
+                 needs; remove fencing.url"
+                    .into(),
+            ));
+        }
         probe.cluster &= !serves_slot;
         probe.run_id = self.planner.bind_run_id(probe.run_id);
         self.planner.on_probe(&probe);
@@ -340,6 +349,10 @@ impl Connection for RedisConnection {
 
     fn tolerate_evictions(&self, is_tolerated: bool) {
         self.planner.monitor.tolerate_evictions(is_tolerated);
+    }
+
+    fn set_only_node(&self, is_only_node: bool) {
+        self.planner.is_only_node.store(is_only_node, Ordering::Relaxed);
     }
 
     fn request_data_loss_check(&self) {

@@ -36,6 +36,7 @@ use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;
 use crate::validity::{DriftFactor, ceil_millis};
 
+mod anonymous_server;
 mod data_loss_policy;
 mod displacement;
 mod identity;
@@ -61,6 +62,8 @@ mod stored_list;
 mod stored_max_ttl;
 mod vote_status;
 
+#[doc(hidden)]
+pub use anonymous_server::AnonymousServerConflict;
 use key_prefixes::KeyPrefixes;
 #[doc(hidden)]
 pub use key_prefixes::listed_key_prefixes;

@@ -89,6 +89,9 @@ impl MembershipView {
         if self.has_policy_conflict() {
             return VoteStatus::Foreign(self.policy_conflict_message().into());
         }
+        if let Some(conflict) = self.anonymous_server_conflict(node) {
+            return VoteStatus::Foreign(format!("unfit: {conflict}").into());
+        }
         if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
             return VoteStatus::Foreign(
                 format!(

@@ -98,6 +98,8 @@ pub enum SettingsError {
     Migration,
     /// Too few nodes can vote.
     NoQuorum,
+    /// The node's server works only as the single node under `resume`.
+    Anonymous(Arc<str>),
 }
 
 impl fmt::Display for SettingsError {
@@ -121,6 +123,11 @@ impl fmt::Display for SettingsError {
                     "node {name:?} is unreachable or unusable; `redlockd nodes` shows the reason"
                 )
             }
+            Self::Anonymous(name) => write!(
+                f,
+                "node {name:?} works only as the single node under `resume`, because its INFO lacks \
+                 run_id, role or uptime_in_seconds"
+            ),
             Self::Claimed(name) => write!(
                 f,
                 "node {name:?} belongs to another cluster; if that cluster no longer uses it, \
@@ -181,9 +188,12 @@ impl MembershipView {
             if target[..index].contains(name) {
                 return Err(SettingsError::Duplicate(name.clone()));
             }
-            self.index_of(name).ok_or_else(|| {
+            let node = self.index_of(name).ok_or_else(|| {
                 SettingsError::NotConfigured(name.clone(), self.cluster.nodes.clone())
             })?;
+            if self.anonymous_server_conflict(node).is_some() {
+                return Err(SettingsError::Anonymous(name.clone()));
+            }
         }
         self.check_can_change()?;
         let stored = self.stored_list().ok_or(SettingsError::NoQuorum)?;

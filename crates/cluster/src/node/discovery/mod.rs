@@ -229,6 +229,10 @@ impl Connection for DiscoveredConnection {
         self.socket.tolerate_evictions(is_tolerated);
     }
 
+    fn set_only_node(&self, is_only_node: bool) {
+        self.socket.set_only_node(is_only_node);
+    }
+
     fn request_data_loss_check(&self) {
         self.socket.request_data_loss_check();
     }

@@ -276,6 +276,7 @@ impl NodeLink {
     fn apply_data_loss_policy(&self, connection: &dyn Connection) {
         let membership = self.membership.as_ref();
         connection.tolerate_evictions(membership.is_some_and(|it| it.tolerates_evictions()));
+        connection.set_only_node(membership.is_some_and(|it| it.quorum().listed() == 1));
     }
 
     /// Returns whether a call with `ops` must check for data loss. If so, restarts the interval.

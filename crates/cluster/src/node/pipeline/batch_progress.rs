@@ -103,6 +103,9 @@ impl<'a> BatchProgress<'a> {
             {
                 lua_scripts::bind_counter(&mut args, replid);
             }
+            if self.planner.is_opaque() {
+                lua_scripts::mark_opaque(&mut args);
+            }
             write_script(
                 out,
                 &self.planner.scripts.batch,

@@ -28,6 +28,9 @@
 //! there is no time for one ([`BatchRoundTripLimit`]), and after a call with a refusal, because
 //! more refusals are likely. The same applies while clients watch locks, because the script
 //! publishes events in order.
+//!
+//! An *opaque* node can lose writes without a trace in `INFO`. It gets only the batch script, which
+//! then takes fencing tokens from the server's clock.
 
 use std::future::Future;
 use std::ops::Range;
@@ -74,8 +77,12 @@ pub struct PipelinePlanner {
     /// Whether the server stores locks, as opposed to being the counter server.
     ///
     /// The counter server has no membership record, and its ACL might forbid `MGET`.
-    is_lock_node: bool,
+    pub(super) is_lock_node: bool,
     pub(super) monitor: DataLossDetector,
+    /// Whether the node list in effect has no other node.
+    pub(super) is_only_node: AtomicBool,
+    /// Whether the server is a gateway to several shards, of which `INFO` and `TIME` describe any.
+    pub(super) is_sharded: bool,
     /// Whether any proxy subscribes to this node's lock events, according to the latest
     /// `PUBSUB NUMSUB` reply.
     has_watchers: AtomicBool,
@@ -105,6 +112,8 @@ impl PipelinePlanner {
             scripts,
             is_lock_node,
             monitor: DataLossDetector::default(),
+            is_only_node: AtomicBool::new(false),
+            is_sharded: false,
             has_watchers,
             has_waiters,
             refused,
@@ -132,6 +141,13 @@ impl PipelinePlanner {
     #[doc(hidden)]
     pub fn request_data_loss_check(&self) {
         self.monitor.request_check();
+    }
+
+    fn is_opaque(&self) -> bool {
+        // Several nodes would disagree on every token, which costs each grant a second round.
+        let hides_failovers =
+            self.is_only_node.load(Ordering::Relaxed) && self.monitor.lacks_replication_id();
+        self.is_lock_node && (hides_failovers || self.is_sharded || self.monitor.is_anonymous())
     }
 
     /// Checks whether the Redis server has evicted keys, and if so, excludes it from voting.
@@ -245,6 +261,8 @@ impl PipelinePlanner {
         limit: BatchRoundTripLimit,
         has_reading: bool,
     ) -> RoundTripCommands {
+        let is_opaque = self.is_opaque();
+        let has_reading = has_reading && !is_opaque;
         let releases =
             batch.iter().take_while(|op| has_reading && matches!(op, Op::Release { .. })).count();
         let told = batch[..releases].iter().find_map(|op| lua_scripts::sender(op));
@@ -281,6 +299,7 @@ impl PipelinePlanner {
             .partition(|index| matches!(batch[*index], Op::Replication { .. }));
         let rest: Vec<LuaOperationIndex> = rest.into_iter().map(LuaOperationIndex::Run).collect();
         let look = !batch.is_empty()
+            && !is_opaque
             && !changes_record
             && (has_watchers || !sets.is_empty() || rest.is_empty());
         RoundTripCommands {
