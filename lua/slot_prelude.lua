@@ -1,5 +1,6 @@
 -- Confines a script to one hash slot of a Redis Cluster. A slot node's scripts start with this file,
--- after a line that defines `slot`.
+-- after a line that defines `slot` and `is_cluster`. The latter is false behind a gateway, which has
+-- ordinary channels.
 --
 -- KEYS   the script's keys and then `redlockd:absent`, each behind the slot's prefix
 -- ARGV   none of its own
@@ -47,13 +48,14 @@ do
     return function(command, first, ...)
       if command == 'MGET' or command == 'DEL' then return run(command, prefixed(first, ...)) end
       if command == 'TIME' then return run(command) end
+      if not is_cluster and (command == 'PUBSUB' or command == 'PUBLISH') then return run(command, first, ...) end
       if command == 'PUBSUB' then return run(command, 'SHARDNUMSUB', prefixed(...)) end
       if string.find(has_one_key, ' ' .. command .. ' ', 1, true) then return run(command, prefix .. first, ...) end
       if command == 'PUBLISH' then return run('SPUBLISH', prefix .. first, ...) end
       if command == 'INFO' then return run(command, first) end
       if command ~= 'SCAN' then error('slot_prelude.lua does not know the keys of ' .. command, 0) end
       local _, pattern, _, count = ...
-      local page = first == '0' and list_slot(pattern) or run(command, first, 'MATCH', prefix .. pattern, 'COUNT', count)
+      local page = is_cluster and first == '0' and list_slot(pattern) or run(command, first, 'MATCH', prefix .. pattern, 'COUNT', count)
       for i, key in ipairs(page[2] or {}) do page[2][i] = sub(key, from) end
       return page
     end

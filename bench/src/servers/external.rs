@@ -101,7 +101,8 @@ impl ExternalServerArgs {
         }
 
         let address = RedisAddress::parse(url).map_err(|why| format!("invalid {flag}: {why}"))?;
-        let host = match &address.transport {
+        let endpoint = address.endpoint();
+        let host = match &endpoint {
             Transport::Tcp { host, .. } => host,
             Transport::Unix { .. } => "localhost",
         };

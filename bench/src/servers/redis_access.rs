@@ -66,7 +66,7 @@ impl RedisAccess {
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(timeout));
 
         let opening = async {
-            let stream = self.open_stream(&address.transport).await.map_err(with_remedy)?;
+            let stream = self.open_stream(&address).await.map_err(with_remedy)?;
             MultiplexedConnection::new_with_config(&login, stream, config).await
         };
         let (connection, driver) =
@@ -90,21 +90,27 @@ impl RedisAccess {
         Ok(login.set_db(address.database.into()))
     }
 
-    async fn open_stream(&self, transport: &Transport) -> io::Result<Box<dyn ByteStream>> {
-        match transport {
+    async fn open_stream(&self, address: &RedisAddress) -> io::Result<Box<dyn ByteStream>> {
+        match &address.endpoint() {
             Transport::Unix { path } => Ok(Box::new(UnixStream::connect(path).await?)),
             Transport::Tcp { host, port, tls: false } => connect_tcp(host, *port, None).await,
-            Transport::Tcp { host, port, tls: true } => self.open_tls(host, *port).await,
+            Transport::Tcp { host, port, tls: true } => self.open_tls(address, host, *port).await,
         }
     }
 
-    async fn open_tls(&self, host: &str, port: u16) -> io::Result<Box<dyn ByteStream>> {
+    async fn open_tls(
+        &self,
+        address: &RedisAddress,
+        host: &str,
+        port: u16,
+    ) -> io::Result<Box<dyn ByteStream>> {
         let tls = NodeTls::open(&self.tls).map_err(io::Error::other)?;
         let is_ip_address = host.parse::<std::net::IpAddr>().is_ok();
-        let rejection = match connect_tcp(host, port, Some((tls.config(), host))).await {
-            Err(error) if is_ip_address && error.kind() == ErrorKind::InvalidData => error,
-            outcome => return outcome,
-        };
+        let rejection =
+            match connect_tcp(host, port, Some((address.adapt_tls(tls.config()), host))).await {
+                Err(error) if is_ip_address && error.kind() == ErrorKind::InvalidData => error,
+                outcome => return outcome,
+            };
 
         for name in &self.seed_hosts {
             if let Ok(stream) = connect_tcp(host, port, Some((tls.config(), name))).await {

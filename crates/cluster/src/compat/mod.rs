@@ -9,3 +9,4 @@ mod no_quorum_encoding;
 mod op_encoding;
 mod renamed_methods;
 mod topology_encoding;
+mod url_options_encoding;

@@ -50,7 +50,7 @@ impl RedisAddress {
     /// Returns how the node's server is found, or `None` if the node has a fixed address.
     #[doc(hidden)]
     pub fn topology(&self) -> Option<Topology> {
-        match &self.transport {
+        match &self.endpoint() {
             Transport::Tcp { host, .. } => Topology::from_lines(host),
             Transport::Unix { .. } => None,
         }

@@ -27,6 +27,7 @@ mod discovered_primary;
 pub mod discovery;
 mod distinct_servers;
 mod dns_watch;
+mod gateway_slot;
 #[doc(hidden)]
 pub mod identity;
 pub mod link;
@@ -43,6 +44,7 @@ pub mod script_replies;
 mod secret_mask;
 mod server_info;
 pub(crate) mod settings_in_use;
+mod slot_commands;
 pub mod socket;
 mod stream;
 pub mod subscription;
@@ -53,6 +55,8 @@ pub mod write_probe;
 
 #[doc(hidden)]
 pub use discovered_primary::{DiscoveredPrimary, HashSlotProblem};
+#[doc(hidden)]
+pub use gateway_slot::claimed_slot;
 pub use operation::{Key, Op, ReleaseNotification};
 
 /// The number of network round trips to a Redis node that one batch of operations may use.

@@ -133,7 +133,7 @@ impl RedisNode {
         peer: Option<SocketAddr>,
         password: Option<Arc<str>>,
     ) -> Result<Config, ConnectionError> {
-        let (server, encrypted) = match &self.address.transport {
+        let (server, encrypted) = match &self.address.endpoint() {
             Transport::Tcp { host, port, tls } => {
                 let address = match peer {
                     Some(peer) => peer,
@@ -167,7 +167,7 @@ impl RedisNode {
                 .tls
                 .as_ref()
                 .filter(|_| encrypted)
-                .map(|tls| TlsConnector::from(tls.config()).into()),
+                .map(|tls| TlsConnector::from(self.address.adapt_tls(tls.config())).into()),
             ..Config::default()
         })
     }

@@ -31,6 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::address::{RedisAddress, Transport};
 use super::current_server::{CommandServer, CurrentServer};
 use super::data_loss_detection::{DataLossDetector, SharedDataLossState};
+use super::gateway_slot::GatewaySlot;
 use super::lua_scripts::{RespValue, Scripts};
 use super::pipeline::{CommandTransport, PipelinePlanner};
 use super::resp::{self, RespReply, format_error};
@@ -59,6 +60,7 @@ pub struct RedisConnection {
     /// A lock that serializes calls in the order in which they are first polled.
     pub(super) calls: tokio::sync::Mutex<()>,
     pub(super) planner: PipelinePlanner,
+    slot: Option<GatewaySlot>,
     backlog_ttl: Mutex<Option<Duration>>,
     /// The peer address of a TCP connection to a fixed address.
     peer: Option<SocketAddr>,
@@ -102,7 +104,8 @@ impl RedisConnection {
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
-        let socket = stream::connect(&address.transport, tls, tcp_user_timeout).await;
+        let tls = tls.map(|tls| address.adapt_tls(tls));
+        let socket = stream::connect(&address.endpoint(), tls, tcp_user_timeout).await;
         let (socket, peer) = socket.map_err(|error| closed(&error))?;
         let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
         Ok(Self {
@@ -121,7 +124,7 @@ impl RedisConnection {
     ) where
         Opening: Future<Output = Result<Self, ConnectionError>> + Send,
     {
-        let (Transport::Tcp { host, .. }, Some(peer)) = (&address.transport, self.peer) else {
+        let (Transport::Tcp { host, .. }, Some(peer)) = (&address.endpoint(), self.peer) else {
             return;
         };
         if host.parse::<IpAddr>().is_ok() {
@@ -155,10 +158,15 @@ impl RedisConnection {
         };
         let (state, calls) = (Arc::new(Mutex::new(state)), tokio::sync::Mutex::new(()));
         let ended = CancellationToken::new();
+        let slot = address.options().slot.map(|slot| GatewaySlot::new(slot, &scripts));
+        let mut planner = PipelinePlanner::new(scripts, is_lock_node);
+        planner.is_sharded = slot.is_some();
+
         let socket = Self {
             state,
             calls,
-            planner: PipelinePlanner::new(scripts, is_lock_node),
+            planner,
+            slot,
             backlog_ttl: Mutex::default(),
             peer: None,
             endpoint: None,
@@ -322,9 +330,14 @@ impl Connection for RedisConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
         Box::pin(async {
             let info = self.read_server_info(false).await?;
-            if info.unusable_reason().is_none()
-                && let Some(current) = &self.current_server
-            {
+            if info.unusable_reason().is_some() {
+                return Ok(info);
+            }
+
+            if let Some(slot) = &self.slot {
+                slot.check_claim(self).await?;
+            }
+            if let Some(current) = &self.current_server {
                 current.set(self.server(self.peer));
             }
             Ok(info)
@@ -366,7 +379,7 @@ impl Connection for RedisConnection {
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async move {
             let _call = self.calls.lock().await;
-            self.planner.call(self, batch, limit).await
+            self.call_overlapping(batch, limit).await
         })
     }
 
@@ -379,7 +392,17 @@ impl Connection for RedisConnection {
         batch: &'a [&'a Op],
         limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
-        Box::pin(self.planner.call(self, batch, limit))
+        let Some(slot) = &self.slot else {
+            return Box::pin(self.planner.call(self, batch, limit));
+        };
+
+        Box::pin(async move {
+            // The node needs a new record before its first vote, and after each loss of data.
+            if batch.iter().any(|op| matches!(op, Op::Record { .. })) {
+                slot.claim(self).await?;
+            }
+            self.planner.call(&slot.over(self), batch, limit).await
+        })
     }
 
     fn closed(&self) -> BoxFuture<'static, Arc<str>> {

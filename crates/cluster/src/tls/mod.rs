@@ -12,6 +12,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 pub mod nodes;
 pub mod server;
+pub(crate) mod unverified;
 
 /// An error in a certificate or key file, with the file's path.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

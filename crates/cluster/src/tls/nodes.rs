@@ -79,11 +79,17 @@ pub(crate) fn describe_io_error(error: &std::io::Error) -> Arc<str> {
         server_name: "the host of the Redis URL",
         plaintext_scheme: "redis://",
     };
-    let text = tls_error::describe(&error.to_string());
-    match tls_error::remedy(&text, &KEYS) {
-        Some(remedy) => format!("{text}; {remedy}").into(),
-        None => text.into(),
+    let mut text = tls_error::describe(&error.to_string());
+    if let Some(remedy) = tls_error::remedy(&text, &KEYS) {
+        text = format!("{text}; {remedy}");
     }
+
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if let Some(rustls::Error::InvalidCertificate(_)) = cause {
+        text += ". If the provider publishes no CA, add ?ssl_cert_reqs=none to the URL, which lets \
+                 anyone on the network path impersonate the server";
+    }
+    text.into()
 }
 
 /// Builds a client configuration that trusts `ca`, or the system's CAs if it is `None`. `identity`

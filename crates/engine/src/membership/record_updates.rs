@@ -115,8 +115,9 @@ impl MembershipView {
             MembershipRecordState::Absent => return quarantined(RecoveryReason::Missing),
             MembershipRecordState::Unreadable => {
                 return VoteStatus::Foreign(
-                    "unfit: the key redlockd:member was written by another version of redlockd; \
-                     run a single version, or delete the key so that the node rejoins"
+                    "unfit: the key redlockd:member was written by another version of redlockd, or by \
+                     a proxy with ?slots= in its URL; use its version and URL. If no such proxy \
+                     runs, delete the key so that the node rejoins"
                         .into(),
                 );
             }

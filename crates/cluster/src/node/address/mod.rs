@@ -5,11 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redlock_types::text;
+use rustls::ClientConfig;
 use url::{Host, Url};
 
+use crate::tls::unverified::skip_verification;
+
 mod mistakes;
+mod options;
 #[doc(hidden)]
 pub mod topology;
+
+#[doc(hidden)]
+pub use options::UrlOptions;
 
 /// The size limit of a password file. A larger file is assumed to be the wrong file.
 const MAX_PASSWORD_BYTES: u64 = 64 * 1024;
@@ -86,7 +93,8 @@ impl RedisAddress {
     /// Parses a `redis://`, `rediss://` or `redis+unix://` URL.
     ///
     /// The accepted forms are `redis://[user[:password]@]host[:port][/database]`, the same with
-    /// `rediss://`, and `redis+unix://[user[:password]@]/path/to/socket[?db=database]`.
+    /// `rediss://`, and `redis+unix://[user[:password]@]/path/to/socket[?db=database]`. `valkey`
+    /// can replace `redis`, and `?ssl_cert_reqs=none` turns certificate verification off.
     ///
     /// Errors never quote the input, because any part of a malformed URL might belong to the
     /// password.
@@ -94,12 +102,43 @@ impl RedisAddress {
         if topology::is_topology_url(text) {
             return Err("a cluster or Sentinel URL is allowed only in nodes.urls".to_owned());
         }
-        let address = if text.starts_with(UNIX_SCHEME) {
-            Self::parse_socket(text)
+
+        let address = Self::parse_nodes(text)?.remove(0);
+        if address.options().slot.is_some() {
+            return Err("?slots= is allowed only in nodes.urls".to_owned());
+        }
+        Ok(address)
+    }
+
+    /// Parses one URL of the `nodes.urls` setting. A Redis Cluster URL yields one address per
+    /// configured hash slot.
+    ///
+    /// Errors never quote the input, as in [`Self::parse`].
+    #[doc(hidden)]
+    pub fn parse_nodes(url: &str) -> Result<Vec<Self>, String> {
+        let (url, skips_verification) = options::normalize(url)?;
+        let mut nodes = if topology::is_topology_url(&url) {
+            topology::parse(&url)?
         } else {
-            Self::parse_tcp(&mistakes::normalize_credentials(text)?)
+            vec![Self::parse_fixed(&url)?]
         };
-        address.map_err(|why| mistakes::explain(&why, text))
+
+        for node in &mut nodes {
+            node.set_options(UrlOptions { skips_verification, ..node.options() });
+        }
+        Ok(nodes)
+    }
+
+    fn parse_fixed(url: &str) -> Result<Self, String> {
+        if url.starts_with(UNIX_SCHEME) {
+            return Self::parse_socket(url).map_err(|why| mistakes::explain(&why, url));
+        }
+
+        let (url, slot) = split_slot(url)?;
+        let address = Self::parse_tcp(&mistakes::normalize_credentials(url)?);
+        let mut address = address.map_err(|why| mistakes::explain(&why, url))?;
+        address.set_options(UrlOptions { slot, ..UrlOptions::default() });
+        Ok(address)
     }
 
     fn parse_tcp(text: &str) -> Result<Self, String> {
@@ -112,8 +151,8 @@ impl RedisAddress {
             ));
         }
         if url.query().is_some() || url.fragment().is_some() {
-            return Err("the Redis URL has an unsupported query (?) or fragment (#); select a database with the path, as in \
-                 redis://host:6379/3"
+            return Err("the Redis URL has an unsupported query (?) or fragment (#); only ssl_cert_reqs and slots \
+                 are supported. Select a database with the path, as in redis://host:6379/3"
                 .into());
         }
         Ok(Self {
@@ -182,6 +221,15 @@ impl RedisAddress {
         matches!(self.transport, Transport::Tcp { tls: true, .. })
     }
 
+    /// Applies the URL's TLS options to `config`.
+    #[doc(hidden)]
+    pub fn adapt_tls(&self, mut config: ClientConfig) -> ClientConfig {
+        if self.options().skips_verification {
+            skip_verification(&mut config);
+        }
+        config
+    }
+
     /// Returns a label for logs: `host:port` or the socket path, without credentials.
     ///
     /// For a cluster or Sentinel URL, the label is the hash slot (`slot-5000`) or the service name.
@@ -189,7 +237,7 @@ impl RedisAddress {
         if let Some(topology) = self.topology() {
             return topology.node_name();
         }
-        match &self.transport {
+        match &self.endpoint() {
             Transport::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
             Transport::Tcp { host, port, .. } => format!("{host}:{port}"),
             Transport::Unix { path } => path.display().to_string(),
@@ -216,11 +264,23 @@ impl fmt::Display for RedisAddress {
         match &self.transport {
             Transport::Tcp { tls, .. } => {
                 let scheme = if *tls { "rediss" } else { "redis" };
-                match self.topology().map(|topology| topology.url_parts()) {
-                    Some((suffix, rest)) => write!(f, "{scheme}+{suffix}://{user}{rest}")?,
-                    None => write!(f, "{scheme}://{user}{}", self.label())?,
+                let (kind, mut location) =
+                    match self.topology().map(|topology| topology.url_parts()) {
+                        Some((kind, location)) => (format!("+{kind}"), location),
+                        None => (String::new(), self.label()),
+                    };
+
+                if self.database > 0 {
+                    location += &format!("/{}", self.database);
                 }
-                if self.database > 0 { write!(f, "/{}", self.database) } else { Ok(()) }
+                if let Some(slot) = self.options().slot {
+                    location += &format!("?slots={slot}");
+                }
+                if self.options().skips_verification {
+                    location.push(if location.contains('?') { '&' } else { '?' });
+                    location += "ssl_cert_reqs=none";
+                }
+                write!(f, "{scheme}{kind}://{user}{location}")
             }
             Transport::Unix { .. } => {
                 write!(f, "redis+unix://{user}{}", self.label())?;
@@ -234,6 +294,19 @@ const UNIX_SCHEME: &str = "redis+unix://";
 
 const EXPECTED_FORMS: &str = "expected redis://host:6379, rediss://host:6379 or \
     redis+unix:///path/to/socket; nodes.urls also accepts redis+cluster:// and redis+sentinel://";
+
+/// Removes a query of the form `?slots=N` from `url`.
+fn split_slot(url: &str) -> Result<(&str, Option<u16>), String> {
+    let Some((server, query)) = options::split_query(url) else { return Ok((url, None)) };
+    let Some(slots) = query.strip_prefix("slots=").filter(|slots| !slots.contains('&')) else {
+        return Ok((url, None));
+    };
+
+    match topology::slot_list(slots)?[..] {
+        [slot] => Ok((server, Some(slot))),
+        _ => Err("one endpoint is one node, so it takes one slot, as in ?slots=16383".to_owned()),
+    }
+}
 
 fn host(url: &Url) -> Result<String, String> {
     // For unknown schemes, `url` treats every host as a domain, except IPv6 addresses. Those are

@@ -96,27 +96,22 @@ impl Topology {
     }
 }
 
-impl RedisAddress {
-    /// Parses one URL of the `nodes.urls` setting. A Redis Cluster URL yields one address per
-    /// configured hash slot.
-    ///
-    /// Errors never quote the input, as in [`Self::parse`].
-    #[doc(hidden)]
-    pub fn parse_nodes(url: &str) -> Result<Vec<Self>, String> {
-        if !is_topology_url(url) {
-            return Self::parse(url).map(|address| vec![address]);
-        }
-        let url = mistakes::normalize_credentials(url)?;
-        let (scheme, rest) = Scheme::split(&url).expect("normalization keeps the scheme");
-        scheme.parse(rest).map_err(|why| mistakes::explain(&why, &url))
-    }
+/// Parses a URL for which [`is_topology_url`] is true.
+pub(super) fn parse(url: &str) -> Result<Vec<RedisAddress>, String> {
+    let url = mistakes::normalize_credentials(url)?;
+    let (scheme, rest) = Scheme::split(&url).expect("normalization keeps the scheme");
+    scheme.parse(rest).map_err(|why| mistakes::explain(&why, &url))
+}
 
+impl RedisAddress {
     /// Sets the credentials for logging in to the Sentinels. Does nothing for a non-Sentinel URL.
     #[doc(hidden)]
     pub fn set_sentinel_login(&mut self, username: Option<String>, password_file: Option<PathBuf>) {
         if let Some(Topology::Sentinel { service, sentinels, .. }) = self.topology() {
             let topology = Topology::Sentinel { service, sentinels, username, password_file };
+            let options = self.options();
             self.transport = topology.to_transport(self.is_encrypted());
+            self.set_options(options);
         }
     }
 }
@@ -129,7 +124,11 @@ pub fn join_url_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<S
     let mut urls: Vec<String> = Vec::new();
     for entry in entries {
         match urls.last_mut() {
-            Some(url) if is_topology_url(url) && !entry.contains("://") => url.extend([",", entry]),
+            Some(url)
+                if (is_topology_url(url) || url.contains("slots=")) && !entry.contains("://") =>
+            {
+                url.extend([",", entry])
+            }
             _ => urls.push(entry.to_owned()),
         }
     }
@@ -151,7 +150,7 @@ impl Scheme {
     /// Returns the scheme of a cluster or Sentinel URL, and the text after it.
     fn split(url: &str) -> Option<(Self, &str)> {
         let (scheme, rest) = url.split_once("://")?;
-        let (is_cluster, tls) = match &*scheme.to_ascii_lowercase() {
+        let (is_cluster, tls) = match &*scheme.to_ascii_lowercase().replace("valkey", "redis") {
             "redis+cluster" => (true, false),
             "rediss+cluster" => (true, true),
             "redis+sentinel" => (false, false),
@@ -198,7 +197,12 @@ fn slot_nodes(hosts: &str, tail: &str) -> Result<Vec<Topology>, String> {
     let slots = match query.strip_prefix("slots=") {
         Some(slots) if !slots.contains('&') => slot_list(&percent_decode(slots)?)?,
         None if query.is_empty() => DEFAULT_SLOTS.to_vec(),
-        _ => return Err("a cluster URL accepts no query parameter other than ?slots=".into()),
+        _ => {
+            return Err(
+                "a cluster URL accepts no query parameter other than slots and ssl_cert_reqs"
+                    .into(),
+            );
+        }
     };
     let node = |&slot: &u16| Topology::Slot { slot, slots: slots.clone(), seeds: seeds.clone() };
     Ok(slots.iter().map(node).collect())
@@ -207,7 +211,7 @@ fn slot_nodes(hosts: &str, tail: &str) -> Result<Vec<Topology>, String> {
 fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String> {
     let sentinels = host_list(hosts, 26379)?;
     if tail.contains('?') {
-        return Err("a Sentinel URL accepts no query parameters".into());
+        return Err("a Sentinel URL accepts no query parameter other than ssl_cert_reqs".into());
     }
     let path = tail.strip_prefix('/').unwrap_or(tail);
     let (service, number) = path.split_once('/').unwrap_or((path, ""));

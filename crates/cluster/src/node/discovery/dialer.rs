@@ -86,7 +86,8 @@ impl Dialer {
             let stream = stream::connect_tcp(host, *port, self.tcp_user_timeout).await?;
             match login.is_encrypted() {
                 true => {
-                    stream::encrypt(stream, self.tls.as_deref().map(NodeTls::config), name).await
+                    let tls = self.tls.as_ref().map(|tls| login.adapt_tls(tls.config()));
+                    stream::encrypt(stream, tls, name).await
                 }
                 false => Ok(stream::boxed(stream)),
             }

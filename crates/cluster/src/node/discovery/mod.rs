@@ -27,15 +27,14 @@ mod cluster_members;
 mod dialer;
 mod sentinel;
 mod slot;
-mod slot_commands;
 mod subscriber;
 
+pub use super::slot_commands::slot_prefix;
 pub use cluster_members::SharedMemberList;
 pub(super) use dialer::Dialer;
 use dialer::ServerEndpoint;
 use sentinel::SentinelNode;
 use slot::SlotNode;
-pub use slot_commands::slot_prefix;
 use subscriber::Subscriber;
 
 /// The connection factory of one node without a fixed address.

@@ -12,13 +12,13 @@ use redlockd_engine::primary_selection::voting_slot;
 
 use super::cluster_members::{ClusterMembers, SlotMap};
 use super::dialer::{Dialer, ServerEndpoint};
-use super::slot_commands::{ABSENT_KEY, SlotCommandRewriter, slot_prefix};
 use crate::node::address::RedisAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::{RECORD_KEY, RespValue, Scripts};
 use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
 use crate::node::server_info::{config_value, field};
+use crate::node::slot_commands::{ABSENT_KEY, SlotAccess, SlotCommandRewriter, slot_prefix};
 use crate::node::socket::RedisConnection;
 use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem};
 
@@ -86,7 +86,7 @@ impl SlotNode {
             slot,
             slots: slots.into_iter().map(|slot| (slot, slot_prefix(slot))).collect(),
             members: ClusterMembers::new(seeds),
-            commands: SlotCommandRewriter::new(slot, scripts),
+            commands: SlotCommandRewriter::new(slot, SlotAccess::Cluster, scripts),
             migrated_from: Mutex::default(),
         }
     }

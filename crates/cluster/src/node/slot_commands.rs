@@ -11,8 +11,8 @@ use crate::hash::sha1;
 use crate::node::lua_scripts::Scripts;
 use crate::node::resp;
 
-const PORTABILITY: &str = include_str!("../../../../../lua/portability.lua");
-const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
+const PORTABILITY: &str = include_str!("../../../../lua/portability.lua");
+const PRELUDE: &str = include_str!("../../../../lua/slot_prelude.lua");
 
 /// A key that never exists, read to detect that a hash slot is migrating.
 ///
@@ -29,6 +29,15 @@ pub fn slot_prefix(slot: u16) -> String {
     format!("redlockd:{{{}}}:", tag.expect("every slot below 16384 has a hash tag"))
 }
 
+/// The way in which the proxy reaches a hash slot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SlotAccess {
+    /// On the slot's primary in a Redis Cluster.
+    Cluster,
+    /// Through an endpoint that looks like one server, without `CLUSTER` and sharded pub/sub.
+    Gateway,
+}
+
 /// A rewriter that confines Redis commands to one hash slot by prefixing their keys and channels.
 pub(super) struct SlotCommandRewriter {
     pub prefix: String,
@@ -39,8 +48,10 @@ pub(super) struct SlotCommandRewriter {
 }
 
 impl SlotCommandRewriter {
-    pub(super) fn new(slot: u16, scripts: &Scripts) -> Self {
-        let mut prelude = format!("{PORTABILITY}local slot = {slot}\n{PRELUDE}");
+    pub(super) fn new(slot: u16, access: SlotAccess, scripts: &Scripts) -> Self {
+        let is_cluster = access == SlotAccess::Cluster;
+        let mut prelude =
+            format!("{PORTABILITY}local slot, is_cluster = {slot}, {is_cluster}\n{PRELUDE}");
         if mutant!("slot-scans-keep-the-prefix") {
             prelude = prelude.replace("page[2][i] = sub(key, from)", "");
         }
@@ -160,7 +171,7 @@ mod tests {
     #[test]
     fn keys_and_channels_get_the_prefix() {
         let scripts = Scripts::with_hasher(sha1);
-        let commands = SlotCommandRewriter::new(5_000, &scripts);
+        let commands = SlotCommandRewriter::new(5_000, SlotAccess::Cluster, &scripts);
         let encode = |lines: &[&str]| {
             let mut out = Vec::new();
             for line in lines {
