@@ -1,4 +1,5 @@
-//! Chooses the password for every new connection, whether for commands or for pub/sub.
+//! Chooses the password for every new connection, whether for commands or for pub/sub, and
+//! authenticates a command connection again when its password file changes.
 //!
 //! It remembers the content of a password file that each server last accepted, so that a failed
 //! rotation does not stop locking at the next reconnect.
@@ -6,12 +7,23 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tracing::warn;
+use tokio::time::sleep;
+use tracing::{debug, warn};
 
 use super::ConnectionError;
 use super::address::{Password, RedisAddress};
+use super::pipeline::CommandTransport;
+use super::resp;
+use super::secret_mask::SecretMask;
+
+/// The interval between reads of a connection's password file.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of reads after which a refused password is sent again.
+const POLLS_PER_RETRY: u32 = 10;
 
 /// A password file, and the label of a node that uses it.
 type Login = (Arc<Path>, String);
@@ -60,4 +72,58 @@ where
 
     warn!(node = address.label(), %error, "the password file fails; using its previous content");
     Ok(connection)
+}
+
+/// Returns the `AUTH` command for the user of `address`.
+pub(super) fn auth_command<'a>(address: &'a RedisAddress, password: &'a str) -> Vec<&'a str> {
+    match &address.username {
+        Some(user) => vec!["AUTH", user, password],
+        None => vec!["AUTH", password],
+    }
+}
+
+/// Sends `AUTH` whenever the password file differs from `current`, the connection's password. Returns
+/// at once if `address` has no such file.
+///
+/// A service with expiring tokens closes a connection that does not present a new one in time.
+pub(super) async fn follow_password_file(
+    socket: impl CommandTransport,
+    address: RedisAddress,
+    mut current: Arc<str>,
+) {
+    let Some(file @ Password::File(path)) = &address.password else { return };
+    // A pipe can be read only once.
+    if path.exists() && !path.is_file() {
+        return;
+    }
+
+    let mut refused = None;
+    for poll in (0..POLLS_PER_RETRY).cycle() {
+        sleep(POLL_INTERVAL).await;
+        let Ok(password) = file.read() else { continue };
+        let is_retry = refused.as_ref() == Some(&password);
+        if password == current || password.is_empty() || (is_retry && poll > 0) {
+            continue;
+        }
+
+        let command = auth_command(&address, &password);
+        let replies = socket.exchange(1, |out| resp::write_command(out, &command)).await;
+        let Ok([reply]) = replies.as_deref() else { return };
+
+        match reply {
+            Ok(_) => {
+                debug!(node = address.label(), "authenticated with the changed password file");
+                ACCEPTED.lock().insert((path.clone(), address.label()), password.clone());
+                current = password;
+            }
+            Err(_) if is_retry => {}
+            // The connection keeps its earlier login.
+            Err(error) => {
+                let error =
+                    resp::format_error(&SecretMask::new(Some(password.clone())).apply(error));
+                warn!(node = address.label(), %error, "the server refuses the changed password file");
+                refused = Some(password);
+            }
+        }
+    }
 }

@@ -230,6 +230,7 @@ impl RedisNode {
         let mut connection = open().await?.with_endpoint(self.endpoint.clone());
         connection.current_server = Some(self.current_server.clone());
         connection.watch_hostname(&self.address, open);
+        connection.watch_password_file(&self.address);
         Ok(Box::new(connection))
     }
 }

@@ -68,6 +68,9 @@ pub struct RedisConnection {
     /// The server's first reply to `INFO`.
     info: Arc<OnceLock<String>>,
     dns_watch: Option<AbortOnDropHandle<()>>,
+    /// The password with which the connection was opened.
+    password: Arc<str>,
+    password_watch: Option<AbortOnDropHandle<()>>,
     /// The record that a successful probe updates, for a node with a fixed address.
     pub(super) current_server: Option<CurrentServer<Option<SocketAddr>>>,
     ended: CancellationToken,
@@ -172,15 +175,28 @@ impl RedisConnection {
             endpoint: None,
             info: Arc::default(),
             dns_watch: None,
+            password: Arc::default(),
+            password_watch: None,
             current_server: None,
             ended: ended.clone(),
             _end_on_drop: ended.drop_guard(),
         };
 
-        accepted_passwords::log_in(address, |password| socket.send_login(address, password))
-            .await?;
+        let password =
+            accepted_passwords::log_in(address, |password| socket.send_login(address, password))
+                .await?;
         socket.state().secrets.on_logged_in();
-        Ok(socket)
+        Ok(Self { password, ..socket })
+    }
+
+    /// Makes the connection authenticate again whenever the password file of `address` changes.
+    pub(super) fn watch_password_file(&mut self, address: &RedisAddress) {
+        let watch = accepted_passwords::follow_password_file(
+            self.state.clone(),
+            address.clone(),
+            self.password.clone(),
+        );
+        self.password_watch = Some(AbortOnDropHandle::new(spawn_boxed(watch)));
     }
 
     /// Sets the state for detecting failovers and evictions, which all connections to this Redis
@@ -214,12 +230,12 @@ impl RedisConnection {
         lock(&self.state)
     }
 
-    /// Sends `AUTH` and `SELECT`, if the address requires them.
+    /// Sends `AUTH` and `SELECT`, if the address requires them. Returns the accepted password.
     async fn send_login(
         &self,
         address: &RedisAddress,
         password: Option<Arc<str>>,
-    ) -> Result<(), ConnectionError> {
+    ) -> Result<Arc<str>, ConnectionError> {
         self.state().secrets = SecretMask::new(password.clone());
 
         let password = password.as_deref();
@@ -227,10 +243,7 @@ impl RedisConnection {
         let mut commands: Vec<Vec<&str>> = Vec::new();
         // A named user must authenticate even without a password.
         if address.username.is_some() || password.is_some() {
-            let user = address.username.iter().map(String::as_str);
-            commands.push(
-                std::iter::once("AUTH").chain(user).chain([password.unwrap_or_default()]).collect(),
-            );
+            commands.push(accepted_passwords::auth_command(address, password.unwrap_or_default()));
         }
         if address.database > 0 {
             commands.push(vec!["SELECT", &database]);
@@ -247,7 +260,7 @@ impl RedisConnection {
                     None => error,
                 }))
             }
-            None => Ok(()),
+            None => Ok(password.unwrap_or_default().into()),
         }
     }
 
@@ -303,16 +316,26 @@ impl RedisConnection {
 }
 
 impl CommandTransport for RedisConnection {
+    fn exchange(
+        &self,
+        commands: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> impl Future<Output = Result<Vec<RespReply>, ConnectionError>> + Send {
+        self.state.exchange(commands, write)
+    }
+}
+
+impl CommandTransport for Arc<Mutex<SocketState>> {
     async fn exchange(
         &self,
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
-        let sequence = self.state().begin(write).map_err(ConnectionError::Closed)?;
-        let mut cancel_guard = CloseOnCancel { state: &self.state, finished: false };
+        let sequence = self.lock().begin(write).map_err(ConnectionError::Closed)?;
+        let mut cancel_guard = CloseOnCancel { state: self, finished: false };
         let mut answers = Vec::with_capacity(commands);
         let outcome =
-            poll_fn(|context| self.state().poll_answers(context, sequence, commands, &mut answers))
+            poll_fn(|context| self.lock().poll_answers(context, sequence, commands, &mut answers))
                 .await;
         cancel_guard.finished = true;
         match outcome {
