@@ -1,23 +1,49 @@
--- Tests the commands that `redlockd check` cannot reach through lock operations (p). The proxy runs
--- them only on the real token counters or during a recovery.
+-- Tests each command that the scripts run on a key, so that `redlockd check` can name the one that
+-- is missing (p).
 --
 -- KEYS   a scratch key that no other client uses
 -- ARGV   1 to include the commands of the quorum counter, otherwise 0
--- Reply  1, or the error of the first command that the server refuses
+-- Reply  1, or the error and the name of the first command that the server refuses
 --
 -- This is a script so that no scratch key is left if the connection fails. Safe to repeat.
 
 arity.p = 1
 operations.p = function(key, has_quorum_counter)
-  local writes = {{'ZINCRBY', key, 1, 'test'}}
-  if has_quorum_counter == '1' then
-    writes[2], writes[3] = {'HSET', key, 'test', 1}, {'HINCRBY', key, 'test', 1}
+  local function test(name, ...)
+    local result = try(string.match(name, '%u+'), ...)
+    if type(result) ~= 'table' or not result.err then return end
+    try('DEL', key)
+    error(result.err .. ' (' .. name .. ' in a script)', 0)
   end
+
   -- A user who may not delete the key fails here, before the first write.
-  call('DEL', key)
-  for _, write in ipairs(writes) do
-    call(unpack(write))
-    call('DEL', key)
+  test('DEL', key)
+  test('SET', key, 1, 'NX', 'PX', 1000)
+  test('SET with PXAT', key, 1, 'PXAT', now + 1000)
+  test('SET with KEEPTTL', key, 1, 'KEEPTTL')
+  test('GET', key)
+  test('GET of an undeclared key', key .. ':undeclared')
+  test('PTTL', key)
+  test('PEXPIRE', key, 1000)
+  test('PEXPIREAT', key, now + 1000)
+  test('SCAN', '0', 'MATCH', key .. '*', 'COUNT', 1)
+  test('DEL', key)
+
+  test('ZADD', key, 'NX', 1, 'test')
+  test('ZINCRBY', key, 1, 'test')
+  test('ZCARD', key)
+  test('ZSCORE', key, 'test')
+  test('ZRANGE with BYSCORE', key, '(0', '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
+  test('ZREVRANGE', key, 0, 0, 'WITHSCORES')
+  test('ZREMRANGEBYSCORE', key, '-inf', 0)
+  test('ZREM', key, 'test')
+
+  if has_quorum_counter == '1' then
+    test('HSET', key, 'test', 1)
+    test('HINCRBY', key, 'test', 1)
+    test('HGET', key, 'test')
+    test('HSCAN', key, '0', 'COUNT', 1)
+    test('DEL', key)
   end
   return 1
 end

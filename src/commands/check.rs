@@ -20,8 +20,11 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         Ok(expiry_warning) => expiry_warning.iter().for_each(output::note),
         Err(exit_code) => return exit_code,
     }
-    match runtime(1).block_on(Report::inspect(&config)) {
-        Ok(report) => {
+
+    let runtime = runtime(1);
+    match runtime.block_on(Report::inspect(&config)) {
+        Ok(mut report) => {
+            runtime.block_on(report.add_working_flags(&config, &layers));
             if let Err(error) = report.print(args.output) {
                 output::note(error);
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::membership::ReplicationInfo;
+use super::membership_record::ANONYMOUS;
 use super::quorum::Quorum;
 
 /// The result of probing one configured server.
@@ -50,6 +51,12 @@ pub struct ServerProperties {
 }
 
 impl ServerProperties {
+    /// Returns whether the server has refused a command for keys in different hash slots.
+    #[doc(hidden)]
+    pub fn is_sharded(&self) -> bool {
+        self.refused.iter().any(|error| RefusalCause::of(error) == RefusalCause::Sharded)
+    }
+
     /// Returns whether the server is a primary outside Redis Cluster.
     ///
     /// A proxy never uses a replica or a Redis Cluster member, even if `--allow-unsafe` names that
@@ -191,8 +198,10 @@ fn unreachable_advice(error: &str) -> &'static str {
         GRANT_PERMISSION
     } else if error.contains("WRONGPASS") || error.contains("NOAUTH") {
         "Correct the Redis user name or password in the proxy's configuration"
-    } else if error.contains("INFO") {
-        "Use a server whose INFO reports run_id and role: the proxy cannot detect data loss without them"
+    } else if error.contains("INFO") || error.contains("'info'") {
+        "Use a server that answers INFO as Redis does: the proxy needs it to detect data loss"
+    } else if error.contains("?slots=") {
+        "Until then, the proxy does not use this server"
     } else {
         "Start the server, or correct its URL or password in the proxy's configuration"
     }
@@ -371,7 +380,10 @@ fn check_server(
              access keys in different hash slots",
         );
     }
-    if too_old(&server.version) {
+    // Compatible servers report any version, so the number only explains a missing command.
+    let lacks_command =
+        server.refused.iter().any(|error| RefusalCause::of(error) == RefusalCause::Unsupported);
+    if lacks_command && too_old(&server.version) {
         let [major, minor] = MIN_REDIS_VERSION;
         collector.add(
             "version",
@@ -395,41 +407,90 @@ fn check_server(
             "Move the proxy closer to the node, or increase nodes.timeout",
         );
     }
-    for refused in &server.refused {
-        if refused.contains("non deterministic commands") {
-            let advice = "Set lua-replicate-commands to yes (the default) on the server; otherwise it cannot store locks";
-            collector.add("writes", refused.clone(), advice);
-        } else if refused.contains("CROSSSLOT") {
-            let advice = "Use a database that is not sharded: the proxy's scripts access keys in different hash slots";
-            collector.add("writes", refused.clone(), advice);
-        } else if refused.contains("unknown command")
-            || refused.contains("Unknown Redis command")
-            || refused.contains("Unknown command")
-        {
-            let advice = "Remove the server's rename-command setting, or use a server that has the command; \
-                 docs/operations.md lists the required commands";
-            collector.add("permission", refused.clone(), advice);
-        } else if is_permission_error(refused) {
-            collector.add("permission", refused.clone(), GRANT_PERMISSION);
-        } else {
-            collector.add(
-                "writes",
-                refused.clone(),
-                "Fix the error that the Redis server reported: the server cannot store locks until it accepts writes",
-            );
-        }
+    for error in &server.refused {
+        let (name, advice) = RefusalCause::of(error).name_and_advice();
+        collector.add(name, error.clone(), advice);
     }
     if facts.votes {
         check_lock_node(collector, server);
     }
 }
 
-/// Returns whether an error is about permissions. A server that is full, read-only or unable to
-/// save also refuses commands, regardless of its ACL.
-fn is_permission_error(refused: &str) -> bool {
-    !["OOM ", "MISCONF ", "READONLY ", "NOREPLICAS ", "MASTERDOWN ", "LOADING ", "BUSY "]
-        .iter()
-        .any(|reason| refused.contains(reason))
+/// The reason why a server has refused a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RefusalCause {
+    VerbatimScriptReplication,
+    Sharded,
+    UnknownCommand,
+    /// The server is full, read-only, busy or unable to save.
+    NoWrites,
+    Acl,
+    Unsupported,
+}
+
+impl RefusalCause {
+    /// Classifies an error that contains the server's reply. Redis has no error code for most causes.
+    fn of(error: &str) -> Self {
+        let signs: [(Self, &[&str]); 5] = [
+            (Self::VerbatimScriptReplication, &["non deterministic commands"]),
+            (Self::Sharded, &["CROSSSLOT"]),
+            (
+                Self::UnknownCommand,
+                &["unknown command", "Unknown Redis command", "Unknown command"],
+            ),
+            (
+                Self::NoWrites,
+                &[
+                    "OOM ",
+                    "MISCONF ",
+                    "READONLY ",
+                    "NOREPLICAS ",
+                    "MASTERDOWN ",
+                    "LOADING ",
+                    "BUSY ",
+                ],
+            ),
+            (Self::Acl, &["NOPERM", "ACL", "The user executing", "refused the PUBLISH"]),
+        ];
+
+        for (cause, texts) in signs {
+            if texts.iter().any(|text| error.contains(text)) {
+                return cause;
+            }
+        }
+        Self::Unsupported
+    }
+
+    fn name_and_advice(self) -> (&'static str, &'static str) {
+        match self {
+            Self::VerbatimScriptReplication => (
+                "writes",
+                "Set lua-replicate-commands to yes (the default) on the server; otherwise it cannot \
+                 store locks",
+            ),
+            Self::Sharded => (
+                "writes",
+                "The database is sharded: add ?slots=16383 to its URL, which keeps the proxy's keys in \
+                 one hash slot",
+            ),
+            Self::UnknownCommand => (
+                "permission",
+                "Remove the server's rename-command setting, or use a server that has the command; \
+                 docs/operations.md lists the required commands",
+            ),
+            Self::NoWrites => (
+                "writes",
+                "Fix the error that the Redis server reported: the server cannot store locks until it \
+                 accepts writes",
+            ),
+            Self::Acl => ("permission", GRANT_PERMISSION),
+            Self::Unsupported => (
+                "capability",
+                "The proxy needs this feature. Enable it in the service's settings, or use another \
+                 server",
+            ),
+        }
+    }
 }
 
 fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperties) {
@@ -469,7 +530,11 @@ fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperti
 
 /// Reports a server that is configured twice and would therefore vote twice.
 fn check_duplicate(servers: &[ServerProbe], index: usize) -> Option<PreflightFinding> {
-    let server = servers[index].server.as_ref().ok().filter(|_| servers[index].votes)?;
+    let server = servers[index].server.as_ref().ok()?;
+    if !servers[index].votes || *server.run_id == *ANONYMOUS {
+        return None;
+    }
+
     let same = |other: &&ServerProbe| {
         other.votes && other.server.as_ref().is_ok_and(|other| other.run_id == server.run_id)
     };
@@ -614,7 +679,12 @@ mod tests {
             found(|server| server.eviction = Some("allkeys-lru".into())),
             [("eviction", Unsafe)]
         );
-        assert_eq!(found(|server| server.version = "redis 6.0.16".into()), [("version", Unsafe)]);
+        assert_eq!(found(|server| server.version = "redis 4.0.0".into()), []);
+        let lacks_pxat = |server: &mut ServerProperties| {
+            server.version = "redis 6.0.16".into();
+            server.refused.push("ERR syntax error (SET with PXAT in a script)".into());
+        };
+        assert_eq!(found(lacks_pxat), [("version", Unsafe), ("capability", Warning)]);
         assert_eq!(found(|server| server.has_replicas = true), [("replicas", Warning)]);
         assert_eq!(
             found(|server| server.clock_offset_us = -2_000_000),
@@ -710,7 +780,8 @@ mod tests {
             GRANT_PERMISSION
         );
         assert!(
-            advice("CROSSSLOT Keys in request don't hash to the same slot").contains("not sharded")
+            advice("CROSSSLOT Keys in request don't hash to the same slot")
+                .contains("?slots=16383")
         );
         assert!(advice("ERR Unknown Redis command called from script").contains("rename-command"));
         assert_eq!(

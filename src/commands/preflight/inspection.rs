@@ -3,26 +3,27 @@
 use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::FutureExt;
 use redlockd_cluster::node::identity::ConnectedServer;
-use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, LockEvent};
+use redlockd_cluster::node::lua_scripts::LockEvent;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Key, Node,
-    Op, PubSubChannel, ReleaseNotification, ServerInfo, channel_number,
+    BatchReplies, Connection, ConnectionError, DiscoveredPrimary, Key, Node, Op, PubSubChannel,
+    ReleaseNotification, ServerInfo, channel_number,
 };
-use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::membership::{FencingCounterKind, listed_key_prefixes};
+use redlockd_engine::lease::{LockValue, Ttl};
+use redlockd_engine::membership::listed_key_prefixes;
 use redlockd_engine::node_identity::{IdentityReading, IdentityUpdate};
 use redlockd_engine::preflight::{MembershipStatus, ServerProperties};
 use redlockd_engine::reply::Reply;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::commands::{call, check_commands, overwrites_shared_locks};
 use crate::config::Config;
 
-/// Timeout for connecting to one Redis server and testing its commands. The server's pub/sub test
-/// has a separate timeout of the same length.
+/// Timeout for each step of one server's inspection.
 pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for a test notification when checking that Redis pub/sub works.
@@ -46,6 +47,7 @@ pub(super) struct ObservedServerState {
     pub reports_evictions: bool,
     /// Whether `min-replicas-to-write` is in effect.
     pub requires_replicas: bool,
+    pub overwrites_shared_locks: bool,
 }
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
@@ -59,16 +61,31 @@ pub(super) async fn inspect_server(
     votes: bool,
     placement: &mut Option<DiscoveredPrimary>,
 ) -> Result<Inspection, String> {
-    let (connection, (mut server, observed)) = within_timeout(async {
+    let (connection, probe, probe_duration) = within_timeout(async {
         let connection = node.connect().await?;
-        let inspection = inspect_connection(&*connection, label, config, votes).await;
+        let started = SystemEnv.now();
+        let probe = connection.probe().await;
+
         *placement = connection.placement().cloned();
         match placement.as_ref().and_then(|placement| placement.problem) {
             Some(problem) => Err(ConnectionError::Closed(problem.to_string().into())),
-            None => Ok((connection, inspection?)),
+            None => Ok((connection, probe?, SystemEnv.now() - started)),
         }
     })
     .await?;
+
+    // A replica or a Redis Cluster member would redirect the commands.
+    let mut refused = Vec::new();
+    if is_standalone_primary(&probe) {
+        connection.set_only_node(config.nodes.addresses.len() == 1);
+        refused = within_timeout(check_commands(&*connection, config, votes)).await?;
+    }
+
+    let inspection = inspect_connection(&*connection, label, config, votes, probe, refused);
+    let (mut server, observed) = within_timeout(inspection.map(Ok)).await?;
+    // Use the faster of two samples, so that one pause of this host causes no finding.
+    server.round_trip = server.round_trip.min(probe_duration);
+
     // Check pub/sub only if the commands passed, because one refusal often causes others.
     if votes && observed.is_some() && server.refused.is_empty() {
         // The timeout starts after the wait for other servers' checks.
@@ -98,20 +115,20 @@ async fn within_timeout<T>(
     }
 }
 
+fn is_standalone_primary(server: &ServerInfo) -> bool {
+    &*server.role == "master" && !server.cluster
+}
+
+/// Reads the server's clock and stored state. `refused` has the errors of [`check_commands`].
 async fn inspect_connection(
     connection: &dyn Connection,
     label: &str,
     config: &Config,
     votes: bool,
-) -> Result<Inspection, ConnectionError> {
-    let probed = SystemEnv.now();
-    let probe = connection.probe().await?;
-    let probe_duration = SystemEnv.now() - probed;
-    // Skip the remaining checks on a replica or a Redis Cluster node, which would redirect the
-    // commands.
-    let is_node = &*probe.role == "master" && !probe.cluster;
-    let mut refused =
-        if is_node { check_commands(connection, config, votes).await? } else { Vec::new() };
+    probe: ServerInfo,
+    mut refused: Vec<String>,
+) -> Inspection {
+    let is_node = is_standalone_primary(&probe);
     let (sent, mut round_trip) = (SystemEnv.now(), Duration::ZERO);
     let (mut clock_offset_us, mut observed) = (0, None);
     if is_node && let Ok(replies) = call(connection, &[]).await {
@@ -126,15 +143,22 @@ async fn inspect_connection(
             refused = check_other_prefixes(connection, config, &replies.record).await;
         }
         let server = ConnectedServer::new(connection, label, &probe.run_id);
-        let identity = match votes {
-            true => server.exchange(connection, &IdentityUpdate::default()).await.ok(),
-            false => None,
-        };
+        let mut identity = None;
+        if votes {
+            match server.exchange(connection, &IdentityUpdate::default()).await {
+                Ok((reading, _)) => identity = Some(reading),
+                Err(error) if refused.is_empty() => refused.push(error.to_string()),
+                Err(_) => {}
+            }
+        }
         observed = Some(ObservedServerState {
             info: probe.clone(),
             replies,
             backlog_ttl: connection.backlog_ttl(),
-            identity: identity.map(|(reading, _)| reading),
+            identity,
+            overwrites_shared_locks: votes
+                && refused.is_empty()
+                && overwrites_shared_locks(connection, config).await,
             has_memory_limit: connection.info_field("maxmemory") != Some("0"),
             reports_evictions: connection.info_field("evicted_keys").is_some(),
             requires_replicas: connection.info_field("min_slaves_good_slaves").is_some(),
@@ -151,12 +175,11 @@ async fn inspect_connection(
         fsync: settings.fsync,
         has_replicas: votes && is_node && replication.has_others,
         clock_offset_us,
-        // Use the faster of two samples, so that one pause of this host causes no finding.
-        round_trip: round_trip.min(probe_duration),
+        round_trip,
         refused,
         marker: MembershipStatus::None,
     };
-    Ok((server, observed))
+    (server, observed)
 }
 
 /// Checks that this proxy's Redis user may read the keys of other proxies.
@@ -183,10 +206,6 @@ async fn check_other_prefixes(
         }
     }
     refused
-}
-
-async fn call(connection: &dyn Connection, batch: &[Op]) -> Result<BatchReplies, ConnectionError> {
-    connection.call(&batch.iter().collect::<Vec<_>>(), BatchRoundTripLimit::OneRoundTrip).await
 }
 
 /// A semaphore that limits the checks to one pub/sub connection at a time.
@@ -250,77 +269,8 @@ async fn check_notifications(
             }
         }
     };
-    let nothing =
-        "the Redis server refused the PUBSUB NUMSUB command, so watchers receive no events";
+    let nothing = "a message that a script published did not reach a subscriber, so watchers receive no events";
     let problem = timeout(EVENT_TIMEOUT, event).await.unwrap_or(Ok(Some(nothing)))?;
     listener.unsubscribe(&channels).await?;
     Ok(problem)
-}
-
-/// Tests whether a Redis server accepts the commands that the proxy needs, and returns an error for
-/// each refusal.
-///
-/// The test runs lock operations on short-lived keys.
-async fn check_commands(
-    connection: &dyn Connection,
-    config: &Config,
-    votes: bool,
-) -> Result<Vec<String>, ConnectionError> {
-    let nonce = SystemEnv.secret();
-    let value = LockValue::new(nonce, None, None);
-    // One second is enough for these calls, and keys left by a lost connection expire quickly.
-    let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
-    let acquire =
-        |key: &str| Op::Acquire { key: key.into(), value: value.clone(), ttl, bucket: None };
-    let release = |key: &str| Op::Release { key: key.into(), value: value.clone(), wake: None };
-    let own = format!("redlockd:check:{nonce:032x}");
-    // The proxy never deletes keys on the counter's server, so a release is not tested there.
-    let mut batch = vec![acquire(&own)];
-    if votes {
-        batch.push(release(&own));
-        let lock = format!("{}{own}", config.nodes.key_prefix);
-        // Renew to a longer TTL, or the script would skip the write.
-        let longer = Ttl::from_millis(1_500, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
-        let renew = Op::Renew { key: lock.as_str().into(), value: value.clone(), ttl: longer };
-        // A conflicting acquire makes the script read the current holder's remaining TTL.
-        let other = Op::Acquire {
-            key: lock.as_str().into(),
-            value: LockValue::new(!nonce, None, None),
-            ttl,
-            bucket: None,
-        };
-        let scan = Op::Scan { key: lock.as_str().into(), from: "0".into(), all: false };
-        let key = || Key::from(lock.as_str());
-        let join = Op::Join { key: key(), value: value.clone(), ttl, waited_ms: 0, bucket: None };
-        let shared = [
-            join,
-            // These two count and search the holders.
-            Op::Inspect { key: key() },
-            Op::Check { key: key(), value: LockValue::new(!nonce, None, None) },
-            Op::renew(HoldMode::Shared, key(), value.clone(), longer),
-            Op::release(HoldMode::Shared, key(), value.clone(), None),
-        ];
-        batch
-            .extend([acquire(&lock), renew, other, release(&lock), scan].into_iter().chain(shared));
-        let has_quorum_counter = config.fencing.counter == FencingCounterKind::Quorum;
-        batch.push(Op::test_permissions(format!("{own}:scratch").into(), has_quorum_counter));
-        if has_quorum_counter {
-            // Only read, because a write would change the real counters.
-            batch.push(Op::TellCounters { key: COUNTERS_KEY.into(), from: "0".into() });
-        }
-    }
-    match call(connection, &batch).await {
-        Ok(replies) => {
-            let refused = |reply: Reply| match reply {
-                Reply::Unknown(why) => Some(why.kind.to_string()),
-                _ => None,
-            };
-            let mut refused: Vec<String> =
-                replies.replies.into_iter().filter_map(refused).collect();
-            refused.dedup();
-            Ok(refused)
-        }
-        Err(ConnectionError::Closed(why)) => Err(ConnectionError::Closed(why)),
-        Err(error) => Ok(vec![error.to_string()]),
-    }
 }

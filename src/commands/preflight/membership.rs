@@ -102,6 +102,8 @@ fn marker(
         _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
             MembershipStatus::None
         }
+        // The `anonymous` finding covers this case.
+        _ if view.anonymous_server_conflict(node).is_some() => MembershipStatus::Member,
         // A block can end by itself, so it must not prevent a start.
         VoteStatus::Foreign(why) if view.blocked_message(node).is_none() => {
             MembershipStatus::Foreign(why.to_string())

@@ -23,18 +23,25 @@ use redlockd_engine::preflight::{
 use serde_json::{Value, json};
 
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
-use crate::config::{Config, ProxyConfig};
+use crate::config::{Config, Layers, ProxyConfig};
 use redlockd_api::stored_settings::{differences, policy_difference};
 
+mod commands;
+mod correction;
 mod inspection;
 mod maintenance;
 mod membership;
+mod services;
 mod topology;
 
+use correction::{CorrectedConfig, Correction};
 use inspection::{INSPECT_TIMEOUT, Inspection, ObservedServerState, inspect_server};
 use maintenance::SINGLE_NODE;
 use membership::StoredMembership;
 use topology::InspectedNode;
+
+/// The number of corrections that one URL can need: its scheme, its slots and the policy.
+const MAX_CORRECTIONS: usize = 3;
 
 /// The result of the preflight checks on all configured servers.
 #[derive(Debug)]
@@ -61,6 +68,10 @@ pub struct Report {
     bootstraps_used_group: bool,
     /// Whether a group that has been used has no voting node.
     has_stopped_group: bool,
+    /// The findings about risks that the configuration has chosen. They do not fail the check.
+    accepted: Vec<PreflightFinding>,
+    /// The change that the last group's configuration needs first, if one is known.
+    correction: Option<Correction>,
     /// The problems found. Empty if all checks passed.
     pub findings: Vec<PreflightFinding>,
 }
@@ -97,6 +108,8 @@ impl Report {
             bootstraps_used_group: false,
             has_stopped_group: false,
             cluster_ids: BTreeMap::new(),
+            accepted: Vec::new(),
+            correction: None,
             findings: Vec::new(),
         };
         for group in config.each_group() {
@@ -110,6 +123,51 @@ impl Report {
             duplicates.filter(|twin| !all.findings.contains(twin)).collect();
         all.findings.extend(new);
         Ok(all)
+    }
+
+    /// Adds a finding with the flags that make the server usable, if `config` has one URL and such
+    /// flags exist. `layers` is the source of `config`.
+    pub(super) async fn add_working_flags(&mut self, config: &ProxyConfig, layers: &Layers) {
+        if let Some(flags) = self.find_working_flags(config, layers).await {
+            self.findings.push(PreflightFinding {
+                name: "flags",
+                severity: FindingSeverity::Warning,
+                node: "".into(),
+                value: "the server grants no locks with this configuration".to_owned(),
+                advice: format!("It passes the tests with: {flags}"),
+            });
+        }
+    }
+
+    async fn find_working_flags(&self, config: &ProxyConfig, layers: &Layers) -> Option<String> {
+        // Flags configure only the default group.
+        if config.each_group().len() > 1 {
+            return None;
+        }
+
+        let mut correction = self.correction.clone()?;
+        let mut corrected = CorrectedConfig::new(config, layers);
+        for _ in 0..MAX_CORRECTIONS {
+            corrected = corrected.with(&correction)?;
+            let report = Self::inspect(&corrected.config).await.ok()?;
+            match report.correction {
+                Some(next) => correction = next,
+                None => return report.can_grant(config).then(|| corrected.flags(layers)),
+            }
+        }
+        None
+    }
+
+    fn can_grant(&self, config: &Config) -> bool {
+        let runs_commands = self
+            .servers
+            .iter()
+            .all(|probe| probe.server.as_ref().is_ok_and(|server| server.refused.is_empty()));
+        let is_blocked = self
+            .findings
+            .iter()
+            .any(|finding| finding.name == "anonymous" || prevents_start(finding, config));
+        runs_commands && !is_blocked
     }
 
     /// Inspects the servers of one group, and returns their results in configuration order.
@@ -174,7 +232,9 @@ impl Report {
         let is_single = members.quorum().listed() == 1;
         findings.retain(|finding| finding.name != "replicas" || !is_single);
         let is_only_protection = is_single && members.data_loss_policy() == DataLossPolicy::Wait;
-        for (ServerProbe { address, .. }, server) in servers.iter().zip(observed) {
+        for (node, (ServerProbe { address, .. }, server)) in
+            servers.iter().zip(&observed).enumerate()
+        {
             let Some(server) = server else { continue };
             findings.retain_mut(|it| {
                 it.name != "eviction"
@@ -187,12 +247,39 @@ impl Report {
                 self.placements.get(address),
                 is_only_protection,
             ));
+            findings.extend(services::blocking_findings(node, address, server, members));
+            if is_single
+                && !is_only_protection
+                && config.fencing.address.is_none()
+                && services::is_service(server)
+            {
+                for finding in &mut findings {
+                    if finding.node == *address && services::accept_under_resume(finding) {
+                        self.accepted.push(finding.clone());
+                    }
+                }
+            }
             let id = server.identity.as_ref().and_then(|reading| reading.identity.cluster);
             self.cluster_ids.extend(id.map(|id| (address.clone(), id)));
         }
+
+        let addresses = config.nodes.addresses.iter().chain(&config.fencing.address);
+        for finding in addresses.filter_map(services::unverified_tls_finding) {
+            self.accepted.push(finding.clone());
+            findings.push(finding);
+        }
+
+        self.correction = self
+            .placements
+            .values()
+            .find_map(|placement| Correction::for_slot(placement, &servers));
+        if let (None, [server]) = (&self.correction, &observed[..]) {
+            self.correction = Correction::for_server(&servers[0], *server, members);
+        }
+
         findings.extend(maintenance::empty_prefix_finding(config, members));
         self.add_stored_settings(config, members, &mut findings);
-        if servers.iter().any(|server| server.server.is_ok()) {
+        if servers.iter().any(|server| server.server.is_ok()) && self.correction.is_none() {
             self.stored.push(maintenance::outage_note(config, members));
         }
         let standby = (0..markers.len()).filter(|node| members.is_standby(*node));
@@ -201,7 +288,8 @@ impl Report {
             self.bootstraps_used_group |= config.nodes.bootstrap;
             self.has_stopped_group |= !markers.contains(&MembershipStatus::Member);
         } else {
-            self.needs_bootstrap |= config.get(ON_DATA_LOSS) == DataLossPolicy::Wait;
+            self.needs_bootstrap |= config.get(ON_DATA_LOSS) == DataLossPolicy::Wait
+                && members.anonymous_server_conflict(0).is_none();
         }
         self.has_spare_servers &= preflight::works_without_unusable_servers(&servers);
         self.servers.extend(servers);
@@ -253,9 +341,10 @@ impl Report {
     }
 
     /// Returns the exit code of `redlockd check`: 69 if a server is unreachable, 1 for any other
-    /// finding, and 0 otherwise.
+    /// finding that the configuration does not accept, and 0 otherwise.
     pub fn exit_code(&self) -> u8 {
-        match self.findings.iter().map(|finding| finding.severity).max() {
+        let failures = self.findings.iter().filter(|finding| !self.accepted.contains(finding));
+        match failures.map(|finding| finding.severity).max() {
             None => 0,
             Some(FindingSeverity::Unreachable) => 69,
             Some(_) => 1,
@@ -345,6 +434,9 @@ impl Report {
             1 => "1 finding".to_owned(),
             count => format!("{count} findings"),
         };
+        if !self.findings.is_empty() && self.exit_code() == 0 {
+            text.push_str(", which this configuration accepts");
+        }
         if preflight::has_no_records(&self.servers) && self.needs_bootstrap {
             text.push_str(
                 "; no node holds redlockd's cluster membership data, so the cluster is new or has lost all its \
@@ -417,24 +509,18 @@ fn refuse_unsafe(
     findings: &[PreflightFinding],
     has_spare_servers: bool,
 ) -> Result<(), String> {
-    let is_unsafe = |finding: &&PreflightFinding| {
-        finding.severity == FindingSeverity::Unsafe
-            && preflight::UNSAFE_FINDINGS.contains(&finding.name)
-    };
-    let is_allowed =
-        |finding: &&PreflightFinding| config.allow_unsafe.iter().any(|name| name == finding.name);
-    findings.iter().for_each(|finding| tracing::warn!("{finding}"));
-    let refused: Vec<String> = findings
-        .iter()
-        .filter(is_unsafe)
-        .filter(|finding| !is_allowed(finding))
-        .map(ToString::to_string)
-        .collect();
+    let mut refused = Vec::new();
+    for finding in findings {
+        tracing::warn!("{finding}");
+        if prevents_start(finding, config) {
+            refused.push(finding.to_string());
+        }
+    }
     if refused.is_empty() {
         return Ok(());
     }
     let mut names: Vec<&str> =
-        findings.iter().filter(is_unsafe).map(|finding| finding.name).collect();
+        findings.iter().filter(|finding| is_unsafe(finding)).map(|finding| finding.name).collect();
     names.sort_unstable();
     names.dedup();
     // Allowing evictions also turns their detection off, so the error does not suggest it.
@@ -454,6 +540,15 @@ fn refuse_unsafe(
         "{}\nrefusing this configuration because locks would not be safe; fix these findings{alternative}",
         refused.join("\n")
     ))
+}
+
+fn is_unsafe(finding: &PreflightFinding) -> bool {
+    finding.severity == FindingSeverity::Unsafe
+        && preflight::UNSAFE_FINDINGS.contains(&finding.name)
+}
+
+fn prevents_start(finding: &PreflightFinding, config: &Config) -> bool {
+    is_unsafe(finding) && !config.allow_unsafe.iter().any(|name| name == finding.name)
 }
 
 fn role(facts: &ServerProbe) -> &'static str {

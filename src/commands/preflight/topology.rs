@@ -75,7 +75,7 @@ fn adapt(
         ("cluster-mode", None, _) => {
             finding.advice = format!(
                 "Set nodes.urls to the single URL {scheme}+cluster://{}, with the same credentials. \
-                 The proxy then uses three of the shards as its Redis nodes",
+                 With fewer than three shards, end it with ?slots=16383",
                 node.address.label()
             );
         }

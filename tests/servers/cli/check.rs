@@ -273,9 +273,7 @@ fn a_missing_permission_is_found() {
         "warning",
         &node.address(),
     );
-    for (allowed, refused) in
-        [("+scan", "-publish"), ("+publish", "-subscribe"), ("+subscribe", "-pubsub")]
-    {
+    for (allowed, refused) in [("+scan", "-publish"), ("+publish", "-subscribe")] {
         node.cli(&["ACL", "SETUSER", "default", allowed, refused]);
         assert_only_finding(
             &check(&cluster.urls(), &fence.url(), &[]),
@@ -284,7 +282,7 @@ fn a_missing_permission_is_found() {
             &node.address(),
         );
     }
-    node.cli(&["ACL", "SETUSER", "default", "+pubsub", "-config"]);
+    node.cli(&["ACL", "SETUSER", "default", "+subscribe", "-config"]);
     assert_eq!(
         findings(&check(&cluster.urls(), &fence.url(), &[])),
         [],
@@ -428,22 +426,20 @@ async fn allow_unsafe_is_advised_only_if_locks_are_granted_with_it() {
     granted(&mut proxy.client().await, request_for("a")).await;
 }
 
-/// Each pub/sub check waits one second for an event, so five in a row exceed one server's timeout.
 #[test]
-fn slow_pubsub_checks_make_no_node_unreachable() {
+fn watchers_need_no_pubsub_command() {
     let cluster = Cluster::start(5);
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", "-pubsub"])));
-    let found = findings(&check(&cluster.urls(), &cluster.fence.url(), &[]));
-    assert_eq!(found.iter().map(|(name, ..)| name.as_str()).collect::<Vec<_>>(), ["permission"; 5]);
+    assert_eq!(findings(&check(&cluster.urls(), &cluster.fence.url(), &[])), []);
 }
 
 /// Denies each command of the documented ACL rule in turn.
 #[test]
 fn every_required_command_is_checked() {
     // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID`,
-    // `CONFIG GET` and transactions. `EVAL` is needed only until the server has cached the scripts.
+    // `CONFIG GET`, `PUBSUB` and transactions.
     const NOT_A_PERMISSION_FINDING: [&str; 6] =
-        ["info", "client|id", "config|get", "eval", "multi", "exec"];
+        ["info", "client|id", "config|get", "pubsub|numsub", "multi", "exec"];
     let rule = include_str!("../../../docs/operations.md")
         .lines()
         .find(|line| line.contains("~lock:* ~redlockd:*"))

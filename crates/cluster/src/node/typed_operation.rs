@@ -91,7 +91,8 @@ impl Op {
     /// Builds the operation that tests whether the server accepts writes.
     ///
     /// It runs `write_probe.lua` on the unused key `key_prefix` + `key`.
-    pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
+    #[doc(hidden)]
+    pub fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
         Operation::ProbeWrites { key: &[key_prefix, key].concat(), has_quorum_counter }.on(key)
     }
 
