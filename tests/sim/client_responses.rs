@@ -1,4 +1,6 @@
-//! Scripted scenarios for the content and timing of responses (protocol sections 5, 6 and 8).
+//! Scripted scenarios for the content and timing of responses
+//! (`docs/design/protocol/wait-queues.md`; `docs/design/protocol/membership.md`;
+//! `docs/design/protocol/sessions.md`).
 //!
 //! The nodes are servers 0, 1 and 2.
 

@@ -1,4 +1,4 @@
-//! Scripted scenarios for fencing counters (protocol section 4).
+//! Scripted scenarios for fencing counters (`docs/design/protocol/tokens.md`).
 //!
 //! The nodes are servers 0, 1 and 2, and the designated counter is server 3.
 

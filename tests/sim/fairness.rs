@@ -1,4 +1,5 @@
-//! Scripted scenarios in which proxies at different distances take turns (protocol section 5).
+//! Scripted scenarios in which proxies at different distances take turns
+//! (`docs/design/protocol/wait-queues.md`, "Fairness between proxies").
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

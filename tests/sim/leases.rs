@@ -1,4 +1,6 @@
-//! Scripted scenarios for lease identity, tombstones and waiting (protocol sections 3, 5 and 6).
+//! Scripted scenarios for lease identity, tombstones and waiting (`docs/design/protocol/leases.md`,
+//! "Lease identity"; `docs/design/protocol/recovery.md`, "Tombstones";
+//! `docs/design/protocol/wait-queues.md`, "Queueing at the proxy").
 
 use std::sync::Arc;
 use std::time::Duration;

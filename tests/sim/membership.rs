@@ -1,4 +1,5 @@
-//! Scripted scenarios for node membership and recovery (protocol section 6).
+//! Scripted scenarios for node membership and recovery (`docs/design/protocol/membership.md`;
+//! `docs/design/protocol/recovery.md`).
 //!
 //! The nodes are servers 0, 1 and 2.
 

@@ -1,4 +1,5 @@
-//! Scripted scenarios for prefix migration and the leases that it affects (protocol section 12).
+//! Scripted scenarios for prefix migration and the leases that it affects
+//! (`docs/design/protocol/groups.md`, "Prefix migration").
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Scripted scenarios for prefix migrations that meet delays, races and failed groups (protocol
-//! section 12).
+//! Scripted scenarios for prefix migrations that meet delays, races and failed groups
+//! (`docs/design/protocol/groups.md`, "Prefix migration").
 
 use std::sync::Arc;
 use std::time::Duration;

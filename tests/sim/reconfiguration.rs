@@ -1,4 +1,5 @@
-//! Scripted scenarios for changes of the stored node list and `max_ttl` (protocol section 6).
+//! Scripted scenarios for changes of the stored node list and `max_ttl`
+//! (`docs/design/protocol/reconfiguration.md`, "Stored settings").
 //!
 //! With three initial nodes, servers 0 to 2 are those nodes, and servers 4 and 5 are empty.
 

@@ -1,5 +1,6 @@
 //! Timing of the auxiliary keys: writer-intent markers (`docs/lock-types.md`), and queue reports
-//! and lease metadata (protocol section 9).
+//! and lease metadata (`docs/design/protocol/sessions.md`,
+//! "Deadlock detection and lease metadata").
 
 use redlockd_cluster::coordinator::caller_info::CallerInfo;
 use redlockd_engine::lease_identity::lease_id;

@@ -1,4 +1,6 @@
-//! Tests of the coordinator with simulated nodes on a paused clock (protocol sections 2 to 5).
+//! Tests of the coordinator with simulated nodes on a paused clock
+//! (`docs/design/protocol/leases.md`; `docs/design/protocol/tokens.md`;
+//! `docs/design/protocol/wait-queues.md`).
 //!
 //! They cover validity, the order of requests, cleanup, wait queues and handovers.
 mod limits;
@@ -541,7 +543,7 @@ async fn a_waiter_is_granted_on_release_or_refused_at_its_deadline() {
 }
 
 /// A proxy reads the latest token block from a quorum, so a quorum must store each new block
-/// (protocol section 4).
+/// (`docs/design/protocol/tokens.md`, "Fencing tokens").
 #[tokio::test(start_paused = true)]
 async fn reserving_a_token_block_reads_and_writes_a_quorum() {
     let world = world(3).await;
@@ -789,7 +791,8 @@ async fn a_release_does_not_wait_for_a_node_that_is_much_slower_than_the_quorum(
     }
 }
 
-/// A handover releases and grants the lock in one round trip (protocol section 5).
+/// A handover releases and grants the lock in one round trip
+/// (`docs/design/protocol/wait-queues.md`, "Handover").
 #[tokio::test(start_paused = true)]
 async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
     let world = world(3).await;
@@ -828,7 +831,7 @@ async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
 }
 
 /// The release cannot be a handover, because the failed attempt's cleanup would delete the new key
-/// (protocol section 5).
+/// (`docs/design/protocol/wait-queues.md`, "Wait queues").
 #[tokio::test(start_paused = true)]
 async fn a_waiter_with_an_attempt_in_flight_retries_right_after_the_release() {
     let world = world(3).await;
@@ -994,7 +997,8 @@ async fn a_handover_token_exceeds_all_tokens_issued_before_its_quorum() {
 }
 
 /// Under contention, a waiter contacts one node first. Every third attempt contacts all nodes, so
-/// that a stale key on that node cannot block the lock (protocol section 3).
+/// that a stale key on that node cannot block the lock (`docs/design/protocol/leases.md`,
+/// "Split votes").
 #[tokio::test(start_paused = true)]
 async fn a_waiter_contacts_one_node_before_the_others() {
     let world = world(3).await;

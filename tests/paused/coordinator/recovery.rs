@@ -1,5 +1,6 @@
-//! Timing of node recovery (protocol section 6) and the first routing table (protocol section 12),
-//! on the membership state machine alone.
+//! Timing of node recovery (`docs/design/protocol/recovery.md`, "Steps of a recovery") and the
+//! first routing table (`docs/design/protocol/groups.md`, "Routing table"), on the membership state
+//! machine alone.
 
 use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::membership::{

@@ -1,4 +1,5 @@
-//! Tests the retries of a caller that does not wait (protocol section 3).
+//! Tests the retries of a caller that does not wait (`docs/design/protocol/leases.md`,
+//! "Split votes").
 
 use super::*;
 

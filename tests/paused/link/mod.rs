@@ -690,8 +690,8 @@ async fn a_node_recovers_when_its_third_late_reply_is_an_error() {
     assert_eq!(fixture.call().await.ops, [set(4)]);
 }
 
-/// The circuit breaker suspends a node that keeps timing out, until a probe succeeds (protocol
-/// section 6).
+/// The circuit breaker suspends a node that keeps timing out, until a probe succeeds
+/// (`docs/design/protocol/membership.md`, "Circuit breaker").
 #[tokio::test(start_paused = true)]
 async fn a_node_that_times_out_three_times_in_a_row_is_sent_probes_only() {
     let mut fixture = LinkFixture::up().await;
@@ -925,7 +925,8 @@ fn hand_over(old: u128, new: u128) -> Op {
     }
 }
 
-/// A handover includes the holder's release, which must never be dropped (protocol section 5).
+/// A handover includes the holder's release, which must never be dropped
+/// (`docs/design/protocol/wait-queues.md`, "Handover").
 #[tokio::test(start_paused = true)]
 async fn an_unsent_handover_becomes_a_release() {
     let mut fixture = LinkFixture::up().await;

@@ -1,4 +1,5 @@
-//! Tests the nodes on a real Redis Cluster and behind real Sentinels (protocol section 13).
+//! Tests the nodes on a real Redis Cluster and behind real Sentinels
+//! (`docs/design/protocol/topologies.md`).
 //!
 //! These tests have their own binary, so that `make prove-cluster` can build them quickly with
 //! mutants. `TOPOLOGY_SERVER` selects another server program than `redis-server`.

@@ -1,4 +1,5 @@
-//! Checks that a test fails for each deliberate bug in the rules of protocol section 13.
+//! Checks that a test fails for each deliberate bug in the rules of
+//! `docs/design/protocol/topologies.md`.
 
 use std::process::Command;
 

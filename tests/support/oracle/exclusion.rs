@@ -1,4 +1,5 @@
-//! Checks mutual exclusion, as seen by the clients (protocol section 1, `docs/lock-types.md`).
+//! Checks mutual exclusion, as seen by the clients (`docs/design/protocol/README.md`, "Guarantees",
+//! `docs/lock-types.md`).
 //!
 //! A valid exclusive lease overlaps no other lease on its name. A subtree lock conflicts with every
 //! lock below it and with exclusive locks above it.

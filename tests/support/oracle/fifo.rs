@@ -1,4 +1,5 @@
-//! Checks that each proxy grants a lock to its waiters in arrival order (protocol section 5).
+//! Checks that each proxy grants a lock to its waiters in arrival order
+//! (`docs/design/protocol/wait-queues.md`, "Queueing at the proxy").
 //!
 //! Shared waiters may be granted in any order among themselves. A semaphore waiter may occasionally
 //! be overtaken, because several waiters can have attempts in flight.

@@ -1,4 +1,5 @@
-//! Checks that a released or revoked lease never works again (protocol section 1).
+//! Checks that a released or revoked lease never works again (`docs/design/protocol/README.md`,
+//! "Guarantees").
 
 use super::Violation;
 use super::history::History;

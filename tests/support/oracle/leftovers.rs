@@ -1,5 +1,5 @@
-//! Checks that abandoned attempts leave no keys, unless a fault made cleanup impossible (protocol
-//! section 3).
+//! Checks that abandoned attempts leave no keys, unless a fault made cleanup impossible
+//! (`docs/design/protocol/leases.md`, "Cleaning up a failed attempt").
 
 use super::Violation;
 use super::history::History;

@@ -1,4 +1,5 @@
-//! Checks that only a lease's holder can release or renew it (protocol section 3).
+//! Checks that only a lease's holder can release or renew it (`docs/design/protocol/leases.md`,
+//! "Keys and values").
 //!
 //! Also checks that no response reports a valid lease as lost.
 

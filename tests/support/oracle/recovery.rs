@@ -1,7 +1,7 @@
 //! Checks that every lock can be acquired within a bounded time after all faults have ended.
 //!
 //! A dead holder's lock must become free within its TTL plus one retry, and a reachable quorum must
-//! be enough to grant it (protocol section 1).
+//! be enough to grant it (`docs/design/protocol/README.md`, "Guarantees").
 
 use super::Violation;
 use super::history::History;

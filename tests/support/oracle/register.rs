@@ -1,5 +1,5 @@
 //! Checks that fencing tokens let the protected resource reject stale holders under any fault
-//! (protocol section 1).
+//! (`docs/design/protocol/README.md`, "Locks without a fencing check").
 //!
 //! The resource accepts a token that is at least the highest that it has seen. It must not accept a
 //! write after one from a later lease, and must not reject the later of two leases. A read blocks

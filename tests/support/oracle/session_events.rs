@@ -1,4 +1,5 @@
-//! Checks the order and timing of session events (protocol section 8).
+//! Checks the order and timing of session events (`docs/design/protocol/sessions.md`,
+//! "Session events").
 //!
 //! `AT_RISK` is sent at most once between renewals and precedes `LOST`. `LOST` arrives before the
 //! validity ends, and no event follows it. No validity exceeds the maximum hold time.

@@ -1,4 +1,5 @@
-//! Checks that waiters at one proxy are not starved by waiters at another (protocol section 5).
+//! Checks that waiters at one proxy are not starved by waiters at another
+//! (`docs/design/protocol/wait-queues.md`, "Fairness between proxies").
 //!
 //! Runs with faults are skipped, because a proxy that reaches no quorum cannot grant anything.
 

@@ -1,5 +1,5 @@
-//! Checks that the fencing tokens of each lock name strictly increase in grant order (protocol
-//! sections 1 and 4).
+//! Checks that the fencing tokens of each lock name strictly increase in grant order
+//! (`docs/design/protocol/tokens.md`).
 //!
 //! A grant precedes another if its latest possible time is before the other's earliest possible
 //! time. Shared leases need no order among themselves: a token must exceed only those of earlier

@@ -1,5 +1,5 @@
-//! Checks that a reported validity never outlasts the lease's keys on a quorum (protocol section
-//! 2).
+//! Checks that a reported validity never outlasts the lease's keys on a quorum
+//! (`docs/design/protocol/leases.md`, "Calculating validity").
 
 use super::Violation;
 use super::history::History;

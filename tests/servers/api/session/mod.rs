@@ -1,5 +1,5 @@
-//! Tests sessions on real servers: renewal, loss notifications, adoption and termination (protocol
-//! section 8).
+//! Tests sessions on real servers: renewal, loss notifications, adoption and termination
+//! (`docs/design/protocol/sessions.md`, "Sessions").
 mod adoption;
 pub mod client;
 mod losses;
