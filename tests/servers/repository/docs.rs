@@ -6,30 +6,39 @@ use super::command_lines::{self, CommandLine};
 use super::*;
 
 #[test]
-fn cited_protocol_sections_exist() {
-    let page = read("docs/protocol.md");
-    let mut named = 0;
+fn cited_protocol_pages_and_headings_exist() {
+    let mut headings = 0;
     for folder in ["src", "crates", "tests", "lua", "proto", "bench"] {
-        for file in files(&root().join(folder), &["rs", "lua", "proto", "md"]) {
-            let text = fs::read_to_string(&file).unwrap().replace("\n", " ");
-            for part in text.split("protocol section").skip(1) {
-                let citation = part.trim_start_matches('s').replace(" and ", ", ");
-                let numbers = citation
-                    .split(|c: char| !c.is_ascii_digit() && !", ".contains(c))
-                    .next()
-                    .unwrap();
-                for number in numbers.split([',', ' ']).filter(|number| !number.is_empty()) {
-                    assert!(
-                        page.contains(&format!("\n## {number}. ")),
-                        "{} cites section {number}",
-                        file.display()
-                    );
-                    named += 1;
-                }
+        for file in files(&root().join(folder), &["rs", "lua", "proto"]) {
+            let text = comments(&fs::read_to_string(&file).unwrap());
+            let file = file.display();
+            assert!(!text.contains("protocol section"), "{file} must cite a page and a heading");
+
+            for citation in text.split("`docs/design/protocol/").skip(1) {
+                let (name, rest) = citation.split_once('`').unwrap();
+                let path = root().join("docs/design/protocol").join(name);
+                assert!(path.exists(), "{file} cites {name}, which does not exist");
+
+                let Some(quoted) = rest.strip_prefix(", \"") else { continue };
+                let (heading, _) = quoted.split_once('"').unwrap();
+                let page = fs::read_to_string(path).unwrap();
+                assert!(page.contains(&format!("# {heading}\n")), "{file}: {name} lacks {heading}");
+                headings += 1;
             }
         }
     }
-    assert!(named > 20, "the test checked too little: {named}");
+    assert!(headings > 20, "the test checked too little: {headings}");
+}
+
+/// Joins the comment lines of a source file, without their comment markers.
+fn comments(source: &str) -> String {
+    let lines: Vec<&str> = source
+        .lines()
+        .map(str::trim)
+        .filter(|line| line.starts_with("//") || line.starts_with("--"))
+        .map(|line| line.trim_start_matches(['/', '!', '-', ' ']))
+        .collect();
+    lines.join(" ")
 }
 
 #[test]
