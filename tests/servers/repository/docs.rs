@@ -42,24 +42,43 @@ fn comments(source: &str) -> String {
 }
 
 #[test]
-fn the_sample_configuration_matches_print_config() {
+fn the_documented_keys_match_print_config() {
     let output = Command::new(env!("CARGO_BIN_EXE_redlockd"))
         .env_clear()
-        .args(["serve", "--print-config"])
-        .args([
-            "--nodes-urls",
-            "redis://r1:6379,redis://r2:6379,redis://r3:6379,redis://r4:6379,redis://r5:6379",
-        ])
-        .args(["--fencing-url", "redis://fence:6379"])
+        .args(["serve", "--print-config", "--nodes-urls", "redis://r1:6379"])
         .output()
         .unwrap();
     assert!(output.status.success());
+
     let page = read("docs/configuration.md");
-    let (_, sample) = page.split_once("```toml\n").unwrap();
-    assert_eq!(
-        sample.split("```").next().unwrap().trim(),
-        String::from_utf8(output.stdout).unwrap().trim()
-    );
+    let rows = key_rows(&String::from_utf8(output.stdout).unwrap());
+    for row in &rows {
+        assert!(page.contains(row.as_str()), "docs/configuration.md lacks this row:\n{row}");
+    }
+    assert_eq!(page.matches("| <a id=").count(), rows.len(), "the page lists an unknown key");
+}
+
+/// Converts the output of `--print-config` to one Markdown table row per key.
+fn key_rows(printed: &str) -> Vec<String> {
+    let mut rows = Vec::new();
+    let mut prefix = String::new();
+    let mut lines = printed.lines().filter(|line| !line.is_empty());
+    while let Some(line) = lines.next() {
+        let Some(help) = line.strip_prefix("# ") else {
+            prefix = format!("{}.", line.trim_matches(['[', ']']));
+            continue;
+        };
+
+        let (name, value) = lines.next().unwrap().split_once(" = ").unwrap();
+        let default = match value.strip_suffix("  # default") {
+            Some(_) if name.starts_with('#') => "Not set".to_owned(),
+            Some(value) => format!("`{value}`"),
+            None => "Required".to_owned(),
+        };
+        let key = format!("{prefix}{}", name.trim_start_matches("# "));
+        rows.push(format!("| <a id=\"{key}\"></a>`{key}` | {default} | {help} |"));
+    }
+    rows
 }
 
 #[test]
@@ -177,7 +196,7 @@ fn documents(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the link anchor of each heading in a Markdown document.
+/// Returns the link anchor of each heading and each `<a id>` element in a Markdown document.
 fn anchors(text: &str) -> Vec<String> {
     let headings = text
         .lines()
@@ -187,7 +206,8 @@ fn anchors(text: &str) -> Vec<String> {
         let kept = heading.chars().filter(|c| c.is_alphanumeric() || *c == ' ' || *c == '-');
         kept.collect::<String>().to_lowercase().replace(' ', "-")
     };
-    headings.map(name).collect()
+    let ids = text.split("<a id=\"").skip(1).map(|rest| rest.split('"').next().unwrap().to_owned());
+    headings.map(name).chain(ids).collect()
 }
 
 #[test]
