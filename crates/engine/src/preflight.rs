@@ -292,7 +292,7 @@ pub fn hidden_failover(
         name: "replication-id",
         severity: FindingSeverity::Warning,
         node: node.clone(),
-        value: "the server refuses CONFIG and reports no master_replid, so a failover may go undetected".to_owned(),
+        value: "the server reports neither its settings nor master_replid, so a failover may go undetected".to_owned(),
         advice: "If this is a managed service, turn off its replication (high availability)".to_owned(),
     })
 }
@@ -498,7 +498,7 @@ fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperti
         None => collector.add(
             "settings",
             "neither INFO nor CONFIG GET reports maxmemory-policy, so it is unknown whether keys are evicted",
-            "Grant +config|get to the ACL user, or verify that maxmemory-policy is noeviction",
+            "Verify that maxmemory-policy is noeviction, or allow CONFIG GET",
         ),
         Some("noeviction") => {}
         Some(policy) => collector.add(

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redlockd_engine::membership_record::ANONYMOUS;
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::NodeIndex;
 
@@ -27,8 +26,7 @@ impl DistinctServers {
         run_id: &Arc<str>,
     ) -> Option<Arc<str>> {
         self.forget(node);
-        // An anonymous server never votes beside another node.
-        if **run_id == *ANONYMOUS || mutant!("each-slot-votes") {
+        if mutant!("each-slot-votes") {
             return None;
         }
         if let Some(duplicate) = self.by_node.values().find(|server| server.run_id == *run_id) {

@@ -50,8 +50,20 @@ impl fmt::Display for AnonymousServerConflict {
 }
 
 impl MembershipView {
-    pub(super) fn is_anonymous(&self, node: NodeIndex) -> bool {
+    fn is_anonymous(&self, node: NodeIndex) -> bool {
         *self.nodes[node].run_id == *ANONYMOUS
+    }
+
+    /// Returns the setting that keeps this proxy from using any anonymous server, if there is one.
+    #[doc(hidden)]
+    pub fn excludes_anonymous_servers(&self) -> Option<AnonymousServerConflict> {
+        if self.nodes.len() > 1 {
+            return Some(AnonymousServerConflict::SeveralNodes);
+        }
+        if self.cluster.counter == FencingCounterKind::Designated {
+            return Some(AnonymousServerConflict::CounterServer);
+        }
+        None
     }
 
     /// Returns the reason why the node's anonymous server must not vote, or `None` if it may vote or
@@ -61,11 +73,8 @@ impl MembershipView {
         if !self.is_anonymous(node) {
             return None;
         }
-        if self.nodes.len() > 1 {
-            return Some(AnonymousServerConflict::SeveralNodes);
-        }
-        if self.cluster.counter == FencingCounterKind::Designated {
-            return Some(AnonymousServerConflict::CounterServer);
+        if let Some(conflict) = self.excludes_anonymous_servers() {
+            return Some(conflict);
         }
 
         match self.data_loss_policy() {
@@ -78,7 +87,7 @@ impl MembershipView {
     /// Checks that the only node would keep its vote under `policy`.
     #[doc(hidden)]
     pub fn check_policy(&self, policy: DataLossPolicy) -> Result<(), SettingsError> {
-        if policy == DataLossPolicy::Wait && self.nodes.len() == 1 && self.is_anonymous(0) {
+        if policy == DataLossPolicy::Wait && self.is_anonymous(0) {
             return Err(SettingsError::Anonymous(self.cluster.nodes[0].clone()));
         }
         Ok(())

@@ -123,10 +123,7 @@ impl MembershipView {
     /// Returns whether the named node is reachable and does not belong to another cluster. `stored`
     /// is this cluster's node list.
     pub(super) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
-        self.index_of(name).is_some_and(|node| {
-            self.nodes[node].reachable
-                && !self.is_anonymous(node)
-                && self.is_unclaimed(node, stored)
-        })
+        self.index_of(name)
+            .is_some_and(|node| self.nodes[node].reachable && self.is_unclaimed(node, stored))
     }
 }

@@ -180,7 +180,7 @@ impl MembershipView {
         random: impl FnOnce() -> u128,
     ) -> Option<MembershipRecordChange> {
         let known = &self.nodes[node];
-        if !self.is_unsettled(node) {
+        if !self.is_unsettled(node) || self.anonymous_server_conflict(node).is_some() {
             return None;
         }
         if self.clocks.has_unconfirmed_step(node)

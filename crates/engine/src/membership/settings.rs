@@ -188,12 +188,9 @@ impl MembershipView {
             if target[..index].contains(name) {
                 return Err(SettingsError::Duplicate(name.clone()));
             }
-            let node = self.index_of(name).ok_or_else(|| {
+            self.index_of(name).ok_or_else(|| {
                 SettingsError::NotConfigured(name.clone(), self.cluster.nodes.clone())
             })?;
-            if self.anonymous_server_conflict(node).is_some() {
-                return Err(SettingsError::Anonymous(name.clone()));
-            }
         }
         self.check_can_change()?;
         let stored = self.stored_list().ok_or(SettingsError::NoQuorum)?;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redlockd_engine::membership_record::ANONYMOUS;
+
 use super::NodeLink;
 use crate::node::operation_queue::Reachability;
 use crate::node::{Connection, DiscoveredPrimary, HashSlotProblem, ServerInfo};
@@ -84,6 +86,14 @@ impl NodeLink {
         // A refused server is tried again about once a second, which must not fill the log.
         if restarted || !self.has_wrong_server() {
             self.observer.on_probe(probe, took, restarted);
+        }
+
+        // A conflict with the policy leaves the connection open, so that the policy can be changed.
+        if *probe.run_id == *ANONYMOUS
+            && let Some(membership) = &self.membership
+            && let Some(conflict) = membership.update(|view, _| view.excludes_anonymous_servers())
+        {
+            return Err(Reachability::Unfit(conflict.to_string().into()));
         }
         probe.unusable_reason().map_or(Ok(()), |why| Err(Reachability::Unfit(why.into())))
     }
