@@ -1,0 +1,1 @@
+"""Tests redlockd on imitations of hosted services, and on real compatible servers."""

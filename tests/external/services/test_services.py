@@ -1,0 +1,290 @@
+"""Runs the same user tasks on each profile, and tests the guards that the services need.
+
+`REAL_SERVERS` lists further server programs to test.
+"""
+
+import os
+import re
+import shlex
+import tempfile
+import threading
+import time
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial, partialmethod
+from itertools import pairwise
+from pathlib import Path
+
+from parity.sandbox import LOCALHOST, HarnessError, Sandbox, wait_until
+
+from .profiles import ENTERPRISE, IMITATIONS, Profile
+from .service import REDLOCKD, RESUME, TIMEOUT, Service, ServiceProxy, check, redlockd, start_server
+
+REAL = {
+    f"real_{Path(program).name}": Profile(program=program) for program in os.environ.get("REAL_SERVERS", "").split()
+}
+
+#: A time zone in which no day ends during the tests.
+MIDDAY_ZONE = f"Etc/GMT{time.gmtime().tm_hour - 12:+}"
+
+#: For each lock type, the requests that are granted together, and one that they exclude.
+LOCK_TYPES = [
+    (["exclusive"], "exclusive"),
+    (["written"], "written --shared"),
+    (["read --shared", "read --shared"], "read"),
+    (["pool --slots 2", "pool --slots 2"], "pool --slots 2"),
+    (["{left} {right}"], "{right}"),
+    (["//tree/a", "//tree/b"], "//tree --subtree"),
+]
+
+
+class ServiceTest(unittest.TestCase):
+    def setUp(self):
+        self.sandbox = self.enterContext(Sandbox(Path(self.enterContext(tempfile.TemporaryDirectory()))))
+
+    def log(self, name="proxy"):
+        return (self.sandbox.directory / f"{name}.log").read_text()
+
+    def serve(self, url, *flags):
+        proxy = ServiceProxy(self.sandbox, url, *flags)
+        try:
+            proxy.start()
+            proxy.wait_until_ready()
+        except HarnessError as error:
+            self.fail(f"{error}\n{self.log()}")
+        return proxy
+
+    def assert_grants_nothing(self, url, *flags):
+        """Asserts that a proxy exits, or refuses a lock once it has rejected the node."""
+        proxy = ServiceProxy(self.sandbox, url, *flags)
+        try:
+            proxy.start()
+        except HarnessError:
+            self.assertEqual(proxy.process.poll(), 69, self.log())
+            return
+        self.assertNotIn("lock_id", proxy.acquire("refused", "--wait", "1s"))
+        self.assertRegex(proxy.run("nodes").stdout, "unfit|down")
+        proxy.process.kill()
+
+    def succeeds(self, result):
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        return result.stdout
+
+    def granted(self, proxy, *arguments):
+        lease = proxy.acquire(*arguments)
+        self.assertEqual(lease.get("outcome"), "granted", (arguments, lease, self.log()))
+        return lease
+
+    def token(self, proxy):
+        lease = self.granted(proxy, "counted", "--wait", "30s")
+        self.succeeds(proxy.run("release", lease["lock_id"]))
+        return lease["fencing_token"]
+
+    def advised_flags(self, url):
+        output = check(url).stdout
+        flags = [line.split("with: ")[1] for line in output.splitlines() if line.startswith("warning flags")]
+        self.assertEqual(len(flags), 1, output)
+        return shlex.split(flags[0])[1:]
+
+
+class Table(ServiceTest):
+    def run_profile(self, profile):
+        service = Service(self.sandbox, profile)
+        if problem := profile.problem or profile.query:
+            refusal = check(service.plain_url, *RESUME)
+            self.assertNotEqual(refusal.returncode, 0)
+            self.assertIn(problem, refusal.stdout)
+            self.assertNotIn("ACL", refusal.stdout)
+            self.assert_grants_nothing(service.plain_url, *RESUME)
+        if profile.problem:
+            return
+
+        replica_port, replica = start_server(self.sandbox, profile)
+        replica.slaveof(LOCALHOST, service.server_port)
+        self.wait_for_replica(service, replica)
+
+        self.succeeds(check(service.url, *RESUME))
+        first = self.serve(service.url, *RESUME)
+        second = self.serve(service.url, *RESUME)
+        self.use_lock_types(first, second)
+        self.watch_a_handover(first, second)
+        self.assertEqual([self.run_job(first), self.run_job(second)], ["ran\n", ""])
+
+        kept = self.granted(first, "kept")
+        tokens = [self.token(first)]
+        self.wait_for_replica(service, replica)
+        replica.slaveof()
+        tokens += [self.token(first) for _ in range(3)]
+        service.gateway.fail_over(replica_port)
+        tokens += [self.token(second), self.token(first)]
+
+        self.assertEqual(tokens, sorted(set(tokens)))
+        self.assertEqual(second.acquire("kept")["outcome"], "contended")
+        self.succeeds(second.run("renew", kept["lock_id"], "--ttl", "3m"))
+        self.assertEqual(self.run_job(second), "")
+        self.succeeds(check(service.url, *RESUME))
+
+        replica.flushall()
+        self.assertGreater(self.token(first), tokens[-1])
+
+    def wait_for_replica(self, service, replica):
+        count = str(service.admin.incr("replicated"))
+        wait_until(lambda: replica.get("replicated") == count, "the replica catches up")
+
+    def use_lock_types(self, first, second):
+        for requests, excluded in LOCK_TYPES:
+            leases = [self.granted(first, *request.split()) for request in requests]
+            self.assertEqual(second.acquire(*excluded.split())["outcome"], "contended", excluded)
+            self.assertIn(requests[0].split()[0], self.succeeds(second.run("list")))
+
+            for lease in leases:
+                self.succeeds(second.run("renew", lease["lock_id"], "--ttl", "3m"))
+                self.succeeds(second.run("release", lease["lock_id"]))
+            self.granted(second, *excluded.split())
+
+    def watch_a_handover(self, first, second):
+        self.sandbox.spawn("watch", [REDLOCKD, "watch", "--server", second.address, "watched"])
+        wait_until(lambda: re.search(r"\bcomplete", self.log("watch")), "the watch starts")
+        lease = self.granted(first, "watched", "--owner", "holder")
+
+        with ThreadPoolExecutor() as pool:
+            waiter = pool.submit(self.granted, second, "watched", "--wait", "60s", "--owner", "successor")
+            wait_until(lambda: "successor" in first.run("waits").stdout, "the other proxy reports the waiter")
+            self.succeeds(first.run("release", lease["lock_id"]))
+            self.assertGreater(waiter.result()["fencing_token"], lease["fencing_token"])
+
+        wait_until(lambda: "successor" in self.log("watch"), "the watch reports the second grant")
+        self.assertRegex(self.log("watch"), "(?s)holder.*released.*successor")
+
+    def run_job(self, proxy):
+        return self.succeeds(
+            proxy.run(
+                "run",
+                "-E",
+                "0",
+                "--ttl",
+                "1m",
+                "--once-per",
+                "day",
+                "--time-zone",
+                MIDDAY_ZONE,
+                "job",
+                "--",
+                "echo",
+                "ran",
+            )
+        )
+
+
+for name, profile in {**IMITATIONS, **REAL}.items():
+    setattr(Table, f"test_{name}", partialmethod(Table.run_profile, profile))
+
+
+class Guards(ServiceTest):
+    def test_an_anonymous_server_works_only_alone_under_resume(self):
+        service = Service(self.sandbox, IMITATIONS["upstash"])
+        other = Service(self.sandbox, Profile())
+        self.assert_grants_nothing(service.url, "--nodes-bootstrap", "now")
+        self.assert_grants_nothing(service.url, *RESUME, "--fencing-url", other.url)
+        self.assert_grants_nothing(other.url, *RESUME, "--fencing-url", service.url)
+        other.admin.flushall()
+        self.assert_grants_nothing(f"{service.url},{other.url}", *RESUME)
+
+        proxy = self.serve(*self.advised_flags(service.url))
+        self.assertIn("works only as the single node", proxy.run("nodes on-data-loss", "wait").stderr)
+        self.granted(proxy, "lock")
+
+    def test_a_stored_wait_on_an_anonymous_server_can_be_changed(self):
+        profile = Profile()
+        service = Service(self.sandbox, profile)
+        self.succeeds(redlockd("bootstrap", "--nodes-urls", service.url, *TIMEOUT))
+        proxy = self.serve(service.url)
+        before = self.token(proxy)
+
+        profile.info["run_id"] = None
+        service.gateway.fail_over(service.server_port)
+        wait_until(lambda: "`redlockd nodes on-data-loss resume`" in self.log(), "the proxy names the remedy")
+        self.succeeds(proxy.run("nodes on-data-loss", "resume"))
+        self.assertGreater(self.token(proxy), before)
+
+    def test_a_database_serves_only_one_slot_or_none(self):
+        queries = ["", "?slots=1", "?slots=2"]
+        for query in queries[:2]:
+            service = Service(self.sandbox, Profile())
+            proxy = self.serve(service.url + query, *RESUME)
+            service.admin.flushall()
+            self.token(proxy)
+
+            for other in set(queries) - {query}:
+                self.assertIn(query or "without ?slots=", check(service.url + other, *RESUME).stdout)
+                self.assert_grants_nothing(service.url + other, *RESUME)
+            self.token(proxy)
+
+    def test_check_finds_all_flags_at_once(self):
+        sharded = Service(self.sandbox, replace(IMITATIONS["upstash"], lua="lua51", is_sharded=True))
+        self.token(self.serve(*self.advised_flags(sharded.url)))
+
+        settings = ("--cluster-enabled", "yes", "--cluster-port", str(self.sandbox.reserve_port()))
+        port, admin = start_server(self.sandbox, Profile(settings=settings))
+        admin.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        wait_until(lambda: admin.execute_command("CLUSTER INFO")["cluster_state"] == "ok", "the cluster starts")
+        self.token(self.serve(*self.advised_flags(f"redis://{LOCALHOST}:{port}"), *RESUME))
+
+    def test_wait_recovers_from_an_eviction_without_info_in_scripts(self):
+        service = Service(self.sandbox, ENTERPRISE)
+        flags = ["--limits-max-ttl", "2s", "--limits-default-ttl", "2s", "--nodes-failover-margin", "1s"]
+        proxy = self.serve(service.url, "--nodes-bootstrap", "now", *flags)
+
+        service.admin.set("cached", "value", ex=3600)
+        service.admin.config_set("maxmemory", 1)
+        wait_until(lambda: service.admin.info()["evicted_keys"], "the server evicts a key")
+        service.admin.config_set("maxmemory", 0)
+
+        wait_until(lambda: "cannot vote until it has recovered" in self.log(), "the proxy detects the eviction")
+        self.succeeds(proxy.run("acquire", "lock", "--wait", "60s"))
+
+
+class ExpiringPassword(ServiceTest):
+    def test_four_rotations_under_load_fail_no_acquire(self):
+        gateway = (service := Service(self.sandbox, Profile())).gateway
+        file = self.sandbox.directory / "password"
+        passwords = [b"secret-token-%d" % number for number in range(5)]
+        gateway.passwords.add(passwords[0])
+        file.write_bytes(passwords[0])
+        proxy = self.serve(service.url, *RESUME, "--nodes-password-file", str(file))
+
+        def command_connections():
+            return [connection for connection in gateway.clients.copy() if not connection.is_subscribed]
+
+        def has_logged_in(password):
+            return all(connection.password == password for connection in command_connections())
+
+        grants = []
+        stop = threading.Event()
+
+        def work(name):
+            while not stop.is_set():
+                lease = self.granted(proxy, name)
+                self.succeeds(proxy.run("release", lease["lock_id"]))
+                grants.append(name)
+
+        pool = self.enterContext(ThreadPoolExecutor())
+        self.addCleanup(stop.set)
+        workers = [pool.submit(work, f"lock-{number}") for number in range(4)]
+
+        file.write_bytes(b"secret-token-wrong")
+        wait_until(lambda: "refuses the changed password file" in self.log(), "the proxy reports the wrong token")
+
+        for old, new in pairwise(passwords):
+            gateway.passwords.add(new)
+            file.write_bytes(new + b"\n")
+            wait_until(partial(has_logged_in, new), "every connection presents the new token")
+            gateway.expire(old)
+            grants.clear()
+            wait_until(lambda: len(grants) >= 10, "locking continues")
+
+        stop.set()
+        for worker in workers:
+            worker.result()
+        self.assertNotIn("secret-token", self.log())
