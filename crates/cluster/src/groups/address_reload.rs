@@ -10,8 +10,9 @@ use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::{ServerHealth, ServerStatusSnapshot};
+use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
 use crate::node::operation_queue::Reachability;
+use crate::node::time_and_random::Env;
 use crate::task::spawn_boxed;
 
 /// How long the new connections may take to become usable.
@@ -103,40 +104,75 @@ impl NodeGroup {
     /// node and no quorum.
     fn check_works_like(&self, old: &Self, is_retry: bool) -> Result<(), AddressChangeError> {
         for (node, (name, server)) in self.named_nodes().enumerate() {
-            let before = old.named_nodes().find(|(other, _)| *other == name).map(|(_, it)| it);
-            let was_up = before.as_ref().is_some_and(|it| it.condition().0 == ServerHealth::Up);
-            let has_moved = before.map(|it| it.address != server.address);
-            let (health, why) = server.condition();
-            let is_acceptable = match (health, has_moved) {
-                (ServerHealth::Up, _) => true,
-                // A new server needs a recovery before it votes.
-                (ServerHealth::Quarantined, _) => {
-                    server.status.vote_status != Some(VoteStatus::Unread)
-                }
-                (_, None) => !self.first().has_wrong_server(node),
-                (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
-                (_, Some(false)) => !was_up && !why.starts_with("auth:"),
-            };
-            if !is_acceptable {
-                return Err(AddressChangeError::NodeFails(name, why));
-            }
-            // A superseded server counts as quarantined, also while its successor is in use.
-            if has_moved == Some(true)
-                && let Some(why) = self.read_membership(|view| view.blocked_message(node)).flatten()
-            {
-                return Err(AddressChangeError::NodeFails(name, why));
-            }
+            self.check_node_works_like(old, node, name, server)?;
         }
+
         let continues =
             self.membership().zip(old.membership()).is_none_or(|(new, old)| new.continues(old));
         // A retry could coincide with a restart of the old servers.
         let replaces_all = !is_retry && old.is_stopped() && self.node_names() == old.node_names();
-        if !continues && !replaces_all && !mutant!("reload-needs-no-known-server") {
+        let mut is_same_cluster = continues || replaces_all;
+        if mutant!("reload-needs-no-known-server") {
+            is_same_cluster = true;
+        }
+        if !is_same_cluster {
             return Err(AddressChangeError::NoKnownServer);
         }
+
         match old.ready() {
             Ok(()) => self.ready().map_err(AddressChangeError::NotReady),
             Err(_) => Ok(()),
+        }
+    }
+
+    /// Checks that the node at index `node` works at least as well as its namesake in `old`.
+    fn check_node_works_like(
+        &self,
+        old: &Self,
+        node: usize,
+        name: Arc<str>,
+        server: ServerStatusSnapshot,
+    ) -> Result<(), AddressChangeError> {
+        let before = old.named_nodes().find(|(other, _)| *other == name).map(|(_, it)| it);
+        let was_up = before.as_ref().is_some_and(|it| it.condition().0 == ServerHealth::Up);
+        let has_moved = before.map(|it| it.address != server.address);
+
+        let (health, why) = server.condition();
+        let is_acceptable = match (health, has_moved) {
+            (ServerHealth::Up, _) => true,
+            // A new server needs a recovery before it votes.
+            (ServerHealth::Quarantined, _) => server.status.vote_status != Some(VoteStatus::Unread),
+            (_, None) => !self.first().has_wrong_server(node),
+            (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
+            (_, Some(false)) => !was_up && !why.starts_with("auth:"),
+        };
+        if !is_acceptable {
+            return Err(AddressChangeError::NodeFails(name, why));
+        }
+
+        // A superseded server counts as quarantined, also while its successor is in use.
+        if has_moved == Some(true)
+            && let Some(why) = self.read_membership(|view| view.blocked_message(node)).flatten()
+        {
+            return Err(AddressChangeError::NodeFails(name, why));
+        }
+        Ok(())
+    }
+
+    fn counter_address(&self) -> Option<Arc<str>> {
+        self.first().fence().map(|server| server.address)
+    }
+
+    /// Passes the waiters, and the right to write membership records, to `successor`.
+    fn hand_over_to(&self, successor: &Self) {
+        for (old, new) in self.shards.iter().zip(&successor.shards) {
+            if let Some(membership) = &old.membership {
+                membership.set_read_only(true);
+            }
+            if let Some(membership) = &new.membership {
+                membership.set_read_only(false);
+            }
+            old.coordinator.replace_with(&new.coordinator);
         }
     }
 }
@@ -168,41 +204,54 @@ impl NodeGroupRouter {
     ) -> Result<(), AddressChangeError> {
         let versions = self.all.iter().find(|versions| versions.group.name == next.name);
         let versions = versions.expect("the group must exist");
-        let (old, env) = (versions.current(), self.env().clone());
+        let old = versions.current();
+        let env = self.env().clone();
+
         next.attach_routing(&self.routing);
-        next.coordinators().for_each(|coordinator| coordinator.set_name(self.name().to_owned()));
-        let counter = |group: &NodeGroup| group.first().fence().map(|server| server.address);
-        if counter(old) != counter(&next) {
-            old.coordinators().for_each(|coordinator| coordinator.yield_counter());
+        for coordinator in next.coordinators() {
+            coordinator.set_name(self.name().to_owned());
         }
+        if old.counter_address() != next.counter_address() {
+            for coordinator in old.coordinators() {
+                coordinator.yield_counter();
+            }
+        }
+
         let deadline = env.now() + CONNECT_TIMEOUT;
         loop {
             env.sleep_until(env.now() + POLL_INTERVAL).await;
             match next.check_works_like(old, is_retry) {
                 Ok(()) => break,
                 Err(error) if env.now() >= deadline => {
-                    next.coordinators().for_each(|coordinator| coordinator.stop());
+                    for coordinator in next.coordinators() {
+                        coordinator.stop();
+                    }
                     return Err(error);
                 }
                 Err(_) => {}
             }
         }
+
         versions.push(next);
-        for (old, new) in old.shards.iter().zip(&versions.current().shards) {
-            old.membership.iter().for_each(|membership| membership.set_read_only(true));
-            new.membership.iter().for_each(|membership| membership.set_read_only(false));
-            old.coordinator.replace_with(&new.coordinator);
-        }
+        old.hand_over_to(versions.current());
         let replaced: Vec<_> = old.coordinators().map(Arc::clone).collect();
-        spawn_boxed(async move {
-            let closes = env.now() + CLOSE_DELAY;
-            while env.now() < closes {
-                env.sleep_until(env.now() + MAINTENANCE_INTERVAL).await;
-                // This withdraws the coordinators' wait reports from the nodes.
-                replaced.iter().for_each(|coordinator| coordinator.run_maintenance());
-            }
-            replaced.iter().for_each(|coordinator| coordinator.stop());
-        });
+        spawn_boxed(stop_after_delay(replaced, env));
         Ok(())
+    }
+}
+
+/// Stops replaced coordinators once their requests have had time to finish.
+async fn stop_after_delay(replaced: Vec<Arc<Coordinator>>, env: Arc<dyn Env>) {
+    let closes = env.now() + CLOSE_DELAY;
+    while env.now() < closes {
+        env.sleep_until(env.now() + MAINTENANCE_INTERVAL).await;
+        // This withdraws the coordinators' wait reports from the nodes.
+        for coordinator in &replaced {
+            coordinator.run_maintenance();
+        }
+    }
+
+    for coordinator in &replaced {
+        coordinator.stop();
     }
 }

@@ -1,4 +1,6 @@
-//! Grants a lease in two groups of nodes while its lock migrates (protocol section 12).
+//! Grants a lease in two groups of nodes while its lock migrates.
+//!
+//! See `docs/design/protocol/groups.md`, "Phases".
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,12 +81,18 @@ pub(super) async fn acquire(
     let source = from
         .acquire_key(KeyRequest { migration_role: GroupMigrationRole::First, ..spec.clone() })
         .await?;
+
     // The node addresses may have been reloaded during the wait.
-    let (from, to) = (from.latest(), to.latest());
-    let (id, source_token) = (source.lock_id(), source.token.clone());
+    let from = from.latest();
+    let to = to.latest();
+    let id = source.lock_id();
+    let source_token = source.token.clone();
     let destination =
         DestinationLeaseCopy { to: to.clone(), id: id.clone(), is_delivered: false.into() };
     let lease = MigratingLease { destination, source };
+
+    // The source issues all tokens until the commit, so that an abort needs nothing from the
+    // destination. The `DualWrite` phase cannot be aborted, and the destination issues its tokens.
     let token = if phase == MigrationPhase::DualWrite {
         to.store_migrating_lease(&id, &id, spec.ttl, spec.received)
             .await
@@ -100,6 +108,7 @@ pub(super) async fn acquire(
         copy.is_held(copy.verdict().await).map_err(AcquireFailure::NoQuorum)?;
         source_token
     };
+
     if let Err(why) = &token
         && spec.token_required
     {
@@ -108,6 +117,7 @@ pub(super) async fn acquire(
             said: why.to_string(),
         }));
     }
+
     match lease.answer() {
         Some(_) => Ok(Grant::new(Arc::new(lease), token)),
         None => {

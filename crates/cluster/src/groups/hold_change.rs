@@ -40,21 +40,18 @@ impl NodeGroupRouter {
         name: &LockName,
         hold_for: Duration,
     ) -> Result<HoldChange, NoQuorum> {
-        let is_migrating = || {
-            routing_error(
-                "a hold cannot be changed while its prefix is migrating to another node group; \
-                 retry afterwards"
-                    .to_owned(),
-            )
-        };
         let changes = self.routing.changes();
-        let LockLocation::In(group) = self.locate(name, name)? else { return Err(is_migrating()) };
+        let LockLocation::In(group) = self.locate(name, name)? else {
+            return Err(migration_error());
+        };
+
         // A failed read reports the state of each node.
         group.get(name).await?;
         let outcome = write_next_version(group, name, hold_for)
             .await
             .map_err(|why| group.no_quorum_for(&why.to_string()))?;
-        if self.routing.changes() == changes { Ok(outcome) } else { Err(is_migrating()) }
+
+        if self.routing.changes() == changes { Ok(outcome) } else { Err(migration_error()) }
     }
 
     /// Replaces the metadata (such as the reason) of the long hold on the lock `name`. The new
@@ -74,6 +71,20 @@ impl NodeGroupRouter {
     }
 }
 
+fn migration_error() -> NoQuorum {
+    routing_error(
+        "a hold cannot be changed while its prefix is migrating to another node group; \
+         retry afterwards"
+            .to_owned(),
+    )
+}
+
+fn unconfirmed_hold() -> NodeErrorKind {
+    NodeErrorKind::ServerError(
+        "too few nodes confirm the hold on this lock; see `redlockd nodes`".into(),
+    )
+}
+
 async fn write_next_version(
     group: &Coordinator,
     name: &LockName,
@@ -82,29 +93,29 @@ async fn write_next_version(
     let store = group.hold_store(group.key_prefix()).await?;
     let keys = store.keys(&[name.as_str()]);
     let readings = store.read(&keys).await?;
-    let too_few = || {
-        NodeErrorKind::ServerError(
-            "too few nodes confirm the hold on this lock; see `redlockd nodes`".into(),
-        )
-    };
+
     let Some(hold) = readings[0].best_copy() else {
-        return if readings[0].is_from_voters() { Ok(HoldChange::NoHold) } else { Err(too_few()) };
+        return if readings[0].is_from_voters() {
+            Ok(HoldChange::NoHold)
+        } else {
+            Err(unconfirmed_hold())
+        };
     };
     if !hold.is_released() {
         return Ok(HoldChange::NotReleased);
     }
+
     let ms = ceil_millis(hold_for);
-    let hold = hold.with_time(ms + group.drift().drift_ms(ms)).ok_or_else(too_few)?;
+    let hold = hold.with_time(ms + group.drift().drift_ms(ms)).ok_or_else(unconfirmed_hold)?;
+    let value = hold.value.clone();
     // No holder relies on a released lease, so the key may become shorter than any lease.
-    let (value, goals) = (
-        hold.value.clone(),
-        [DesiredHoldState { hold: Some(hold), witness: None, longest_lease_ms: 0 }],
-    );
+    let goals = [DesiredHoldState { hold: Some(hold), witness: None, longest_lease_ms: 0 }];
+
     let outcomes = store
         .copy(&store, store.nodes(), &keys, &readings, &goals, &CopyPrecondition::Always)
         .await;
     match outcomes.into_iter().next() {
         Some(outcome) if group.quorum().reached(outcome.writes) => Ok(HoldChange::Changed(value)),
-        outcome => Err(outcome.and_then(|outcome| outcome.error).unwrap_or_else(too_few)),
+        outcome => Err(outcome.and_then(|outcome| outcome.error).unwrap_or_else(unconfirmed_hold)),
     }
 }

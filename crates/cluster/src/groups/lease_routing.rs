@@ -38,12 +38,16 @@ impl NodeGroupRouter {
         loop {
             let (run, verdict) = self.run_in_either_list(id, LeaseRequest::Check).await?;
             let status = run.status(verdict, received)?;
-            if status.held || verdict.outcome != Outcome::Held || mutant!("first-quorum-denies") {
+            if status.held || verdict.outcome != Outcome::Held {
+                return Ok(status);
+            }
+            if mutant!("first-quorum-denies") {
                 return Ok(status);
             }
             if repeats == MAX_CHECK_REPEATS {
                 return Err(run.no_time_confirmed());
             }
+
             // A copy in the first quorum is about to expire, but other nodes may store the lease
             // for longer. Once that copy is gone, they decide.
             let left = Duration::from_millis(verdict.left_ms.unwrap_or_default() + 1);
@@ -118,7 +122,8 @@ impl NodeGroupRouter {
         revoke_mode: RevokeMode,
     ) -> Result<RevokeOutcome, NoQuorum> {
         let outcome = revoke::revoke(self, name, only, revoke_mode).await?;
-        if let (RevokeOutcome::Deleted(deleted), Ok(group)) = (&outcome, self.coordinator_for(name))
+        if let RevokeOutcome::Deleted(deleted) = &outcome
+            && let Ok(group) = self.coordinator_for(name)
             && deleted.left > group.longest_lease()
         {
             group.on_hold_deleted(deleted.lease);
@@ -137,32 +142,32 @@ impl NodeGroupRouter {
         request: LeaseRequest<'_>,
     ) -> Result<(RunningLeaseRequest, Verdict), NoQuorum> {
         let (run, verdict) = self.run(id, request).await?;
-        if verdict.outcome != Outcome::Undecided(GroupRole::Serving)
-            || mutant!("renewal-ignores-the-previous-list")
-        {
+        if verdict.outcome != Outcome::Undecided(GroupRole::Serving) {
             return Ok((run, verdict));
         }
-        let (changes, groups) = (
-            self.routing.changes(),
-            id.key_names().map(|key| self.groups_of(id, key, request, None)),
-        );
+        if mutant!("renewal-ignores-the-previous-list") {
+            return Ok((run, verdict));
+        }
+
+        let changes = self.routing.changes();
+        let groups = id.key_names().map(|key| self.groups_of(id, key, request, None));
         let groups = groups.collect::<Result<Vec<_>, _>>()?;
-        let has_other_list = |key: &KeyNodeGroups<'_>| {
+        let has_other_list = groups.iter().any(|key| {
             key.serving.previous_quorum().is_some_and(|previous| previous != key.serving.quorum())
-        };
-        if !groups.iter().any(has_other_list) || groups.iter().any(|key| key.is_migrating) {
+        });
+        if !has_other_list || groups.iter().any(|key| key.is_migrating) {
             return Ok((run, verdict));
         }
+
         let second_run = RunningLeaseRequest::start(id, request, |index| KeyNodeGroups {
             uses_previous_list: true,
             ..groups[index]
         });
         let second = second_run.verdict().await;
-        Ok(if second.outcome == Outcome::Held && self.routing.changes() == changes {
-            (second_run, second)
-        } else {
-            (run, verdict)
-        })
+        if second.outcome == Outcome::Held && self.routing.changes() == changes {
+            return Ok((second_run, second));
+        }
+        Ok((run, verdict))
     }
 
     async fn run(
@@ -179,6 +184,7 @@ impl NodeGroupRouter {
             }
             first = Some((run, verdict));
         }
+
         // Boxed, so that a proxy with one group does not pay for the size of this future.
         Box::pin(self.run_with_rerouting(id, request, first)).await
     }
@@ -195,17 +201,25 @@ impl NodeGroupRouter {
         let until = self.now() + REROUTE_TIMEOUT;
         // For a request that ends the lease: where each key has been ended so far, and the first
         // run that may have ended the lease without finding out.
-        let (mut ended_in, mut doubtful) = (vec![None; id.key_names().count()], None);
+        let mut ended_in = vec![None; id.key_names().count()];
+        let mut doubtful = None;
+
         loop {
-            if let Some((run, verdict)) = outdated.take().filter(|_| request.ends_lease()) {
-                ended_in
-                    .iter_mut()
-                    .zip(run.applied_in())
-                    .for_each(|(known, group)| *known = group.or(known.take()));
-                doubtful = doubtful
-                    .or(matches!(verdict.outcome, Outcome::Undecided(_)).then_some((run, verdict)));
+            if let Some((run, verdict)) = outdated.take()
+                && request.ends_lease()
+            {
+                for (known, group) in ended_in.iter_mut().zip(run.applied_in()) {
+                    if group.is_some() {
+                        *known = group;
+                    }
+                }
+                if doubtful.is_none() && matches!(verdict.outcome, Outcome::Undecided(_)) {
+                    doubtful = Some((run, verdict));
+                }
             }
-            let (changes, disturbances) = (self.routing.changes(), self.routing.disturbances());
+
+            let changes = self.routing.changes();
+            let disturbances = self.routing.disturbances();
             let groups = id
                 .key_names()
                 .zip(&ended_in)
@@ -213,6 +227,7 @@ impl NodeGroupRouter {
             let groups = groups.collect::<Result<Vec<_>, _>>()?;
             let run = RunningLeaseRequest::start(id, request, |index| groups[index]);
             let mut verdict = run.verdict().await;
+
             // The nodes themselves reject an extension that their table does not allow.
             let is_extended = verdict.outcome == Outcome::Held
                 && !request.ends_lease()
@@ -220,29 +235,34 @@ impl NodeGroupRouter {
             if verdict.depends_on_commit() {
                 // An extension has just set both copies to the full TTL, so the ballot adds
                 // nothing.
-                verdict = verdict.with_commit_in(if is_extended {
-                    0
-                } else {
-                    self.earliest_commit_ms().await
-                });
+                let commit_in_ms = if is_extended { 0 } else { self.earliest_commit_ms().await };
+                verdict = verdict.with_commit_in(commit_in_ms);
             }
-            let is_outdated = self.routing.changes() != changes
-                && !is_extended
-                && !mutant!("outdated-verdict-is-final");
+
+            let mut is_outdated = self.routing.changes() != changes && !is_extended;
+            if mutant!("outdated-verdict-is-final") {
+                is_outdated = false;
+            }
             let is_rejected = self.routing.disturbances() != disturbances
                 && matches!(verdict.outcome, Outcome::Undecided(_));
             if is_outdated || (is_rejected && self.now() < until) {
                 outdated = Some((run, verdict));
                 self.wait_for_routing_change(changes, until).await;
-            } else if !matches!(verdict.outcome, Outcome::NotHeld(_))
-                || mutant!("repeated-release-denies")
-            {
-                return Ok((run, verdict));
-            } else if ended_in.iter().all(Option::is_some) {
-                return Ok((run, Verdict { outcome: Outcome::Held, ..verdict }));
-            } else {
-                return Ok(doubtful.unwrap_or((run, verdict)));
+                continue;
             }
+
+            if !matches!(verdict.outcome, Outcome::NotHeld(_)) {
+                return Ok((run, verdict));
+            }
+            if mutant!("repeated-release-denies") {
+                return Ok((run, verdict));
+            }
+
+            // A repeated release or revocation finds no lease if an earlier run has removed it.
+            if ended_in.iter().all(Option::is_some) {
+                return Ok((run, Verdict { outcome: Outcome::Held, ..verdict }));
+            }
+            return Ok(doubtful.unwrap_or((run, verdict)));
         }
     }
 

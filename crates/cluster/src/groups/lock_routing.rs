@@ -68,20 +68,20 @@ impl NodeGroupRouter {
         name: &LockName,
     ) -> Result<LockLocation<'_>, NoQuorum> {
         let routes = self.routing.current();
-        let shard_of = |group: &str| self.group_named(group).map(|group| group.shard_for(name));
         let Some((prefix, place)) = routes.entry(key.as_str()) else {
             return Ok(LockLocation::In(self.default_group().shard_for(name)));
         };
+
         match routes.phase(prefix) {
-            None => shard_of(place.group()).map(LockLocation::In),
+            None => Ok(LockLocation::In(self.group_named(place.group())?.shard_for(name))),
             Some(MigrationPhase::Forced) => Err(routing_error(format!(
                 "this lock's prefix is being moved from the lost group {}, and is unavailable \
                  until that group's leases have expired",
                 place.group()
             ))),
             Some(phase) => Ok(LockLocation::Moving {
-                from: shard_of(place.group())?,
-                to: shard_of(place.destination())?,
+                from: self.group_named(place.group())?.shard_for(name),
+                to: self.group_named(place.destination())?.shard_for(name),
                 phase,
             }),
         }
@@ -125,6 +125,7 @@ impl NodeGroupRouter {
                 .acquire_key(KeyRequest::new(spec, options))
                 .await;
         }
+
         // Box rarely used paths: they would otherwise enlarge every request's future, which is
         // copied.
         Box::pin(self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)).await
@@ -157,12 +158,15 @@ impl NodeGroupRouter {
             )
             .await;
         }
+
         tokio::select! {
             biased;
             () = answer.closed() => {}
             // The acquire future cleans up when dropped. If the caller is gone, `send` returns the
             // grant, and dropping it releases the lock.
-            outcome = Box::pin(self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)) => drop(answer.send(outcome)),
+            outcome = Box::pin(
+                self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)
+            ) => drop(answer.send(outcome)),
         }
     }
 
@@ -181,10 +185,13 @@ impl NodeGroupRouter {
         {
             return Err(AcquireFailure::NoQuorum(routing_error(why)));
         }
+
         let wait_ends = spec.wait_ends(self.drift());
-        let (until, mut failures) = ((self.now() + REROUTE_TIMEOUT).max(wait_ends), 0);
+        let until = (self.now() + REROUTE_TIMEOUT).max(wait_ends);
+        let mut failures = 0;
         loop {
-            let (changes, disturbances) = (self.routing.changes(), self.routing.disturbances());
+            let changes = self.routing.changes();
+            let disturbances = self.routing.disturbances();
             let place = self.placement(&spec.name);
             if spec.keys.is_some() && self.find_split_names(spec.names()).is_some() {
                 return Err(AcquireFailure::NoQuorum(routing_error(
@@ -193,6 +200,7 @@ impl NodeGroupRouter {
                         .to_owned(),
                 )));
             }
+
             let location = self.locate(&spec.name, &spec.name);
             let is_migrating = matches!(
                 place,
@@ -203,27 +211,34 @@ impl NodeGroupRouter {
                 Err(unknown) => Err(AcquireFailure::NoQuorum(unknown)),
             };
             let is_extending = outcome.is_ok() && hold_for.is_some();
-            if let (Some(hold_for), Ok(location)) = (hold_for, location) {
+            if let Some(hold_for) = hold_for
+                && let Ok(location) = location
+            {
                 outcome =
                     async { long_hold::extend(outcome?, location.groups(), hold_for, &spec).await }
                         .await;
             }
+
             // If the phase changed, the token may be one that the destination's counter was not
             // raised above. Dropping the grant releases it.
-            let has_stayed = if is_migrating {
+            let mut has_stayed = if is_migrating {
                 self.routing.changes() == changes
             } else {
                 self.placement(&spec.name) == place
             };
-            let has_stayed = has_stayed || mutant!("any-table-is-accepted");
+            if mutant!("any-table-is-accepted") {
+                has_stayed = true;
+            }
+            if mutant!("grant-ignores-the-freeze") {
+                has_stayed = true;
+            }
             let failure = match outcome {
-                Ok(grant) if has_stayed || mutant!("grant-ignores-the-freeze") => {
-                    return Ok(grant);
-                }
+                Ok(grant) if has_stayed => return Ok(grant),
                 Ok(_) => migration_in_progress(),
                 Err(failure) => failure,
             };
-            let ends = match failure {
+
+            let retry_until = match failure {
                 AcquireFailure::NoQuorum(_)
                     if is_migrating || self.routing.disturbances() != disturbances =>
                 {
@@ -236,15 +251,13 @@ impl NodeGroupRouter {
                 }
                 _ => return Err(failure),
             };
-            if self.now() >= ends {
+            if self.now() >= retry_until {
                 return Err(failure);
             }
+
             failures += 1;
-            self.wait_for_routing_change(
-                changes,
-                ends.min(self.now() + RETRY.delay(failures, self.env().random())),
-            )
-            .await;
+            let retry_at = self.now() + RETRY.delay(failures, self.env().random());
+            self.wait_for_routing_change(changes, retry_until.min(retry_at)).await;
             if spec.deadline.is_some_and(|deadline| self.now() >= deadline) {
                 return Err(AcquireFailure::Deadline);
             }

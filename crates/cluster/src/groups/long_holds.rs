@@ -50,6 +50,25 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 /// The minimum pause after a repair of long holds, as a multiple of the time that the repair took.
 const PAUSE_FACTOR: u32 = 20;
 
+/// Returns a counter that changes with the hold activity of any worker thread of `group`.
+fn hold_activity(group: &NodeGroup) -> u32 {
+    group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add)
+}
+
+fn log_repair(group: &NodeGroup, outcome: &Result<HoldReplicationTotals, NodeErrorKind>) {
+    match outcome {
+        Ok(HoldReplicationTotals { writes: 0, .. }) => {}
+        Ok(HoldReplicationTotals { writes, .. }) => {
+            info!(group = %group.name, writes, "repaired missing or outdated copies \
+                of long holds on the nodes")
+        }
+        Err(why) => {
+            debug!(group = %group.name, %why, "cannot repair the copies of long holds; \
+                retrying")
+        }
+    }
+}
+
 impl NodeGroupRouter {
     /// Copies each group's long holds to the nodes that lack them, whenever a node might have
     /// missed a write. Never returns.
@@ -66,67 +85,71 @@ impl NodeGroupRouter {
     async fn repair_holds_of(&self, group: &NodeGroup) {
         let coordinator = group.first();
         let settle_delay = (SETTLE_PROBES * coordinator.probe_interval()).min(REPAIR_INTERVAL);
-        let activity =
-            || group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add);
-        let (mut seen, mut seen_activity, mut has_holds) = (None, activity(), false);
-        let (mut due, mut pause) = (self.now() + settle_delay, RETRY_DELAY);
+        let mut last_topology = None;
+        let mut last_activity = hold_activity(group);
+        let mut has_holds = false;
+        let mut due = self.now() + settle_delay;
+        let mut pause = RETRY_DELAY;
+
         while !coordinator.is_replaced() {
-            let (quorum, voters) = (coordinator.quorum(), coordinator.voters());
+            let quorum = coordinator.quorum();
+            let voters = coordinator.voters();
             let is_urgent = has_holds || group.coordinators().any(|shard| shard.has_seen_holds());
-            if seen.replace((quorum, voters, self.routing.changes())) != seen {
-                due = due.min(self.now() + if is_urgent { Duration::ZERO } else { settle_delay });
+
+            let topology = Some((quorum, voters, self.routing.changes()));
+            if topology != last_topology {
+                let delay = if is_urgent { Duration::ZERO } else { settle_delay };
+                due = due.min(self.now() + delay);
             }
-            if std::mem::replace(&mut seen_activity, activity()) != seen_activity {
-                due = due.min(self.now() + if is_urgent { pause } else { settle_delay });
+            last_topology = topology;
+
+            let activity = hold_activity(group);
+            if activity != last_activity {
+                let delay = if is_urgent { pause } else { settle_delay };
+                due = due.min(self.now() + delay);
             }
-            if self.now() >= due
-                && quorum.reached(voters.count())
-                && !mutant!("holds-are-not-repaired")
-            {
-                let (started, changes, mut nodes_read) = (self.now(), self.routing.changes(), 0);
+            last_activity = activity;
+
+            let mut should_repair = self.now() >= due && quorum.reached(voters.count());
+            if mutant!("holds-are-not-repaired") {
+                should_repair = false;
+            }
+            if should_repair {
+                let started = self.now();
+                let changes = self.routing.changes();
+                let mut nodes_read = 0;
                 let repair = async {
                     let store = coordinator.hold_store(coordinator.key_prefix()).await?;
-                    (has_holds, nodes_read) =
-                        (store.names().next().is_some(), store.nodes().count());
-                    let is_current = || self.routing.changes() == changes;
-                    store
-                        .repair(|name| {
-                            if is_current() {
-                                self.part_of(group, name)
-                            } else {
-                                GroupRoleInRepair::Receives
-                            }
-                        })
-                        .await
+                    has_holds = store.names().next().is_some();
+                    nodes_read = store.nodes().count();
+                    store.repair(|name| self.role_in_repair(group, name, changes)).await
                 };
                 let outcome = repair.await;
-                match &outcome {
-                    Ok(HoldReplicationTotals { writes: 0, .. }) => {}
-                    Ok(HoldReplicationTotals { writes, .. }) => {
-                        info!(group = %group.name, writes, "repaired missing or outdated copies \
-                             of long holds on the nodes")
-                    }
-                    Err(why) => {
-                        debug!(group = %group.name, %why, "cannot repair the copies of long holds; \
-                            retrying")
-                    }
-                }
+                log_repair(group, &outcome);
+
                 // A missing node needs no repeated repair. Its return starts one, and a hold that
                 // ends meanwhile gets its tombstone from the release.
                 let is_done = outcome == Ok(HoldReplicationTotals::default())
                     && (!has_holds || nodes_read >= voters.count());
-                pause = RETRY_DELAY.max(if outcome.is_ok() {
-                    PAUSE_FACTOR * (self.now() - started)
-                } else {
-                    Duration::ZERO
-                });
-                due = self.now() + if is_done { REPAIR_INTERVAL } else { pause };
+                pause = RETRY_DELAY;
+                if outcome.is_ok() {
+                    pause = pause.max(PAUSE_FACTOR * (self.now() - started));
+                }
+                let delay = if is_done { REPAIR_INTERVAL } else { pause };
+                due = self.now() + delay;
             }
+
             self.env().sleep_until(self.now() + POLL_INTERVAL).await;
         }
     }
 
-    fn part_of(&self, group: &NodeGroup, name: &str) -> GroupRoleInRepair {
+    /// Returns the role of `group` for the hold on `name`. `changes` is the routing table's change
+    /// count at the start of the repair.
+    fn role_in_repair(&self, group: &NodeGroup, name: &str, changes: u64) -> GroupRoleInRepair {
+        if self.routing.changes() != changes {
+            return GroupRoleInRepair::Receives;
+        }
+
         let routes = self.routes();
         match routes.entry(name).map(|(_, place)| place) {
             None if *group.name == *DEFAULT_GROUP => GroupRoleInRepair::Serves,
@@ -147,20 +170,22 @@ impl NodeGroupRouter {
     /// In the `Copying` phase, the source group is still authoritative, so this also deletes from
     /// the destination any ended holds that an earlier migration left there.
     pub(super) async fn migrate_holds(&self, routes: &RoutingTable) -> Result<(), NodeErrorKind> {
-        let Some((_, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else {
+        let Some((_, place)) = routes.moving() else { return Ok(()) };
+        if mutant!("holds-stay-behind") {
             return Ok(());
-        };
+        }
+
         let source = self.group_named(place.group()).map_err(|_| NodeErrorKind::NotAwaited)?;
         let own = source.first().key_prefix();
         self.migrate_holds_under(routes, own).await?;
+
         // The routing table also applies to the other applications on these nodes.
         let listed = source.shards[0]
             .membership
             .iter()
             .flat_map(|membership| membership.stored_key_prefixes());
-        for key_prefix in
-            Vec::from_iter(listed.filter(|listed| !listed.is_empty() && **listed != *own))
-        {
+        let others = Vec::from_iter(listed.filter(|listed| !listed.is_empty() && **listed != *own));
+        for key_prefix in others {
             match self.migrate_holds_under(routes, &key_prefix).await {
                 Err(why) if is_denied(&why) => {
                     warn!(%why, "cannot migrate the long holds under the key prefix of another \
@@ -178,39 +203,45 @@ impl NodeGroupRouter {
         key_prefix: &str,
     ) -> Result<(), NodeErrorKind> {
         let Some((prefix, place)) = routes.moving() else { return Ok(()) };
-        let [Ok(from), Ok(to)] =
-            [place.group(), place.destination()].map(|name| self.group_named(name))
-        else {
-            return Err(NodeErrorKind::NotAwaited);
-        };
+        let from = self.group_named(place.group()).map_err(|_| NodeErrorKind::NotAwaited)?;
+        let to = self.group_named(place.destination()).map_err(|_| NodeErrorKind::NotAwaited)?;
+
         let voters = to.first().voters();
-        let (destination, source) =
-            (to.first().hold_store(key_prefix).await?, from.first().hold_store(key_prefix).await?);
-        let is_moving =
-            |name: &&str| routes.entry(name).is_some_and(|(longest, _)| longest == prefix);
-        let names: BTreeSet<&str> =
-            source.names().chain(destination.names()).filter(is_moving).collect();
+        let destination = to.first().hold_store(key_prefix).await?;
+        let source = from.first().hold_store(key_prefix).await?;
+        let names: BTreeSet<&str> = source
+            .names()
+            .chain(destination.names())
+            .filter(|name| routes.entry(name).is_some_and(|(longest, _)| longest == prefix))
+            .collect();
+
         for names in Vec::from_iter(names).chunks(HOLD_BATCH_SIZE) {
-            let (source_keys, keys) = (source.keys(names), destination.keys(names));
-            let (readings, sources) =
-                (destination.read(&keys).await?, source.read(&source_keys).await?);
+            let source_keys = source.keys(names);
+            let keys = destination.keys(names);
+            let readings = destination.read(&keys).await?;
+            let sources = source.read(&source_keys).await?;
+
             // The replies carry the nodes' routing table, and a source that has lost data has no
             // vote.
             if *self.routes() != *routes || !sources.iter().all(|reading| reading.is_from_voters())
             {
                 return Err(NodeErrorKind::NotAwaited);
             }
+
             // In a later phase, the destination may have granted holds of its own.
-            let source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying)
-                && !mutant!("stale-holds-move-back");
-            let goals =
-                Vec::from_iter(sources.iter().map(|best| {
-                    destination.goal(best.best_copy(), source_decides.then_some(best))
-                }));
+            let mut source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying);
+            if mutant!("stale-holds-move-back") {
+                source_decides = false;
+            }
+            let goals = Vec::from_iter(sources.iter().map(|best| {
+                let witness = if source_decides { Some(best) } else { None };
+                destination.goal(best.best_copy(), witness)
+            }));
             destination
                 .copy_to_quorum(&source, &keys, &readings, &goals, &CopyPrecondition::Migrating)
                 .await?;
         }
+
         // A node that lost data meanwhile may have been resynced before the copies arrived.
         if to.first().voters() == voters { Ok(()) } else { Err(NodeErrorKind::NotAwaited) }
     }
@@ -225,9 +256,9 @@ impl NodeGroupRouter {
     /// The cause is a long hold or a release with `keep_for`. Returns `None` if the lock is free or
     /// has only an ordinary lease.
     pub fn hold_left(&self, name: &LockName, status: &LockStatus) -> Option<Duration> {
-        let (left, longest_lease) =
-            (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
-        (left > longest_lease || status.is_released()).then_some(left)
+        let left = status.held.as_ref()?.left;
+        let longest_lease = self.coordinator_for(name).ok()?.longest_lease();
+        if left > longest_lease || status.is_released() { Some(left) } else { None }
     }
 
     /// Returns whether `left`, the remaining time of the lock `name`, is longer than any lease can
@@ -242,8 +273,12 @@ impl NodeGroupRouter {
     /// The difference is the clock drift margin.
     #[doc(hidden)]
     pub fn expiry_of(&self, left: Duration) -> Duration {
-        let margin = |time| Duration::from_millis(self.drift().drift_ms(ceil_millis(time)));
-        left + margin(left + margin(left))
+        let estimate = left + self.drift_margin(left);
+        left + self.drift_margin(estimate)
+    }
+
+    fn drift_margin(&self, time: Duration) -> Duration {
+        Duration::from_millis(self.drift().drift_ms(ceil_millis(time)))
     }
 
     /// Records a release in the history, like [`Self::record_event`]. If the lock stays unavailable

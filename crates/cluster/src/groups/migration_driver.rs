@@ -1,6 +1,7 @@
-//! Takes a running prefix migration through its phases (protocol section 12).
+//! Takes a running prefix migration through its phases.
 //!
 //! `redlockd_engine::migration` chooses each step. Every proxy runs this loop.
+//! See `docs/design/protocol/groups.md`, "Phases".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,28 @@ struct PhaseTimers {
     blocked_for: Duration,
 }
 
+impl PhaseTimers {
+    fn new(table: Arc<RoutingTable>) -> Self {
+        Self { table, ready_since: None, blocked_for: Duration::ZERO }
+    }
+}
+
+impl NodeGroup {
+    /// Returns whether a quorum can vote and a quorum stores `routes`.
+    fn is_ready_for(&self, routes: &RoutingTable) -> bool {
+        // Nodes without this table may still grant locks under the previous one.
+        self.quorum().reached(self.nodes_with_table(routes).min(self.voting()))
+    }
+
+    fn has_working_counter(&self) -> bool {
+        let can_serve = self.first().counter_can_serve();
+        if mutant!("commit-without-a-counter") {
+            return true;
+        }
+        can_serve
+    }
+}
+
 impl NodeGroupRouter {
     /// Advances prefix migrations and repairs long holds in the background. Never returns.
     ///
@@ -55,24 +78,22 @@ impl NodeGroupRouter {
     }
 
     async fn drive_migrations(&self) {
-        let mut timers =
-            PhaseTimers { table: self.routes(), ready_since: None, blocked_for: Duration::ZERO };
+        let mut timers = PhaseTimers::new(self.routes());
         let mut restores_table = false;
         loop {
+            // The age of a table counts from the first call that observes it.
             self.table_age();
             let routes = self.routes();
             if timers.table != routes {
-                timers =
-                    PhaseTimers { table: routes, ready_since: None, blocked_for: Duration::ZERO };
+                timers = PhaseTimers::new(routes);
             }
+
             restores_table = self.prepare_table_restore(restores_table).await;
             let interval = self.poll_migration(&mut timers).await;
+
             let is_unchanged = self.routes() == timers.table;
-            self.env()
-                .sleep_until(
-                    self.now() + if is_unchanged { interval } else { PAUSED_POLL_INTERVAL },
-                )
-                .await;
+            let delay = if is_unchanged { interval } else { PAUSED_POLL_INTERVAL };
+            self.env().sleep_until(self.now() + delay).await;
         }
     }
 
@@ -87,6 +108,7 @@ impl NodeGroupRouter {
         } else {
             POLL_INTERVAL
         };
+
         let is_ready = state.destination_is_ready
             && (state.source_is_ready || state.phase == MigrationPhase::Forced);
         if is_ready && timers.ready_since.is_none() && state.phase == MigrationPhase::Copying {
@@ -94,7 +116,11 @@ impl NodeGroupRouter {
             // harmless, because the copy is repeated before the phase ends.
             let _ = self.migrate_holds(&timers.table).await;
         }
-        timers.ready_since = timers.ready_since.or(is_ready.then(|| self.now()));
+        if is_ready {
+            timers.ready_since.get_or_insert(self.now());
+        }
+
+        // Without the automatic abort, a failed destination would leave the prefix unavailable.
         let is_blocked = state.source_is_ready && (is_paused || !state.destination_is_ready);
         let was_blocked_for = timers.blocked_for;
         timers.blocked_for = if is_blocked { was_blocked_for + interval } else { Duration::ZERO };
@@ -103,6 +129,7 @@ impl NodeGroupRouter {
             warn!(%prefix, "the migration of a lock prefix is stalled because this proxy cannot \
                 use the destination group");
         }
+
         let phase_age = timers.ready_since.map(|since| self.now() - since).unwrap_or_default();
         self.advance_migration(&timers.table, phase_age, wants_abort).await;
         interval
@@ -117,19 +144,14 @@ impl NodeGroupRouter {
         routes: &'a RoutingTable,
     ) -> Option<(&'a Arc<str>, &'a PrefixPlacement, MigrationState)> {
         let (prefix, place) = routes.moving()?;
-        let [from, to] =
-            [place.group(), place.destination()].map(|name| self.group_named(name).ok());
-        // Nodes without this table may still grant locks under the previous one.
-        let is_ready = |group: &NodeGroup| {
-            group.quorum().reached(group.nodes_with_table(routes).min(group.voting()))
-        };
-        let has_counter = |group: &NodeGroup| {
-            group.first().counter_can_serve() || mutant!("commit-without-a-counter")
-        };
+        let from = self.group_named(place.group()).ok();
+        let to = self.group_named(place.destination()).ok();
+
         let state = MigrationState {
             phase: routes.phase(prefix)?,
-            source_is_ready: from.is_some_and(is_ready),
-            destination_is_ready: to.is_some_and(|to| is_ready(to) && has_counter(to)),
+            source_is_ready: from.is_some_and(|from| from.is_ready_for(routes)),
+            destination_is_ready: to
+                .is_some_and(|to| to.is_ready_for(routes) && to.has_working_counter()),
             phase_age: Duration::ZERO,
             longest_lease: from.into_iter().chain(to).map(NodeGroup::longest_lease).max()?,
             wants_abort: false,
@@ -144,7 +166,9 @@ impl NodeGroupRouter {
     async fn copy_holds_or_warn(&self, routes: &RoutingTable) -> bool {
         let error = self.migrate_holds(routes).await.err();
         let previous = std::mem::replace(&mut *self.last_hold_error.lock(), error.clone());
-        if let Some(why) = error.as_ref().filter(|_| error != previous) {
+        if error != previous
+            && let Some(why) = &error
+        {
             warn!(%why, "the migration of a lock prefix cannot copy its long holds; retrying");
         }
         error.is_none()
@@ -159,28 +183,30 @@ impl NodeGroupRouter {
     ) {
         let Some((prefix, place, state)) = self.observe_migration(routes) else { return };
         let mut state = MigrationState { phase_age, wants_abort, ..state };
+
         loop {
             match next_step(&state) {
                 MigrationStep::Wait => return,
                 MigrationStep::Exchange(ballot) => {
                     state.ballot = Some(self.ballot(routes, CommitVoteAction::Merge, ballot).await)
                 }
-                MigrationStep::RaiseCounter
-                    if self.raise_destination(place, state.phase).await.is_err() =>
-                {
-                    return;
-                }
-                MigrationStep::RaiseCounter => state.counter_is_raised = true,
-                // Leases reach the destination through their renewals, but nothing renews a hold.
-                MigrationStep::Publish(MigrationTransition::Advance)
-                    if matches!(
-                        state.phase,
-                        MigrationPhase::Copying | MigrationPhase::DualWrite
-                    ) && !self.copy_holds_or_warn(routes).await =>
-                {
-                    return;
+                MigrationStep::RaiseCounter => {
+                    if self.raise_destination(place, state.phase).await.is_err() {
+                        return;
+                    }
+                    state.counter_is_raised = true;
                 }
                 MigrationStep::Publish(transition) => {
+                    // Leases reach the destination through their renewals, but nothing renews a
+                    // hold.
+                    let needs_holds = matches!(transition, MigrationTransition::Advance)
+                        && matches!(
+                            state.phase,
+                            MigrationPhase::Copying | MigrationPhase::DualWrite
+                        );
+                    if needs_holds && !self.copy_holds_or_warn(routes).await {
+                        return;
+                    }
                     return self.publish(routes, prefix, transition);
                 }
             }
@@ -193,15 +219,14 @@ impl NodeGroupRouter {
         phase: MigrationPhase,
     ) -> Result<(), NoQuorum> {
         let to = self.group_named(place.destination())?.first();
-        match phase {
-            MigrationPhase::Forced => to.raise_tokens_above_clock().await,
-            _ => {
-                to.raise_all_tokens(
-                    self.group_named(place.group())?.first().token_upper_bound().await?,
-                )
-                .await
-            }
+        if phase == MigrationPhase::Forced {
+            // The source group is lost, so its counter cannot be read.
+            return to.raise_tokens_above_clock().await;
         }
+
+        let from = self.group_named(place.group())?.first();
+        let upper_bound = from.token_upper_bound().await?;
+        to.raise_all_tokens(upper_bound).await
     }
 
     fn publish(&self, routes: &RoutingTable, prefix: &str, transition: MigrationTransition) {
@@ -216,6 +241,7 @@ impl NodeGroupRouter {
             }
             (_, None) => info!(prefix, %group, "the migration of a lock prefix is complete"),
         }
+
         self.routing.learn(&Arc::new(next));
     }
 
@@ -227,13 +253,14 @@ impl NodeGroupRouter {
         action: CommitVoteAction<'_>,
         ballot: CommitVoteCounters,
     ) -> CommitVoteReading {
-        let find = |(prefix, place): (&Arc<str>, &PrefixPlacement)| {
-            routes.ballot_number(prefix).zip(self.group_named(place.group()).ok())
-        };
-        let Some((number, source)) = routes.moving().and_then(find) else {
-            return CommitVoteReading::Unavailable;
-        };
-        source.first().exchange_ballot(action, number, ballot).await.reading()
+        if let Some((prefix, place)) = routes.moving()
+            && let Some(number) = routes.ballot_number(prefix)
+            && let Ok(source) = self.group_named(place.group())
+        {
+            source.first().exchange_ballot(action, number, ballot).await.reading()
+        } else {
+            CommitVoteReading::Unavailable
+        }
     }
 
     /// Returns the minimum number of milliseconds until the running migration can commit, or 0 if
@@ -243,18 +270,19 @@ impl NodeGroupRouter {
     /// lease duration.
     pub(super) async fn earliest_commit_ms(&self) -> u64 {
         let routes = self.routes();
-        let copying = routes
-            .moving()
-            .filter(|(prefix, _)| routes.phase(prefix) == Some(MigrationPhase::Copying));
-        let Some(source) =
-            copying.and_then(|(_, place)| self.group_named(place.group()).ok()?.membership())
+        let Some((prefix, place)) = routes.moving() else { return 0 };
+        if routes.phase(prefix) != Some(MigrationPhase::Copying) {
+            return 0;
+        }
+        let Some(source) = self.group_named(place.group()).ok().and_then(NodeGroup::membership)
         else {
             return 0;
         };
+
         match self.ballot(&routes, CommitVoteAction::Read, CommitVoteCounters::default()).await {
             CommitVoteReading::Read { longest_age, .. } => {
-                u64::try_from(source.stored_max_ttl().saturating_sub(longest_age).as_millis())
-                    .unwrap_or_default()
+                let left = source.stored_max_ttl().saturating_sub(longest_age);
+                u64::try_from(left.as_millis()).unwrap_or_default()
             }
             CommitVoteReading::Lost | CommitVoteReading::Unavailable => 0,
         }

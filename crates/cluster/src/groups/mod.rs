@@ -1,5 +1,5 @@
-//! Routes requests to the groups of nodes behind one proxy (protocol section 12, in
-//! `docs/design/protocol/groups.md`).
+//! Routes requests to the groups of nodes behind one proxy. See
+//! `docs/design/protocol/groups.md`, "Routing table".
 //!
 //! A group is a set of Redis nodes that form quorums together. A [`Coordinator`] runs the locking
 //! protocol on one group, and each group has one per worker thread.
@@ -73,14 +73,17 @@ impl NodeGroupRouter {
     pub fn new(all: Vec<NodeGroup>, configured: RoutingTable) -> Arc<Self> {
         assert!(!all.is_empty(), "the default group is required");
         let routing = Arc::new(SharedRoutingTable::default());
-        all.iter().for_each(|group| group.attach_routing(&routing));
-        let seen = Mutex::new((0, all[0].first().now()));
+        for group in &all {
+            group.attach_routing(&routing);
+        }
+
+        let table_observed = Mutex::new((0, all[0].first().now()));
         let all = all.into_iter().map(GroupVersions::new).collect();
         Arc::new(Self {
             all,
             routing,
             configured,
-            table_observed: seen,
+            table_observed,
             last_hold_error: Mutex::default(),
             rejected_config: Mutex::default(),
         })
@@ -122,12 +125,10 @@ impl NodeGroupRouter {
         if self.routing.changes() == 0 {
             return Ok(self.default_group());
         }
-        self.group_named(
-            self.routing
-                .current()
-                .place(name.as_str())
-                .map_or(DEFAULT_GROUP, |place| place.group()),
-        )
+
+        let routes = self.routing.current();
+        let group = routes.place(name.as_str()).map_or(DEFAULT_GROUP, |place| place.group());
+        self.group_named(group)
     }
 
     /// Returns whether `group` serves the lock `name`. Used to ignore keys that remain in a group
@@ -150,13 +151,14 @@ impl NodeGroupRouter {
     /// No lock is granted under such a prefix, because the nodes might have lost a table that other
     /// proxies still use.
     fn routing_mismatch(&self, (prefix, place): (&Arc<str>, &PrefixPlacement)) -> Option<String> {
-        (!self.routing.current().has_prefix(prefix)).then(|| {
-            format!(
-                "the configuration assigns prefix {prefix:?} to group {place}, but the routing \
-                 table on the nodes lacks this prefix; to grant locks under it, run `redlockd \
-                 groups move {prefix:?} {place}`"
-            )
-        })
+        if self.routing.current().has_prefix(prefix) {
+            return None;
+        }
+        Some(format!(
+            "the configuration assigns prefix {prefix:?} to group {place}, but the routing \
+             table on the nodes lacks this prefix; to grant locks under it, run `redlockd \
+             groups move {prefix:?} {place}`"
+        ))
     }
 
     /// Returns the tracker of recently active clients.
@@ -196,7 +198,9 @@ impl NodeGroupRouter {
 
     /// Sets this proxy's display name. Only the first call takes effect.
     pub fn set_name(&self, name: &str) {
-        self.coordinators().for_each(|coordinator| coordinator.set_name(name.to_owned()));
+        for coordinator in self.coordinators() {
+            coordinator.set_name(name.to_owned());
+        }
     }
 
     /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
@@ -250,18 +254,18 @@ impl NodeGroupRouter {
 
     /// Updates the gauges for a metrics scrape.
     pub fn observe(&self) {
-        let margin = |group: &NodeGroup| {
-            group.coordinators().map(|coordinator| coordinator.observe()).min().unwrap_or_default()
-        };
-        self.metrics().margins(self.iter().map(|group| (&*group.name, margin(group))));
-        self.iter()
-            .for_each(|group| self.metrics().group_nodes(&group.name, group.quorum().listed()));
+        self.metrics().margins(self.iter().map(|group| (&*group.name, group.observe())));
+        for group in self.iter() {
+            self.metrics().group_nodes(&group.name, group.quorum().listed());
+        }
     }
 
     /// Runs periodic maintenance on every coordinator, such as evicting expired leases and dropping
     /// idle subscriptions.
     pub fn run_maintenance(&self) {
-        self.coordinators().for_each(Coordinator::run_maintenance);
+        for coordinator in self.coordinators() {
+            coordinator.run_maintenance();
+        }
     }
 
     /// Returns whether any thread has found, since the last call, that a node may have resumed
@@ -283,12 +287,16 @@ impl NodeGroupRouter {
 
     /// Fails the readiness check ahead of a shutdown. Requests are still served.
     pub fn announce_shutdown(&self) {
-        self.coordinators().for_each(|coordinator| coordinator.announce_shutdown());
+        for coordinator in self.coordinators() {
+            coordinator.announce_shutdown();
+        }
     }
 
     /// Starts draining: new acquires and current waiters fail with `AcquireFailure::Draining`.
     pub fn drain(&self) {
-        self.coordinators().for_each(|coordinator| coordinator.drain());
+        for coordinator in self.coordinators() {
+            coordinator.drain();
+        }
     }
 
     /// Waits until the proxy starts draining.
@@ -333,13 +341,13 @@ impl NodeGroupRouter {
 fn unknown_group_error(group: &str) -> NoQuorum {
     let message = "the routing table assigns the lock to a group that is not configured on this \
         proxy; add that group to the proxy's configuration";
-    NoQuorum {
-        needed: 0,
-        nodes: vec![NodeDiagnostic {
-            node: format!("group {group}").into(),
-            said: message.to_owned(),
-        }],
-    }
+    group_error(group, message.to_owned())
+}
+
+/// Returns a `NoQuorum` error that is caused by `group` as a whole.
+fn group_error(group: &str, message: String) -> NoQuorum {
+    let diagnostic = NodeDiagnostic { node: format!("group {group}").into(), said: message };
+    NoQuorum { needed: 0, nodes: vec![diagnostic] }
 }
 
 /// Returns a `NoQuorum` error that is caused by routing and not by any node.

@@ -47,8 +47,8 @@ impl NodeGroup {
         match &self.shards[..] {
             [only] => &only.coordinator,
             all => {
-                &all[crc32fast::hash(affinity_key(name.as_str()).as_bytes()) as usize % all.len()]
-                    .coordinator
+                let hash = crc32fast::hash(affinity_key(name.as_str()).as_bytes());
+                &all[hash as usize % all.len()].coordinator
             }
         }
     }
@@ -60,9 +60,16 @@ impl NodeGroup {
     /// Makes this group follow the proxy's routing table.
     pub(super) fn attach_routing(&self, routing: &Arc<SharedRoutingTable>) {
         for WorkerConnections { coordinator, membership } in &self.shards {
-            membership.iter().for_each(|membership| membership.attach_routing(routing));
+            if let Some(membership) = membership {
+                membership.attach_routing(routing);
+            }
             coordinator.set_group(&self.name, routing);
         }
+    }
+
+    /// Updates the gauges of each worker thread, and returns the lowest quorum margin.
+    pub(super) fn observe(&self) -> i64 {
+        self.coordinators().map(|coordinator| coordinator.observe()).min().unwrap_or_default()
     }
 
     /// Returns the name of each node, in configuration order.

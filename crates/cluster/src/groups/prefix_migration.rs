@@ -1,7 +1,7 @@
 //! Starts, aborts or forces the migration of a lock name prefix to another group of nodes.
 //!
-//! An operator requests these actions (protocol section 12). `migration_driver` then takes the
-//! migration through its phases.
+//! An operator requests these actions. `migration_driver` then takes the migration through its
+//! phases. See `docs/design/protocol/groups.md`, "Starting a migration".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use redlockd_engine::mutant;
 use redlockd_engine::routing_table::{MigrationPhase, PrefixMigrationError, RoutingTable};
 use tracing::{info, warn};
 
-use super::{NodeGroup, NodeGroupRouter};
+use super::{NodeGroup, NodeGroupRouter, group_error};
 use crate::coordinator::migration_commit_vote::CommitVoteAction;
-use crate::coordinator::{NoQuorum, NodeDiagnostic, ServerStatusSnapshot};
+use crate::coordinator::{NoQuorum, NodeDiagnostic};
 use crate::node::membership::SharedMembershipState;
 
 /// How long to wait for lagging nodes to store the current routing table.
@@ -63,53 +63,65 @@ impl NodeGroupRouter {
         }
     }
 
+    fn migration_group(&self, name: &str) -> Result<&NodeGroup, MigrationStartError> {
+        self.group_named(name).map_err(|_| MigrationStartError::Unknown(name.into()))
+    }
+
     async fn try_start_migration(
         &self,
         prefix: &str,
         to: &str,
     ) -> Result<Arc<RoutingTable>, MigrationStartError> {
-        let group = |name: &str| {
-            self.group_named(name).map_err(|_| MigrationStartError::Unknown(name.into()))
-        };
-        let (to, routes) = (group(to)?, self.routes());
+        let to = self.migration_group(to)?;
+        let routes = self.routes();
         if routes.ballot_number(prefix).is_some()
             && *routes.placement_of_prefix(prefix).group() == to.name
         {
             return self.abort_migration(&routes, to).await;
         }
-        let next = Arc::new(
-            routes
-                .start(prefix, &to.name, MigrationPhase::Copying)
-                .map_err(MigrationStartError::Not)?,
-        );
-        let from = group(routes.placement_of_prefix(prefix).group())?;
-        let left = to.longest_lease().saturating_sub(self.table_age());
-        if routes.may_have_moved(prefix) && !left.is_zero() && !mutant!("names-come-back-at-once") {
+
+        let next = routes.start(prefix, &to.name, MigrationPhase::Copying);
+        let next = Arc::new(next.map_err(MigrationStartError::Not)?);
+        let from = self.migration_group(routes.placement_of_prefix(prefix).group())?;
+
+        // Stale keys from an earlier migration would block locks.
+        let mut left = to.longest_lease().saturating_sub(self.table_age());
+        if mutant!("names-come-back-at-once") {
+            left = Duration::ZERO;
+        }
+        if routes.may_have_moved(prefix) && !left.is_zero() {
             return Err(MigrationStartError::TooSoon(left));
         }
+
         // Require every node: any one of them may later be the only node that still has the table.
-        if let Some(behind) = [from, to]
-            .into_iter()
-            .find(|group| group.nodes_with_table(&routes) < group.quorum().listed())
-        {
-            return Err(MigrationStartError::Missing(group_unavailable(behind)));
+        for group in [from, to] {
+            if group.nodes_with_table(&routes) < group.quorum().listed() {
+                return Err(MigrationStartError::Missing(group_unavailable(group)));
+            }
         }
         check_readiness(from, to).await.map_err(MigrationStartError::Missing)?;
-        if let Some(number) = next.ballot_number(prefix)
-            && from
-                .first()
-                .exchange_ballot(CommitVoteAction::Create, number, CommitVoteCounters::default())
-                .await
-                .stored_on()
-                < from.quorum().listed()
-        {
-            return Err(MigrationStartError::Missing(group_unavailable(from)));
+
+        // The ballot keeps one proxy from committing the migration while another aborts it.
+        if let Some(number) = next.ballot_number(prefix) {
+            let empty = CommitVoteCounters::default();
+            let replies =
+                from.first().exchange_ballot(CommitVoteAction::Create, number, empty).await;
+            if replies.stored_on() < from.quorum().listed() {
+                return Err(MigrationStartError::Missing(group_unavailable(from)));
+            }
         }
-        if !mutant!("moves-begin-anywhere")
-            && !self.default_group().propose_table(&routes, &next).await
-        {
+
+        // Two migrations that start at once would get the same table version, and one would be
+        // lost. A compare-and-set in the default group selects one.
+        let is_accepted = if mutant!("moves-begin-anywhere") {
+            true
+        } else {
+            self.default_group().propose_table(&routes, &next).await
+        };
+        if !is_accepted {
             return Err(MigrationStartError::Missing(group_unavailable(self.default_group())));
         }
+
         info!(
             prefix,
             from = &*from.name,
@@ -147,12 +159,13 @@ impl NodeGroupRouter {
         prefix: &str,
         to: &str,
     ) -> Result<Arc<RoutingTable>, MigrationStartError> {
-        let target = self.group_named(to).map_err(|_| MigrationStartError::Unknown(to.into()))?;
+        let target = self.migration_group(to)?;
         let routes = self.routes();
         let place = routes.placement_of_prefix(prefix);
         let Some(lost) = &self.lost_group(&routes, prefix, to) else {
             return self.start_migration(prefix, to).await;
         };
+
         match routes.moving() {
             // An abort costs no downtime, so try it first.
             Some((moving, _)) if **moving == *prefix && *place.group() == target.name => {
@@ -161,21 +174,25 @@ impl NodeGroupRouter {
                 }
             }
             Some((moving, _)) if **moving == *prefix && *place.destination() == target.name => {}
-            _ => drop(
+            // This only checks that the table permits a new migration.
+            _ => {
                 routes
                     .start(prefix, to, MigrationPhase::Forced)
-                    .map_err(MigrationStartError::Not)?,
-            ),
+                    .map_err(MigrationStartError::Not)?;
+            }
         }
+
         if target.nodes_with_table(&routes) < target.quorum().listed() {
             return Err(MigrationStartError::Missing(group_unavailable(target)));
         }
+
         let next = Arc::new(routes.force(prefix, lost, &target.name));
         let arbiter =
             if *lost == self.default_group().name { target } else { self.default_group() };
         if !arbiter.propose_table(&routes, &next).await {
             return Err(MigrationStartError::Missing(group_unavailable(arbiter)));
         }
+
         warn!(
             prefix,
             from = &**lost,
@@ -193,8 +210,8 @@ impl NodeGroupRouter {
     /// fail too.
     pub fn group_bypassed_by_force(&self, prefix: &str, to: &str) -> Option<Arc<str>> {
         let target = self.group_named(to).ok()?;
-        self.lost_group(&self.routes(), prefix, to)
-            .filter(|_| target.voting() == target.quorum().listed())
+        let lost = self.lost_group(&self.routes(), prefix, to)?;
+        if target.voting() == target.quorum().listed() { Some(lost) } else { None }
     }
 
     /// Returns the group that `prefix` would migrate from, if that group has no quorum.
@@ -205,17 +222,23 @@ impl NodeGroupRouter {
         let other = if **place.group() == *to { place.destination() } else { place.group() };
         let has_quorum =
             self.group_named(other).is_ok_and(|group| group.quorum().reached(group.voting()));
-        (!has_quorum && routes.phase(prefix) != Some(MigrationPhase::Forced)).then(|| other.clone())
+        if has_quorum || routes.phase(prefix) == Some(MigrationPhase::Forced) {
+            return None;
+        }
+        Some(other.clone())
     }
 
     /// Returns a lower bound on the time since the routing table last changed.
     pub(super) fn table_age(&self) -> Duration {
-        let (changes, now) = (self.routing.changes(), self.now());
-        let mut seen = self.table_observed.lock();
-        if seen.0 != changes {
-            *seen = (changes, now);
+        let changes = self.routing.changes();
+        let now = self.now();
+
+        let (observed_changes, observed_at) = &mut *self.table_observed.lock();
+        if *observed_changes != changes {
+            *observed_changes = changes;
+            *observed_at = now;
         }
-        now - seen.1
+        now - *observed_at
     }
 }
 
@@ -257,15 +280,14 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
         return Err(group_unavailable(group));
     }
     if let Some(group) = [from, to].into_iter().find(|group| group.is_reconfiguring()) {
-        let said =
+        let message =
             "the group's node list is changing; retry once it is stable for max_ttl".to_owned();
-        return Err(NoQuorum {
-            needed: 0,
-            nodes: vec![NodeDiagnostic { node: format!("group {}", group.name).into(), said }],
-        });
+        return Err(group_error(&group.name, message));
     }
+
     // All groups have the same drift factor, so this compares the stored `max_ttl` values.
-    let (needed, allowed) = (from.longest_lease(), to.longest_lease());
+    let needed = from.longest_lease();
+    let allowed = to.longest_lease();
     if allowed < needed {
         let message = format!(
             "the destination group's stored max_ttl is lower than that of group {0} ({allowed:?} \
@@ -273,14 +295,10 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
              all groups the same value",
             from.name
         );
-        return Err(NoQuorum {
-            needed: 0,
-            nodes: vec![NodeDiagnostic {
-                node: format!("group {}", to.name).into(),
-                said: message,
-            }],
-        });
+        return Err(group_error(&to.name, message));
     }
+
+    // The test write detects a voter that is out of memory.
     try_join(from.first().probe_writes(), to.first().probe_writes()).await?;
     check_hold_access(from, to).await?;
     try_join(from.first().probe_counter(), to.first().probe_counter()).await.map(drop)
@@ -293,23 +311,19 @@ async fn check_hold_access(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuo
     if !source.is_ok_and(|store| store.names().next().is_some()) {
         return Ok(());
     }
+
     let Err(why) = to.first().hold_store(key_prefix).await else { return Ok(()) };
-    let said =
+    let message =
         format!("cannot receive long holds: {why}; `redlockd check` lists missing permissions");
-    Err(NoQuorum {
-        needed: 0,
-        nodes: vec![NodeDiagnostic { node: format!("group {}", to.name).into(), said }],
-    })
+    Err(group_error(&to.name, message))
 }
 
 fn group_unavailable(group: &NodeGroup) -> NoQuorum {
-    let diagnostic = |node: ServerStatusSnapshot| {
-        let message = Some(node.condition().1).filter(|why| !why.is_empty());
-        NodeDiagnostic {
-            node: node.address,
-            said: message.unwrap_or_else(|| "the node is up".to_owned()),
-        }
-    };
-    let nodes: Vec<NodeDiagnostic> = group.nodes().into_iter().map(diagnostic).collect();
+    let mut nodes = Vec::new();
+    for node in group.nodes() {
+        let (_, problem) = node.condition();
+        let message = if problem.is_empty() { "the node is up".to_owned() } else { problem };
+        nodes.push(NodeDiagnostic { node: node.address, said: message });
+    }
     NoQuorum { needed: nodes.len(), nodes }
 }

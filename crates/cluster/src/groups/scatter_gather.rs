@@ -92,6 +92,7 @@ impl NodeGroupRouter {
                 .map(|group| group.first().list_on_host(spec, host, |name| group.shard_for(name))),
         )
         .await?;
+
         // The merged page is complete only up to the earliest end among the groups' pages.
         let complete_to = pages.iter().filter_map(|page| page.next_after.clone()).min();
         let names = groups.iter().zip(pages).flat_map(|(group, page)| {
@@ -100,6 +101,7 @@ impl NodeGroupRouter {
         let mut held: Vec<ListedLock> =
             names.filter(|held| complete_to.as_ref().is_none_or(|end| held.name <= *end)).collect();
         held.sort_by(|a, b| a.name.cmp(&b.name));
+
         let is_cut = held.len() > spec.size;
         held.truncate(spec.size);
         let next_after =
@@ -115,14 +117,17 @@ impl NodeGroupRouter {
         host: Option<&str>,
         mut position: ListingPosition,
     ) -> Result<(Vec<ListedLock>, Option<ListingPosition>), NoQuorum> {
-        let (table, started) = (self.routing.current(), self.now());
+        let table = self.routing.current();
+        let started = self.now();
         let routing_hash = crc32fast::hash(table.to_string().as_bytes());
         let groups = self.resolve_groups(table.groups_below(spec.prefix.as_str()))?;
+
         // After a routing change, a lock may belong to a group that has been scanned already.
         if position.routing_hash != routing_hash || position.group >= groups.len() {
             position = ListingPosition::default();
             position.routing_hash = routing_hash;
         }
+
         let group = groups[position.group];
         let (listed, is_complete) =
             group.first().continue_listing(spec, host, &mut position.progress, started).await?;
@@ -130,11 +135,14 @@ impl NodeGroupRouter {
             listed.iter().filter(|listed| self.group_serves(&group.name, &listed.name)),
             started,
         );
+
         if is_complete {
-            (position.group, position.progress) = (position.group + 1, ListingProgress::default());
+            position.group += 1;
+            position.progress = ListingProgress::default();
         }
         let is_last = position.group == groups.len() && self.routing.current() == table;
-        Ok((held, (!is_last).then_some(position)))
+        let next = if is_last { None } else { Some(position) };
+        Ok((held, next))
     }
 
     /// Scans the held locks of each group, with pauses that keep the load low, and passes them to
@@ -156,13 +164,8 @@ impl NodeGroupRouter {
                 // Skip a group that is already reported as not ready. Failing the scan would leave
                 // the other groups' results stale for as long as that group is down.
                 Err(_) if self.ready().is_ok() && group.first().ready().is_err() => false,
-                Err(why) => {
-                    return Err(if self.all.len() == 1 {
-                        why
-                    } else {
-                        format!("group {}: {why}", group.name)
-                    });
-                }
+                Err(why) if self.all.len() == 1 => return Err(why),
+                Err(why) => return Err(format!("group {}: {why}", group.name)),
             };
         }
         Ok(has_quorum)
@@ -176,12 +179,13 @@ impl NodeGroupRouter {
         locks: impl Iterator<Item = &'a LockListingEntry>,
         started: Instant,
     ) -> Vec<ListedLock> {
-        let held = |locked: &'a LockListingEntry| {
+        let mut listed = Vec::new();
+        for lock in locks {
             let coordinator =
-                self.coordinator_for(&locked.name).unwrap_or(self.default_coordinator());
-            coordinator.to_listed_locks(std::iter::once(locked), started)
-        };
-        locks.flat_map(held).collect()
+                self.coordinator_for(&lock.name).unwrap_or(self.default_coordinator());
+            listed.extend(coordinator.to_listed_locks(std::iter::once(lock), started));
+        }
+        listed
     }
 
     /// Returns each lease's stored metadata and how long it has been held, or `None` for a lease
@@ -196,6 +200,7 @@ impl NodeGroupRouter {
             .iter()
             .map(|(name, _)| self.group_for(name).ok().map(|group| &group.name))
             .collect();
+
         // A group that serves none of the leases gets no request, since it may be slow or distant.
         for group in self.iter() {
             let ours =
@@ -203,7 +208,9 @@ impl NodeGroupRouter {
             let (indexes, ids): (Vec<usize>, Vec<LeaseId>) =
                 ours.map(|(at, (_, lease))| (at, *lease)).unzip();
             let metadata = group.first().lease_metadata(ids.into_iter()).await;
-            indexes.into_iter().zip(metadata).for_each(|(at, metadata)| all[at] = metadata);
+            for (index, metadata) in indexes.into_iter().zip(metadata) {
+                all[index] = metadata;
+            }
         }
         all
     }
@@ -230,6 +237,7 @@ impl NodeGroupRouter {
             let only = self.default_group();
             return only.first().waits().await;
         }
+
         let reports = join_all(self.iter().map(|group| group.first().waits())).await;
         reports.iter().flat_map(|reports| reports.iter().cloned()).collect()
     }
@@ -248,19 +256,20 @@ impl NodeGroupRouter {
         rights: Option<&PermissionSet>,
         limit: usize,
     ) -> HistoryQueryResult {
-        let results =
+        let mut results =
             self.coordinators().map(|coordinator| coordinator.query_history(scope, rights, limit));
-        let merge = |mut all: HistoryQueryResult, more: HistoryQueryResult| {
+        let mut all = results.next().expect("the default group always exists");
+        for more in results {
             all.events.extend(more.events);
-            HistoryQueryResult { reaches_back: all.reaches_back.min(more.reaches_back), ..all }
-        };
-        let mut all = results.reduce(merge).expect("the default group always exists");
-        all.events.sort_by_key(|event| std::cmp::Reverse(event.ago));
-        let cut = all.events.len().saturating_sub(limit);
-        let cut = all.events.drain(..cut).map(|event| event.ago).min();
-        HistoryQueryResult {
-            reaches_back: cut.map_or(all.reaches_back, |ago| ago.min(all.reaches_back)),
-            ..all
+            all.reaches_back = all.reaches_back.min(more.reaches_back);
         }
+
+        // The result is complete only back to the newest event that the limit removes.
+        all.events.sort_by_key(|event| std::cmp::Reverse(event.ago));
+        let excess = all.events.len().saturating_sub(limit);
+        for removed in all.events.drain(..excess) {
+            all.reaches_back = all.reaches_back.min(removed.ago);
+        }
+        all
     }
 }

@@ -1,5 +1,5 @@
 //! Applies an operator's changes to the node list and `max_ttl`, the two settings that the nodes
-//! store (protocol section 6).
+//! store. See `docs/design/protocol/reconfiguration.md`, "Stored settings".
 //!
 //! A change only stores the target value on the nodes ("pins" it). Every proxy then applies it in
 //! the background.
@@ -70,13 +70,15 @@ impl NodeGroup {
     /// [`SettingsError::Unreachable`], the change might still take effect.
     #[doc(hidden)]
     pub async fn confirm_old_server_stopped(&self, node: NodeIndex) -> Result<bool, SettingsError> {
-        let (state, server) = (self.settings_state()?, self.nodes().swap_remove(node));
+        let state = self.settings_state()?;
+        let server = self.nodes().swap_remove(node);
         if server.status.reach != Reachability::Up {
             return Err(SettingsError::Unreachable(server.address));
         }
         if !state.update(|view| view.is_quarantine_delayed(node)) {
             return Ok(false);
         }
+
         state.update(|view| view.confirm_old_server_stopped(node));
         let started = self.wait_until(|view| !view.is_quarantine_delayed(node)).await;
         started.map(|()| true).map_err(|_| SettingsError::Unreachable(server.address))
@@ -90,7 +92,9 @@ impl NodeGroup {
         &self,
         is_stored: impl Fn(&MembershipView) -> bool,
     ) -> Result<(), SettingsError> {
-        let (state, env) = (self.settings_state()?, self.first().env());
+        let state = self.settings_state()?;
+        let env = self.first().env();
+
         let deadline = env.now() + STORE_TIMEOUT;
         while !state.update(|view| is_stored(view)) {
             if env.now() >= deadline {
@@ -105,10 +109,11 @@ impl NodeGroup {
     ///
     /// A change is recent while leases granted under the previous list might still be valid.
     pub(super) fn is_reconfiguring(&self) -> bool {
-        let is_pending = |settings: StoredSettings| {
-            settings.pinned_nodes.is_some() && settings.list_change.is_some()
-        };
-        self.first().previous_quorum().is_some() || self.stored_settings().is_some_and(is_pending)
+        if self.first().previous_quorum().is_some() {
+            return true;
+        }
+        let Some(settings) = self.stored_settings() else { return false };
+        settings.pinned_nodes.is_some() && settings.list_change.is_some()
     }
 }
 

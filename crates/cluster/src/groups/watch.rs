@@ -10,7 +10,7 @@ use futures::stream::FuturesUnordered;
 use redlockd_engine::lease::LockSelector;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-use super::{NodeGroup, NodeGroupRouter};
+use super::NodeGroupRouter;
 use crate::coordinator::watch::{Watch, WatchEvent};
 use crate::coordinator::{Coordinator, NoQuorum};
 
@@ -67,6 +67,7 @@ impl MultiGroupWatch {
                 }
                 continue;
             };
+
             let should_emit = match &event {
                 WatchEvent::Complete => {
                     self.watches[at].is_complete = true;
@@ -117,25 +118,23 @@ impl MultiGroupWatch {
         let routes = self.groups.routes();
         let group_names = match &self.scope {
             LockSelector::Name(name) => {
-                vec![
-                    routes
-                        .place(name.as_str())
-                        .map_or_else(|| DEFAULT_GROUP.into(), |place| place.group().clone()),
-                ]
+                let place = routes.place(name.as_str());
+                vec![place.map_or_else(|| DEFAULT_GROUP.into(), |place| place.group().clone())]
             }
             LockSelector::Prefix(prefix) => routes.groups_below(prefix.as_str()),
         };
         if group_names == self.group_names {
             return Ok(false);
         }
-        let part = |group: &NodeGroup| GroupWatch {
+
+        let groups = self.groups.resolve_groups(group_names.clone())?;
+        let watches = groups.into_iter().map(|group| GroupWatch {
             group: group.name.clone(),
             coordinator: group.first().clone(),
             watch: group.first().watch(self.scope.clone()),
             is_complete: false,
-        };
-        self.watches =
-            self.groups.resolve_groups(group_names.clone())?.into_iter().map(part).collect();
+        });
+        self.watches = watches.collect();
         self.group_names = group_names;
         Ok(true)
     }
