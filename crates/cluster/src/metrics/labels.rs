@@ -105,10 +105,15 @@ label_enum!(
     }
 );
 
+/// Returns whether `rpc` can end with `outcome`. Other combinations get no series.
+pub(super) fn can_end_with(rpc: Rpc, outcome: RequestOutcome) -> bool {
+    outcomes(rpc).contains(&outcome) || FAILURES.contains(&outcome)
+}
+
 /// Returns the `outcome` label values that are specific to `rpc`.
 ///
 /// Every RPC can also end with one of `FAILURES`.
-pub(super) fn outcomes(rpc: Rpc) -> &'static [RequestOutcome] {
+fn outcomes(rpc: Rpc) -> &'static [RequestOutcome] {
     use RequestOutcome::{
         Contended, Deadlock, Free, Granted, Held, Lost, NotHeld, Ok, Released, Renewed,
     };
@@ -125,7 +130,7 @@ pub(super) fn outcomes(rpc: Rpc) -> &'static [RequestOutcome] {
     }
 }
 
-pub(super) const FAILURES: [RequestOutcome; 7] = [
+const FAILURES: [RequestOutcome; 7] = [
     RequestOutcome::InvalidArgument,
     RequestOutcome::Unavailable,
     RequestOutcome::ResourceExhausted,

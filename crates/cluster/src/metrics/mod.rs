@@ -24,10 +24,10 @@ mod process;
 
 use catalogue::describe;
 pub use catalogue::{CATALOGUE, MetricKind};
+use labels::can_end_with;
 pub use labels::{
     AttemptOutcome, LossReason, RenewalOutcome, RequestOutcome, Rpc, TlsHandshakeOutcome, WakeCause,
 };
-use labels::{FAILURES, outcomes};
 pub use node::NodeMetrics;
 
 const SECONDS: [f64; 16] = [
@@ -57,15 +57,19 @@ pub struct Registry {
 impl Registry {
     /// Creates an empty registry with the histogram buckets configured.
     pub fn new() -> Result<Self, BuildError> {
-        let full = |name: &str| Matcher::Full(name.to_owned());
-        let recorder = PrometheusBuilder::new()
-            .set_buckets(&SECONDS)?
-            .set_buckets_for_metric(full("redlock_hold_duration_seconds"), &LONG_SECONDS)?
-            .set_buckets_for_metric(full("redlock_wait_duration_seconds"), &LONG_SECONDS)?
-            .set_buckets_for_metric(full("redlock_validity_left_ratio"), &RATIO)?
-            .set_buckets_for_metric(full("redlock_node_batch_size"), &SIZES)?
-            .set_buckets_for_metric(full("redlock_fencing_batch_size"), &SIZES)?
-            .build_recorder();
+        let buckets: [(&str, &[f64]); 5] = [
+            ("redlock_hold_duration_seconds", &LONG_SECONDS),
+            ("redlock_wait_duration_seconds", &LONG_SECONDS),
+            ("redlock_validity_left_ratio", &RATIO),
+            ("redlock_node_batch_size", &SIZES),
+            ("redlock_fencing_batch_size", &SIZES),
+        ];
+        let mut builder = PrometheusBuilder::new().set_buckets(&SECONDS)?;
+        for (name, bounds) in buckets {
+            builder = builder.set_buckets_for_metric(Matcher::Full(name.to_owned()), bounds)?;
+        }
+
+        let recorder = builder.build_recorder();
         let handle = recorder.handle();
         let registry = Self {
             recorder,
@@ -109,19 +113,22 @@ impl Registry {
     pub fn render(&self) -> String {
         self.with_recorder(|| self.process.collect());
         let text = self.handle.render();
+
         let Some(labels) = &*self.node_labels.lock() else { return text };
-        let is_shown = |line: &&str| {
-            !line.contains("{node=\"") || labels.iter().any(|label| line.contains(label))
-        };
-        text.split_inclusive('\n').filter(is_shown).collect()
+        text.split_inclusive('\n')
+            .filter(|line| {
+                !line.contains("{node=\"") || labels.iter().any(|label| line.contains(label))
+            })
+            .collect()
     }
 
     /// Hides the series of all Redis servers but those at `addresses`, so that a removed server
     /// raises no alert. The Prometheus recorder cannot delete a series.
     #[doc(hidden)]
     pub fn show_only_servers(&self, addresses: impl Iterator<Item = String>) {
-        let label = |address: String| format!("{{node=\"{}\"", sanitize_label_value(&address));
-        *self.node_labels.lock() = Some(addresses.map(label).collect());
+        let labels =
+            addresses.map(|address| format!("{{node=\"{}\"", sanitize_label_value(&address)));
+        *self.node_labels.lock() = Some(labels.collect());
     }
 
     /// Moves histogram samples into their buckets. Call this at least once a second to bound memory
@@ -133,6 +140,19 @@ impl Registry {
 
 fn per_label<L: Copy, T>(all: &[(L, &'static str)], make: impl Fn(&'static str) -> T) -> Vec<T> {
     all.iter().map(|(_, label)| make(label)).collect()
+}
+
+/// Registers a series for each outcome of `rpc`. The result is indexed by [`RequestOutcome`].
+fn per_outcome<T>(rpc: Rpc, make: impl Fn(&'static str) -> T) -> Vec<Option<T>> {
+    let mut series = Vec::new();
+    for &(outcome, label) in RequestOutcome::ALL {
+        series.push(if can_end_with(rpc, outcome) { Some(make(label)) } else { None });
+    }
+    series
+}
+
+fn gauge_per_group(name: &'static str, groups: &[Arc<str>]) -> Vec<(Arc<str>, Gauge)> {
+    groups.iter().map(|group| (group.clone(), gauge!(name, "group" => group.to_string()))).collect()
 }
 
 /// One node group's contribution to a gauge that is summed over all groups.
@@ -149,7 +169,8 @@ impl GaugeContribution {
     /// Sets this node group's share of the gauge, and updates the sum over all groups.
     fn set(&self, count: usize) {
         let count = i64::try_from(count).unwrap_or(i64::MAX);
-        self.total.increment((count - self.contribution.swap(count, Ordering::Relaxed)) as f64);
+        let previous = self.contribution.swap(count, Ordering::Relaxed);
+        self.total.increment((count - previous) as f64);
     }
 }
 
@@ -177,7 +198,9 @@ pub struct Metrics {
     handshakes: Vec<Counter>,
     access_refusals: [Counter; 2],
     access_version: Gauge,
-    files_rejected: [Gauge; 3],
+    access_rejected: Gauge,
+    tls_rejected: Gauge,
+    config_rejected: Gauge,
     audit_dropped: Counter,
     spans_dropped: Counter,
     certificate_expiry: Gauge,
@@ -197,30 +220,22 @@ pub struct Metrics {
 
 impl Metrics {
     fn new(nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Self {
-        let margin = |group: &Arc<str>| {
-            (group.clone(), gauge!("redlock_group_quorum_margin", "group" => group.to_string()))
-        };
-        let size = |group: &Arc<str>| {
-            (group.clone(), gauge!("redlock_group_nodes", "group" => group.to_string()))
-        };
         gauge!("redlock_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-        let requests = Rpc::ALL
-            .iter()
-            .map(|(rpc, rpc_label)| {
-                let has = |outcome: &RequestOutcome| outcomes(*rpc).contains(outcome) || FAILURES.contains(outcome);
-                let series = |(outcome, label): &(RequestOutcome, &'static str)| {
-                    has(outcome).then(|| counter!("redlock_requests_total", "rpc" => *rpc_label, "outcome" => *label))
-                };
-                RequestOutcome::ALL.iter().map(series).collect()
-            })
-            .collect();
-        let acquire_outcome = |(outcome, label): &(RequestOutcome, &'static str)| {
-            let has = outcomes(Rpc::Acquire).contains(outcome) || FAILURES.contains(outcome);
-            has.then(|| histogram!("redlock_acquire_duration_seconds", "outcome" => *label))
-        };
+
+        let mut requests = Vec::new();
+        for &(rpc, rpc_label) in Rpc::ALL {
+            requests.push(per_outcome(
+                rpc,
+                |label| counter!("redlock_requests_total", "rpc" => rpc_label, "outcome" => label),
+            ));
+        }
+
         Self {
             requests,
-            acquire_seconds: RequestOutcome::ALL.iter().map(acquire_outcome).collect(),
+            acquire_seconds: per_outcome(
+                Rpc::Acquire,
+                |label| histogram!("redlock_acquire_duration_seconds", "outcome" => label),
+            ),
             attempts: per_label(
                 AttemptOutcome::ALL,
                 |label| counter!("redlock_attempts_total", "outcome" => label),
@@ -257,14 +272,15 @@ impl Metrics {
             access_refusals: ["false", "true"]
                 .map(|enforced| counter!("redlock_access_refusals_total", "enforced" => enforced)),
             access_version: gauge!("redlock_access_version"),
-            files_rejected: ["access", "tls", "config"]
-                .map(|file| gauge!("redlock_file_rejected", "file" => file)),
+            access_rejected: gauge!("redlock_file_rejected", "file" => "access"),
+            tls_rejected: gauge!("redlock_file_rejected", "file" => "tls"),
+            config_rejected: gauge!("redlock_file_rejected", "file" => "config"),
             audit_dropped: counter!("redlock_audit_dropped_total"),
             spans_dropped: counter!("redlock_spans_dropped_total"),
             certificate_expiry: gauge!("redlock_tls_certificate_end_seconds"),
             quorum_margin: gauge!("redlock_quorum_margin"),
-            margins: groups.iter().map(margin).collect(),
-            group_nodes: groups.iter().map(size).collect(),
+            margins: gauge_per_group("redlock_group_quorum_margin", groups),
+            group_nodes: gauge_per_group("redlock_group_nodes", groups),
             tasks: GaugeContribution::new(gauge!("redlock_tasks")),
             inflight: gauge!("redlock_inflight_requests"),
             tokens: counter!("redlock_fencing_tokens_total"),
@@ -282,7 +298,9 @@ impl Metrics {
         if let Some(counter) = &self.requests[rpc as usize][outcome as usize] {
             counter.increment(1);
         }
-        if let (Rpc::Acquire, Some(histogram)) = (rpc, &self.acquire_seconds[outcome as usize]) {
+        if rpc == Rpc::Acquire
+            && let Some(histogram) = &self.acquire_seconds[outcome as usize]
+        {
             histogram.record(took);
         }
     }
@@ -376,7 +394,7 @@ impl Metrics {
     /// Sets the gauge that shows whether the last reload rejected the configuration file.
     #[doc(hidden)]
     pub fn config_rejected(&self, is_rejected: bool) {
-        self.files_rejected[2].set(u8::from(is_rejected));
+        self.config_rejected.set(u8::from(is_rejected));
     }
 
     /// Records the outcome of a lease renewal.
@@ -423,18 +441,17 @@ impl Metrics {
     /// Sets the gauges that show whether the last reload rejected the access control file
     /// (`access`) or the TLS files (`tls`).
     pub fn files_rejected(&self, access: bool, tls: bool) {
-        self.files_rejected
-            .iter()
-            .zip([access, tls])
-            .for_each(|(gauge, is_rejected)| gauge.set(u8::from(is_rejected)));
+        self.access_rejected.set(u8::from(access));
+        self.tls_rejected.set(u8::from(tls));
     }
 
     /// Sets the number of lock nodes in the node list of `group`.
     pub fn group_nodes(&self, group: &str, nodes: usize) {
-        self.group_nodes
-            .iter()
-            .filter(|(name, _)| **name == *group)
-            .for_each(|(_, gauge)| gauge.set(nodes as f64));
+        for (name, gauge) in &self.group_nodes {
+            if **name == *group {
+                gauge.set(nodes as f64);
+            }
+        }
     }
 
     /// Increments the number of in-flight requests.

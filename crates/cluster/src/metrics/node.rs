@@ -49,56 +49,57 @@ pub(super) const NODE_ERRORS: [&str; 12] = [
     "connect",
 ];
 
+fn node_labels(address: &str) -> Vec<Label> {
+    vec![Label::new("node", address.to_owned())]
+}
+
+fn node_labels_with(address: &str, key: &'static str, value: &'static str) -> Vec<Label> {
+    let mut labels = node_labels(address);
+    labels.push(Label::from_static_parts(key, value));
+    labels
+}
+
+fn duration_histogram(address: &str, operation: &'static str) -> Histogram {
+    histogram!("redlock_node_request_duration_seconds", node_labels_with(address, "op", operation))
+}
+
 impl NodeMetrics {
     pub(super) fn new(address: &Arc<str>) -> Self {
-        let label = || Label::new("node", address.to_string());
-        let error = |kind: &'static str| {
-            (
-                kind,
-                counter!(
-                    "redlock_node_errors_total",
-                    vec![label(), Label::from_static_parts("kind", kind)]
-                ),
-            )
-        };
-        let seconds = |op: &'static str| {
-            histogram!(
-                "redlock_node_request_duration_seconds",
-                vec![label(), Label::from_static_parts("op", op)]
-            )
-        };
-        let quarantined = |reason: &'static str| {
-            (
-                reason,
-                gauge!(
-                    "redlock_node_quarantined",
-                    vec![label(), Label::from_static_parts("reason", reason)]
-                ),
-            )
-        };
+        let errors = NODE_ERRORS.into_iter().map(|kind| {
+            let labels = node_labels_with(address, "kind", kind);
+            (kind, counter!("redlock_node_errors_total", labels))
+        });
+        let quarantined = NO_VOTE_REASONS.into_iter().map(|reason| {
+            let labels = node_labels_with(address, "reason", reason);
+            (reason, gauge!("redlock_node_quarantined", labels))
+        });
+
         Self {
             address: address.clone(),
-            batch_seconds: seconds("batch"),
-            connect_seconds: seconds("connect"),
-            batch_size: histogram!("redlock_node_batch_size", vec![label()]),
-            errors: NODE_ERRORS.into_iter().map(error).collect(),
-            up: gauge!("redlock_node_up", vec![label()]),
-            standby: gauge!("redlock_node_standby", vec![label()]),
-            restarts: counter!("redlock_node_restarts_total", vec![label()]),
-            quarantined: NO_VOTE_REASONS.into_iter().map(quarantined).collect(),
-            votes_lost: counter!("redlock_node_votes_lost_total", vec![label()]),
-            holds_restored: counter!("redlock_node_holds_restored_total", vec![label()]),
-            resumptions: counter!("redlock_node_resumptions_total", vec![label()]),
+            batch_seconds: duration_histogram(address, "batch"),
+            connect_seconds: duration_histogram(address, "connect"),
+            batch_size: histogram!("redlock_node_batch_size", node_labels(address)),
+            errors: errors.collect(),
+            up: gauge!("redlock_node_up", node_labels(address)),
+            standby: gauge!("redlock_node_standby", node_labels(address)),
+            restarts: counter!("redlock_node_restarts_total", node_labels(address)),
+            quarantined: quarantined.collect(),
+            votes_lost: counter!("redlock_node_votes_lost_total", node_labels(address)),
+            holds_restored: counter!("redlock_node_holds_restored_total", node_labels(address)),
+            resumptions: counter!("redlock_node_resumptions_total", node_labels(address)),
             resumptions_after_use: counter!(
                 "redlock_node_resumptions_after_use_total",
-                vec![label()]
+                node_labels(address)
             ),
-            evicted_keys: counter!("redlock_node_evicted_keys_total", vec![label()]),
-            lossless_failovers: counter!("redlock_node_lossless_failovers_total", vec![label()]),
-            awaits_old_server: gauge!("redlock_node_awaiting_old_server", vec![label()]),
-            clock_offset: gauge!("redlock_node_clock_offset_seconds", vec![label()]),
-            clock_drift: gauge!("redlock_node_clock_drift_ratio", vec![label()]),
-            listening: gauge!("redlock_node_listening", vec![label()]),
+            evicted_keys: counter!("redlock_node_evicted_keys_total", node_labels(address)),
+            lossless_failovers: counter!(
+                "redlock_node_lossless_failovers_total",
+                node_labels(address)
+            ),
+            awaits_old_server: gauge!("redlock_node_awaiting_old_server", node_labels(address)),
+            clock_offset: gauge!("redlock_node_clock_offset_seconds", node_labels(address)),
+            clock_drift: gauge!("redlock_node_clock_drift_ratio", node_labels(address)),
+            listening: gauge!("redlock_node_listening", node_labels(address)),
         }
     }
 
@@ -172,8 +173,12 @@ impl NodeMetrics {
     ///
     /// Called before a scrape. `None` leaves a gauge unchanged.
     pub fn clock(&self, offset: Option<f64>, drift: Option<f64>) {
-        offset.iter().for_each(|seconds| self.clock_offset.set(*seconds));
-        drift.iter().for_each(|ratio| self.clock_drift.set(*ratio));
+        if let Some(seconds) = offset {
+            self.clock_offset.set(seconds);
+        }
+        if let Some(ratio) = drift {
+            self.clock_drift.set(ratio);
+        }
     }
 
     /// Sets the gauge that shows whether the proxy is subscribed to this node's lock release
