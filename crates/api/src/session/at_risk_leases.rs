@@ -36,14 +36,19 @@ impl AtRiskLeaseTracker {
     /// Returns the tracked leases that are still at risk of expiring, newest first.
     pub(super) fn current(&self) -> Vec<LeaseAtRisk> {
         let entries: Vec<_> = self.0.lock().iter().rev().cloned().collect();
+
         let mut seen = Vec::new();
-        let mut is_new = |shared: &Weak<SharedSessionState>, lease: LeaseNumber| {
+        let mut at_risk = Vec::new();
+        for (shared, lease, why) in entries {
             let key = (shared.as_ptr(), lease);
-            let is_new = !seen.contains(&key);
+            if seen.contains(&key) {
+                continue;
+            }
             seen.push(key);
-            is_new
-        };
-        let newest = entries.into_iter().filter(|(shared, lease, _)| is_new(shared, *lease));
-        newest.filter_map(|(shared, lease, why)| shared.upgrade()?.at_risk(lease, why)).collect()
+            if let Some(shared) = shared.upgrade() {
+                at_risk.extend(shared.at_risk(lease, why));
+            }
+        }
+        at_risk
     }
 }

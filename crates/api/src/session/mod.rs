@@ -1,5 +1,5 @@
-//! Streaming sessions, in which the proxy holds and renews leases for a client (section 8 in
-//! `docs/protocol.md`).
+//! Streaming sessions, in which the proxy holds and renews leases for a client. See
+//! `docs/design/protocol/sessions.md`, "Sessions".
 //!
 //! Each session runs as one task. It executes the client's requests without spawning further tasks,
 //! renews any number of leases, and reports their state. A clean close releases all leases. If the
@@ -273,15 +273,17 @@ impl SessionManager {
         let permit = self
             .admission
             .acquire_permit(LimitedResource::Sessions, &authorizer.caller(&caller))?;
+
         let shared = SharedSessionState::new(self);
         {
             let registry = &mut *self.registry();
             registry.states.insert(Arc::as_ptr(&shared).addr(), shared.clone());
             self.coordinator.metrics().sessions(registry.states.len());
         }
-        self.tasks.spawn(
-            Session::new(self, shared.clone(), inbox, caller, authorizer, permit, max_ttl).run(),
-        );
+
+        let session =
+            Session::new(self, shared.clone(), inbox, caller, authorizer, permit, max_ttl);
+        self.tasks.spawn(session.run());
         Ok(SessionOutbox(shared))
     }
 
@@ -291,7 +293,9 @@ impl SessionManager {
     pub fn notify_revoked(&self, value: &LockValue, why: &str) {
         let states: Vec<Arc<SharedSessionState>> =
             self.registry().states.values().cloned().collect();
-        states.iter().for_each(|shared| shared.revoke(value, why));
+        for shared in &states {
+            shared.revoke(value, why);
+        }
     }
 
     /// Returns up to 100 session leases that are at risk of expiring because they have not been
@@ -364,7 +368,7 @@ struct ResumeRequest {
     ///
     /// If `seq` is not higher than the old session's last sequence number, the old session refuses
     /// and sends `Err` with its last sequence number.
-    answer: oneshot::Sender<Result<ResumedSessionLeases, Seq>>,
+    reply: oneshot::Sender<Result<ResumedSessionLeases, Seq>>,
 }
 
 /// The result of an operation that a session ran asynchronously, such as an acquire, a renewal or a
@@ -386,12 +390,12 @@ enum CompletedOperation {
     Released {
         lease: LeaseNumber,
         pending: Option<(PendingRequest, RequestGuard)>,
-        answer: Result<ReleaseOutcome, NoQuorum>,
+        result: Result<ReleaseOutcome, NoQuorum>,
     },
     Resumed {
         session_id: String,
         seq: Seq,
-        hand_over: Option<Result<ResumedSessionLeases, Seq>>,
+        transfer: Option<Result<ResumedSessionLeases, Seq>>,
     },
 }
 

@@ -13,8 +13,8 @@ use redlockd_engine::renewal_schedule::RenewalBlocker;
 
 use super::state::{PendingEvent, SessionLease};
 use super::{
-    CompletedOperation, PendingAdoption, PendingRenewal, PendingRequest, RequestError, Session,
-    SessionEvent, SessionPhase,
+    CompletedOperation, LeaseNumber, PendingAdoption, PendingRenewal, PendingRequest, RequestError,
+    Session, SessionEvent, SessionPhase,
 };
 use crate::admission::RequestGuard;
 
@@ -30,29 +30,39 @@ impl Session {
                 self.fail(pending.seq, RequestError::Unwritten(why));
                 self.finish_request(Some((pending, guard)), RequestOutcome::Unavailable);
             }
-            CompletedOperation::PendingAdoption(adopted, answer) => {
-                self.on_adopted(adopted, answer)
+            CompletedOperation::PendingAdoption(adopted, result) => {
+                self.on_adopted(adopted, result)
             }
-            CompletedOperation::Renewed(renewal, answer) => self.on_renewed(renewal, answer),
-            CompletedOperation::Released { lease, pending, answer } => {
-                let outcome = match &answer {
-                    Ok(ReleaseOutcome::Released) => RequestOutcome::Released,
-                    Ok(ReleaseOutcome::NotHeld) => RequestOutcome::NotHeld,
-                    Err(_) => RequestOutcome::Unavailable,
-                };
-                match answer {
-                    Ok(released) => self.send_event(SessionEvent::Released(lease, released)),
-                    Err(no_quorum) => {
-                        let seq = pending.as_ref().map_or(lease, |(pending, _)| pending.seq);
-                        self.fail(seq, RequestError::NoQuorum(no_quorum));
-                    }
-                }
-                self.finish_request(pending, outcome);
+            CompletedOperation::Renewed(renewal, result) => self.on_renewed(renewal, result),
+            CompletedOperation::Released { lease, pending, result } => {
+                self.on_released(lease, pending, result)
             }
-            CompletedOperation::Resumed { session_id, seq, hand_over } => {
-                self.on_leases_transferred(session_id, seq, hand_over)
+            CompletedOperation::Resumed { session_id, seq, transfer } => {
+                self.on_leases_transferred(session_id, seq, transfer)
             }
         }
+    }
+
+    fn on_released(
+        &mut self,
+        lease: LeaseNumber,
+        pending: Option<(PendingRequest, RequestGuard)>,
+        result: Result<ReleaseOutcome, NoQuorum>,
+    ) {
+        let outcome = match &result {
+            Ok(ReleaseOutcome::Released) => RequestOutcome::Released,
+            Ok(ReleaseOutcome::NotHeld) => RequestOutcome::NotHeld,
+            Err(_) => RequestOutcome::Unavailable,
+        };
+
+        match result {
+            Ok(released) => self.send_event(SessionEvent::Released(lease, released)),
+            Err(no_quorum) => {
+                let seq = pending.as_ref().map_or(lease, |(pending, _)| pending.seq);
+                self.fail(seq, RequestError::NoQuorum(no_quorum));
+            }
+        }
+        self.finish_request(pending, outcome);
     }
 
     fn finish_request(
@@ -69,7 +79,7 @@ impl Session {
     pub(super) fn on_adopted(
         &mut self,
         adopted: PendingAdoption,
-        answer: Result<LeaseStatus, NoQuorum>,
+        result: Result<LeaseStatus, NoQuorum>,
     ) {
         let PendingAdoption {
             pending: PendingRequest { seq, received },
@@ -83,10 +93,10 @@ impl Session {
             suspend_count,
         } = adopted;
         self.pending_requests -= 1;
-        let outcome = match answer {
+
+        let outcome = match result {
             Ok(lease) if lease.held => {
-                let (mut schedule, ack_basis) =
-                    (self.schedule(requested_ttl, received, started, max_hold), (seq, received));
+                let mut schedule = self.schedule(requested_ttl, received, started, max_hold);
                 if ttl < requested_ttl {
                     schedule.renewed(
                         self.sessions.since_epoch(started),
@@ -100,32 +110,22 @@ impl Session {
                     self.coordinator.now(),
                     &self.authorizer,
                 );
-                let kept = SessionLease {
+
+                let entry = SessionLease {
                     id,
                     no_token: None,
                     schedule,
-                    ack_basis,
+                    ack_basis: (seq, received),
                     suspend_count,
                     grant: None,
                     is_queued: false,
                     next_due: None,
                 };
-                let kept = Box::new(kept);
-                match self.phase {
-                    // The client closed the session or disconnected during the adoption.
-                    SessionPhase::Ending(_) if self.release_on_end => {
-                        self.start_release(seq, kept, None)
-                    }
-                    SessionPhase::Ending(_) => {}
-                    SessionPhase::Open | SessionPhase::Detached(_) => {
-                        self.insert_lease(seq, kept);
-                        self.shared.push_event(PendingEvent::Granted(seq));
-                    }
-                }
+                self.accept_adopted(seq, Box::new(entry));
                 RequestOutcome::Granted
             }
-            Ok(left) => {
-                self.report_not_held(seq, &left);
+            Ok(status) => {
+                self.report_not_held(seq, &status);
                 RequestOutcome::Lost
             }
             Err(no_quorum) => {
@@ -136,6 +136,18 @@ impl Session {
         guard.set_outcome(outcome);
     }
 
+    fn accept_adopted(&mut self, seq: LeaseNumber, entry: Box<SessionLease>) {
+        match self.phase {
+            // The client closed the session or disconnected during the adoption.
+            SessionPhase::Ending(_) if self.release_on_end => self.start_release(seq, entry, None),
+            SessionPhase::Ending(_) => {}
+            SessionPhase::Open | SessionPhase::Detached(_) => {
+                self.insert_lease(seq, entry);
+                self.shared.push_event(PendingEvent::Granted(seq));
+            }
+        }
+    }
+
     fn on_acquired(
         &mut self,
         PendingRequest { seq, received }: PendingRequest,
@@ -143,28 +155,23 @@ impl Session {
         max_hold: Option<Duration>,
     ) -> RequestOutcome {
         // A missing entry means that the acquire was cancelled.
-        let answer = self.acquires.remove(&seq).map(|mut answered| answered.try_recv());
-        match answer {
+        let result = self.acquires.remove(&seq).map(|mut receiver| receiver.try_recv());
+        match result {
             Some(Ok(Ok(grant))) => {
                 let schedule = self.schedule(ttl, received, grant.started(), max_hold);
                 let grant = grant.with_observer(self.authorizer.clone());
-                let (id, suspend_count, ack_basis) =
-                    (grant.lock_id(), self.coordinator.suspend_count(), (seq, received));
-                let no_token = grant.token.as_ref().err().cloned().map(Box::new);
-                let grant = Some(Box::new(grant));
-                self.insert_lease(
-                    seq,
-                    Box::new(SessionLease {
-                        id,
-                        no_token,
-                        schedule,
-                        ack_basis,
-                        suspend_count,
-                        grant,
-                        is_queued: false,
-                        next_due: None,
-                    }),
-                );
+                let entry = SessionLease {
+                    id: grant.lock_id(),
+                    no_token: grant.token.as_ref().err().cloned().map(Box::new),
+                    schedule,
+                    ack_basis: (seq, received),
+                    suspend_count: self.coordinator.suspend_count(),
+                    grant: Some(Box::new(grant)),
+                    is_queued: false,
+                    next_due: None,
+                };
+
+                self.insert_lease(seq, Box::new(entry));
                 self.shared.push_event(PendingEvent::Granted(seq));
                 RequestOutcome::Granted
             }
@@ -199,25 +206,31 @@ impl Session {
         }
     }
 
-    fn on_renewed(&mut self, renewal: PendingRenewal, answer: Result<LeaseStatus, NoQuorum>) {
+    /// Applies `update` to a lease, and returns whether the session still has that lease.
+    fn update_lease(&self, lease: LeaseNumber, update: impl FnOnce(&mut SessionLease)) -> bool {
+        let mut state = self.shared.state();
+        let Some(entry) = state.leases.get_mut(&lease) else { return false };
+        update(entry);
+        true
+    }
+
+    fn on_renewed(&mut self, renewal: PendingRenewal, result: Result<LeaseStatus, NoQuorum>) {
         let PendingRenewal { lease, pending, ack_basis, started, ttl, suspend_count } = renewal;
-        let sessions = &self.sessions;
-        let (since_epoch, now) =
-            (sessions.since_epoch(started), sessions.since_epoch(self.coordinator.now()));
+        let since_epoch = self.sessions.since_epoch(started);
+        let now = self.sessions.since_epoch(self.coordinator.now());
         let drift = self.coordinator.drift();
-        let kept = |work: &dyn Fn(&mut SessionLease)| {
-            self.shared.state().leases.get_mut(&lease).map(|kept| work(kept)).is_some()
-        };
-        let outcome = match answer {
-            _ if mutant!("failed-renewal-counts") && answer.is_err() => {
-                kept(&|kept| kept.schedule.renewed(since_epoch, ttl, drift));
+
+        let outcome = match result {
+            Err(_) if mutant!("failed-renewal-counts") => {
+                self.update_lease(lease, |entry| entry.schedule.renewed(since_epoch, ttl, drift));
                 self.reschedule(lease);
                 RequestOutcome::Renewed
             }
             Ok(renewed) if renewed.held => {
-                let is_kept = kept(&|kept| {
-                    kept.schedule.renewed(since_epoch, ttl, drift);
-                    (kept.ack_basis, kept.suspend_count) = (ack_basis, suspend_count);
+                let is_kept = self.update_lease(lease, |entry| {
+                    entry.schedule.renewed(since_epoch, ttl, drift);
+                    entry.ack_basis = ack_basis;
+                    entry.suspend_count = suspend_count;
                 });
                 if is_kept {
                     self.shared.push_renewed(lease);
@@ -225,26 +238,26 @@ impl Session {
                 self.reschedule(lease);
                 RequestOutcome::Renewed
             }
-            Ok(left) if mutant!("lost-lease-is-kept") => {
-                self.report_not_held(lease, &left);
+            Ok(status) if mutant!("lost-lease-is-kept") => {
+                self.report_not_held(lease, &status);
                 RequestOutcome::Lost
             }
-            Ok(left) => {
-                if let Some(kept) = self.remove_lease(lease) {
-                    self.record_loss(
-                        &kept,
-                        if left.revoked {
-                            RenewalBlocker::Revoked
-                        } else {
-                            RenewalBlocker::NotHeld
-                        },
-                    );
-                    self.report_not_held(lease, &left);
+            Ok(status) => {
+                if let Some(entry) = self.remove_lease(lease) {
+                    let reason = if status.revoked {
+                        RenewalBlocker::Revoked
+                    } else {
+                        RenewalBlocker::NotHeld
+                    };
+                    self.record_loss(&entry, reason);
+                    self.report_not_held(lease, &status);
                 }
                 RequestOutcome::Lost
             }
             Err(no_quorum) => {
-                kept(&|kept| kept.schedule.not_renewed(now, RenewalBlocker::NoQuorum));
+                self.update_lease(lease, |entry| {
+                    entry.schedule.not_renewed(now, RenewalBlocker::NoQuorum)
+                });
                 self.reschedule(lease);
                 match &pending {
                     Some((pending, _)) => self.fail(pending.seq, RequestError::NoQuorum(no_quorum)),
@@ -253,6 +266,7 @@ impl Session {
                 RequestOutcome::Unavailable
             }
         };
+
         self.finish_request(pending, outcome);
     }
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use redlockd_cluster::coordinator::NodeDiagnostic;
 use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::LeaseStatus;
@@ -34,8 +35,8 @@ impl Session {
         started: Instant,
         max_hold: Option<Duration>,
     ) -> RenewalSchedule {
-        let (since_epoch, waited) =
-            (self.sessions.since_epoch(started), started.saturating_duration_since(received));
+        let since_epoch = self.sessions.since_epoch(started);
+        let waited = started.saturating_duration_since(received);
         RenewalSchedule::new(ttl, since_epoch, waited, max_hold, self.coordinator.drift())
     }
 
@@ -60,7 +61,9 @@ impl Session {
         let state = &mut *self.shared.state();
         let Some(entry) = state.leases.get_mut(&lease) else { return };
         let next = CompactInstant::at(entry.schedule.next());
-        if let Some(before) = entry.next_due.replace(next).filter(|before| *before != next) {
+        if let Some(before) = entry.next_due.replace(next)
+            && before != next
+        {
             self.due.remove(&(before, lease));
         }
         self.due.insert((next, lease));
@@ -77,8 +80,10 @@ impl Session {
     /// A disconnected client is treated as still active for as long as it is allowed to resume the
     /// session.
     pub(super) fn client_last_seen(&self) -> Instant {
+        if mutant!("silent-client-is-renewed") {
+            return self.coordinator.now();
+        }
         match self.phase {
-            _ if mutant!("silent-client-is-renewed") => self.coordinator.now(),
             SessionPhase::Detached(until) => until.min(self.coordinator.now()),
             _ => self.shared.state().acked.1,
         }
@@ -98,6 +103,7 @@ impl Session {
             return;
         }
         self.stall_grace_until = None;
+
         let due = CompactInstant::at(self.sessions.since_epoch(now));
         let mut longest_renewal = None;
         while let Some((at, lease)) = self.due.first().copied()
@@ -107,6 +113,7 @@ impl Session {
             longest_renewal = longest_renewal.max(self.process_lease(lease, now));
             self.reschedule(lease);
         }
+
         if let Some(ttl) = longest_renewal {
             self.renew_leases_due_within(RenewalSchedule::shared_tick_window(ttl), now);
         }
@@ -117,25 +124,28 @@ impl Session {
     /// They can then share Redis calls with the renewals that have just started. At most
     /// `MAX_BATCH` leases are renewed.
     fn renew_leases_due_within(&mut self, window: Duration, now: Instant) {
-        let (since_epoch, heard) =
-            (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));
+        let since_epoch = self.sessions.since_epoch(now);
+        let last_seen = self.sessions.since_epoch(self.client_last_seen());
         let horizon = CompactInstant::at(since_epoch + window);
+
         let due_soon = self
             .due
             .iter()
             .take_while(|(at, _)| *at <= horizon)
             .take(MAX_BATCH)
             .map(|(_, lease)| *lease);
-        let joining: Vec<LeaseNumber> = {
+        let mut joining = Vec::new();
+        {
             let leases = &mut self.shared.state().leases;
-            due_soon
-                .filter(|lease| {
-                    leases
-                        .get_mut(lease)
-                        .is_some_and(|entry| entry.schedule.join_tick(since_epoch, heard))
-                })
-                .collect()
-        };
+            for lease in due_soon {
+                if let Some(entry) = leases.get_mut(&lease)
+                    && entry.schedule.join_tick(since_epoch, last_seen)
+                {
+                    joining.push(lease);
+                }
+            }
+        }
+
         for lease in joining {
             self.process_lease(lease, now);
             self.reschedule(lease);
@@ -145,28 +155,24 @@ impl Session {
     /// Renews one lease if its renewal is due, or reports it as lost or at risk of expiring.
     /// Returns the TTL of the renewal, if one was started.
     pub(super) fn process_lease(&mut self, lease: LeaseNumber, now: Instant) -> Option<Ttl> {
+        let since_epoch = self.sessions.since_epoch(now);
+        let last_seen = self.sessions.since_epoch(self.client_last_seen());
+
         let mut renewal = None;
-        let sessions = &self.sessions;
-        let (since_epoch, heard) =
-            (sessions.since_epoch(now), sessions.since_epoch(self.client_last_seen()));
         loop {
             let due = {
                 let state = &mut *self.shared.state();
                 let entry = state.leases.get_mut(&lease)?;
-                let due = entry.schedule.due(since_epoch, heard);
-                if entry.grant.is_some() && matches!(due, Some(RenewalAction::Renew(_))) {
-                    // Do not renew a grant that has not been delivered to the client.
-                    entry.schedule.not_renewed(since_epoch, RenewalBlocker::NoKeepAlive);
-                    continue;
-                }
+                let due = entry.schedule.due(since_epoch, last_seen);
                 if matches!(due, Some(RenewalAction::Renew(_)))
-                    && self.authorizer.may_all(Permission::Lock, entry.id.names()).is_err()
+                    && let Some(blocker) = self.renewal_blocker(entry)
                 {
-                    entry.schedule.not_renewed(since_epoch, RenewalBlocker::NotAllowed);
+                    entry.schedule.not_renewed(since_epoch, blocker);
                     continue;
                 }
                 due
             };
+
             match due {
                 None => return renewal,
                 Some(RenewalAction::Renew(ttl)) => {
@@ -186,14 +192,26 @@ impl Session {
         }
     }
 
+    /// Returns why a renewal that is due must not start, or `None` if it may.
+    fn renewal_blocker(&self, entry: &SessionLease) -> Option<RenewalBlocker> {
+        // Do not renew a grant that has not been delivered to the client.
+        if entry.grant.is_some() {
+            return Some(RenewalBlocker::NoKeepAlive);
+        }
+        if self.authorizer.may_all(Permission::Lock, entry.id.names()).is_err() {
+            return Some(RenewalBlocker::NotAllowed);
+        }
+        None
+    }
+
     /// Notifies the client of the loss of each lease that was revoked through this proxy.
     ///
     /// Revocations through other proxies are detected by the next renewal.
     pub(super) fn process_revocations(&mut self) {
         let revoked = std::mem::take(&mut self.shared.state().revoked);
-        revoked
-            .into_iter()
-            .for_each(|(lease, why)| self.lose_with_detail(lease, RenewalBlocker::Revoked, why));
+        for (lease, why) in revoked {
+            self.lose_with_detail(lease, RenewalBlocker::Revoked, why);
+        }
     }
 
     /// Schedules a [check](super::lease_checks) of each lease, if that has been requested.
@@ -220,19 +238,19 @@ impl Session {
         let Some(entry) = self.remove_lease(lease) else { return };
         self.coordinator.metrics().lease_lost(loss_reason(blocker));
         self.record_loss(&entry, blocker);
-        let (started, lasts) =
-            (self.sessions.instant(entry.schedule.started()), entry.schedule.current_ttl());
+
+        let started = self.sessions.instant(entry.schedule.started());
+        let ttl = entry.schedule.current_ttl();
         if entry.grant.is_some() {
             // The grant was never delivered. Dropping it releases the lock.
             let elapsed = self.coordinator.now() - started;
-            return self.fail(
-                lease,
-                RequestError::Acquire(AcquireFailure::TooLate { elapsed, ttl: lasts }),
-            );
+            let failure = AcquireFailure::TooLate { elapsed, ttl };
+            return self.fail(lease, RequestError::Acquire(failure));
         }
+
         // After a host suspension the remaining validity is unknown, so report none.
         let left_ms = if entry.suspend_count == self.coordinator.suspend_count() {
-            lasts.as_millis()
+            ttl.as_millis()
         } else {
             0
         };
@@ -250,10 +268,10 @@ impl Session {
         );
     }
 
-    pub(super) fn report_not_held(&self, lease: LeaseNumber, left: &LeaseStatus) {
-        let left_ms = left.validity.map_or(0, Validity::as_millis);
+    pub(super) fn report_not_held(&self, lease: LeaseNumber, status: &LeaseStatus) {
+        let left_ms = status.validity.map_or(0, Validity::as_millis);
         let newest = self.shared.state().acked;
-        let reason = if left.revoked { RenewalBlocker::Revoked } else { RenewalBlocker::NotHeld };
+        let reason = if status.revoked { RenewalBlocker::Revoked } else { RenewalBlocker::NotHeld };
         self.report_lost(
             lease,
             newest,
@@ -266,14 +284,14 @@ impl Session {
     fn report_lost(
         &self,
         lease: LeaseNumber,
-        heard: (Seq, Instant),
+        ack_basis: (Seq, Instant),
         started: Instant,
         left_ms: u64,
         (reason, detail): (RenewalBlocker, String),
     ) {
         self.shared.push_event(PendingEvent::Lost {
             lease,
-            ack_basis: heard,
+            ack_basis,
             started,
             left_ms,
             reason,
@@ -304,13 +322,13 @@ impl Session {
             }
         }
         .to_owned();
-        if let (RenewalBlocker::NoQuorum, Some(trouble)) = (blocker, &self.last_renewal_error) {
-            text.extend(
-                trouble
-                    .nodes
-                    .iter()
-                    .map(|diagnostic| format!("\n  {}: {}", diagnostic.node, diagnostic.said)),
-            );
+
+        if blocker == RenewalBlocker::NoQuorum
+            && let Some(error) = &self.last_renewal_error
+        {
+            for NodeDiagnostic { node, said: message } in &error.nodes {
+                text.push_str(&format!("\n  {node}: {message}"));
+            }
         }
         text
     }
@@ -320,18 +338,16 @@ impl Session {
     /// A lock whose grant has not been sent is released.
     pub(super) fn cancel_undelivered(&mut self) {
         self.acquires.clear();
-        let unread = {
+        let undelivered: Vec<LeaseNumber> = {
             let state = &mut *self.shared.state();
             state.pending_events.clear();
-            let is_undelivered = |entry: &SessionLease| entry.grant.is_some();
-            state
-                .leases
-                .iter()
-                .filter(|(_, entry)| is_undelivered(entry))
-                .map(|(lease, _)| *lease)
-                .collect::<Vec<_>>()
+            let entries = state.leases.iter().filter(|(_, entry)| entry.grant.is_some());
+            entries.map(|(lease, _)| *lease).collect()
         };
-        unread.into_iter().for_each(|lease| drop(self.remove_lease(lease)));
+
+        for lease in undelivered {
+            drop(self.remove_lease(lease));
+        }
     }
 
     pub(super) fn abandon_leases(&mut self) {

@@ -65,8 +65,11 @@ impl Session {
 
     /// Returns whether the client may lock all `names`, and fails the request if not.
     fn authorize_lock<'a>(&self, seq: Seq, names: impl IntoIterator<Item = &'a LockName>) -> bool {
-        let denied = self.authorizer.may_all(Permission::Lock, names).err();
-        denied.map(|denied| self.fail(seq, RequestError::Denied(denied))).is_none()
+        if let Err(denied) = self.authorizer.may_all(Permission::Lock, names) {
+            self.fail(seq, RequestError::Denied(denied));
+            return false;
+        }
+        true
     }
 
     pub(super) fn acquire(
@@ -77,9 +80,10 @@ impl Session {
         max_hold: Option<Duration>,
     ) {
         let mut spec = AcquireSpec { ttl: cap_ttl(spec.ttl, max_hold), ..spec };
-        spec.request
-            .iter_mut()
-            .for_each(|(request_id, _)| self.authorizer.scope_request_id(request_id));
+        if let Some((request_id, _)) = &mut spec.request {
+            self.authorizer.scope_request_id(request_id);
+        }
+
         if self.reject_if_unavailable(pending.seq)
             || !self.authorize_lock(pending.seq, spec.names())
         {
@@ -104,30 +108,35 @@ impl Session {
                 RequestError::Invalid(InvalidField { field: "more_names", problem }),
             );
         }
+
         let pool =
             if spec.wait.is_zero() { LimitedResource::Requests } else { LimitedResource::Waiters };
         let Some(guard) = self.admit(Rpc::Acquire, pending, pool) else { return };
         let guard = guard.with_trace(&spec.trace);
-        let (mut answer, answered) = oneshot::channel();
-        self.acquires.insert(pending.seq, answered);
+        let (mut sender, receiver) = oneshot::channel();
+        self.acquires.insert(pending.seq, receiver);
         self.pending_requests += 1;
-        let (coordinator, ttl) = (self.coordinator.clone(), spec.ttl);
+
+        let coordinator = self.coordinator.clone();
+        let ttl = spec.ttl;
         if spec.about.takes_over {
-            let (sessions, authorizer) = (self.sessions.clone(), self.authorizer.clone());
+            let sessions = self.sessions.clone();
+            let authorizer = self.authorizer.clone();
             return self.work.push(Box::pin(async move {
                 tokio::select! {
                     biased;
-                    () = answer.closed() => {}
+                    () = sender.closed() => {}
                     taken = sessions.take_over_with_options(spec, options, &authorizer) => match taken {
-                        Ok(outcome) => drop(answer.send(outcome)),
+                        Ok(outcome) => drop(sender.send(outcome)),
                         Err(why) => return CompletedOperation::AuditFailed { pending, guard, why },
                     },
                 }
                 CompletedOperation::Acquired { pending, guard, ttl, max_hold }
             }));
         }
+
         self.work.push(Box::pin(async move {
-            coordinator.acquire_and_send(spec, options, answer).await;
+            coordinator.acquire_and_send(spec, options, sender).await;
             CompletedOperation::Acquired { pending, guard, ttl, max_hold }
         }));
     }
@@ -147,6 +156,7 @@ impl Session {
     ) {
         let requested_ttl = cap_ttl(ttl, max_hold);
         let ttl = self.coordinator.clamp_ttl(requested_ttl.min(self.allowed_ttl()));
+
         if self.reject_if_unavailable(pending.seq) || !self.authorize_lock(pending.seq, id.names())
         {
             return;
@@ -155,27 +165,31 @@ impl Session {
             return;
         };
         self.pending_requests += 1;
-        let (coordinator, started, suspend_count) =
-            (self.coordinator.clone(), self.coordinator.now(), self.coordinator.suspend_count());
+
+        let coordinator = self.coordinator.clone();
+        let started = self.coordinator.now();
+        let suspend_count = self.coordinator.suspend_count();
         self.work.push(Box::pin(async move {
             let mut adoption = coordinator.adoption(id, ttl, attempt);
-            let answer = coordinator.adopt(&mut adoption, pending.received).await;
-            let (before, id) = (adoption.old, adoption.new);
-            CompletedOperation::PendingAdoption(
-                PendingAdoption {
-                    pending,
-                    guard,
-                    started,
-                    before,
-                    id,
-                    requested_ttl,
-                    ttl,
-                    max_hold,
-                    suspend_count,
-                },
-                answer,
-            )
+            let result = coordinator.adopt(&mut adoption, pending.received).await;
+            let adopted = PendingAdoption {
+                pending,
+                guard,
+                started,
+                before: adoption.old,
+                id: adoption.new,
+                requested_ttl,
+                ttl,
+                max_hold,
+                suspend_count,
+            };
+            CompletedOperation::PendingAdoption(adopted, result)
         }));
+    }
+
+    /// Returns whether the session has `lease` and its lock ID satisfies `test`.
+    fn lease_matches(&self, lease: LeaseNumber, test: impl FnOnce(&LockId) -> bool) -> bool {
+        self.shared.state().leases.get(&lease).is_some_and(|entry| test(&entry.id))
     }
 
     /// Handles a release request. A release bypasses admission control, because it reduces the
@@ -186,22 +200,16 @@ impl Session {
         keep_for: Duration,
         pending: PendingRequest,
     ) {
-        if !keep_for.is_zero()
-            && self
-                .shared
-                .state()
-                .leases
-                .get(&lease)
-                .is_some_and(|kept| !kept.id.supports_minimum_hold())
-        {
+        if !keep_for.is_zero() && self.lease_matches(lease, |id| !id.supports_minimum_hold()) {
             let problem = KEEP_FOR_UNSUPPORTED.to_owned();
             return self.fail(
                 pending.seq,
                 RequestError::Invalid(InvalidField { field: "keep_for", problem }),
             );
         }
+
         match self.remove_lease(lease) {
-            Some(kept) => self.start_release(lease, kept, Some((pending, keep_for))),
+            Some(entry) => self.start_release(lease, entry, Some((pending, keep_for))),
             None => self.fail(pending.seq, RequestError::NoSuchLease(lease)),
         }
     }
@@ -209,41 +217,40 @@ impl Session {
     pub(super) fn start_release(
         &mut self,
         lease: LeaseNumber,
-        kept: Box<SessionLease>,
+        entry: Box<SessionLease>,
         pending: Option<(PendingRequest, Duration)>,
     ) {
-        if kept.grant.is_some() {
+        if entry.grant.is_some() {
             // The grant was never delivered. Dropping it releases the lock.
             return self.send_event(SessionEvent::Released(lease, ReleaseOutcome::Released));
         }
+
         let keep_for = pending.map(|(_, keep_for)| keep_for);
         let at = pending.map_or_else(|| self.coordinator.now(), |(pending, _)| pending.received);
         let pending = pending.map(|(pending, _)| self.begin_without_permit(Rpc::Release, pending));
-        let (sessions, authorizer) = (self.sessions.clone(), self.authorizer.clone());
+        let sessions = self.sessions.clone();
+        let authorizer = self.authorizer.clone();
+
         self.work.push(Box::pin(async move {
             let coordinator = &sessions.coordinator;
-            let answer = match keep_for {
-                Some(keep_for) => coordinator.release_and_keep(&kept.id, keep_for).await,
+            let result = match keep_for {
+                Some(keep_for) => coordinator.release_and_keep(&entry.id, keep_for).await,
                 None => {
-                    sessions
-                        .throttle
-                        .release(
-                            &**coordinator.env(),
-                            Box::pin(coordinator.release_unless_revoked(&kept.id)),
-                        )
-                        .await
+                    let release = Box::pin(coordinator.release_unless_revoked(&entry.id));
+                    sessions.throttle.release(&**coordinator.env(), release).await
                 }
             };
-            if let Ok(released) = &answer {
+
+            if let Ok(released) = &result {
                 coordinator.record_release(
-                    &kept.id,
+                    &entry.id,
                     *released,
                     keep_for.unwrap_or_default(),
                     at,
                     &authorizer,
                 );
             }
-            CompletedOperation::Released { lease, pending, answer }
+            CompletedOperation::Released { lease, pending, result }
         }));
     }
 
@@ -254,31 +261,31 @@ impl Session {
         ttl: Option<Ttl>,
         downgrade: bool,
     ) {
-        if downgrade
-            && self.shared.state().leases.get(&lease).is_some_and(|kept| !kept.id.can_downgrade())
-        {
+        if downgrade && self.lease_matches(lease, |id| !id.can_downgrade()) {
             return self.fail(pending.seq, RequestError::SharedAlready);
         }
         if self.pending_requests >= MAX_PENDING_REQUESTS {
             return self.fail(pending.seq, RequestError::TooManyUnanswered);
         }
         let names: Option<Vec<LockName>> =
-            self.shared.state().leases.get(&lease).map(|kept| kept.id.names().cloned().collect());
-        if names.is_some_and(|names| !self.authorize_lock(pending.seq, &names)) {
+            self.shared.state().leases.get(&lease).map(|entry| entry.id.names().cloned().collect());
+        if let Some(names) = names
+            && !self.authorize_lock(pending.seq, &names)
+        {
             return;
         }
-        let sessions = &self.sessions;
-        let (now, ack_basis) =
-            (sessions.since_epoch(self.coordinator.now()), sessions.since_epoch(pending.received));
+
+        let now = self.sessions.since_epoch(self.coordinator.now());
+        let ack_basis = self.sessions.since_epoch(pending.received);
         let longest = self
             .shared
             .state()
             .leases
             .get_mut(&lease)
-            .map(|kept| kept.schedule.request_renewal(ttl, now, ack_basis));
+            .map(|entry| entry.schedule.request_renewal(ttl, now, ack_basis));
         match longest {
             None => self.fail(pending.seq, RequestError::NoSuchLease(lease)),
-            Some(Err(hindrance)) => self.fail(pending.seq, RequestError::Hindered(hindrance)),
+            Some(Err(blocker)) => self.fail(pending.seq, RequestError::Hindered(blocker)),
             Some(Ok(ttl)) => {
                 let pending = self.begin_without_permit(Rpc::Renew, pending);
                 self.start_renewal(lease, Some(pending), ttl, downgrade);
@@ -305,34 +312,40 @@ impl Session {
         ttl: Ttl,
         downgrade: bool,
     ) {
-        let Some(id) = self.shared.state().leases.get_mut(&lease).map(|kept| {
-            let before = kept.id.clone();
+        let id = {
+            let mut state = self.shared.state();
+            let Some(entry) = state.leases.get_mut(&lease) else { return };
+            let before = entry.id.clone();
             if downgrade {
                 // Even a failed downgrade may apply on some nodes, so later renewals must complete
                 // it on the others.
-                kept.id = kept.id.shared();
+                entry.id = entry.id.shared();
             }
             before
-        }) else {
-            return;
         };
-        let (coordinator, sessions, ack_basis) =
-            (self.coordinator.clone(), self.sessions.clone(), self.shared.state().acked);
+
+        let coordinator = self.coordinator.clone();
+        let sessions = self.sessions.clone();
+        let ack_basis = self.shared.state().acked;
         let ttl = ttl.min(self.allowed_ttl());
+
         self.work.push(Box::pin(async move {
             let (_permit, ttl) = match &pending {
                 Some(_) => (None, ttl),
                 None => sessions.throttle.renewal(&coordinator, ttl).await,
             };
-            let (ttl, started, suspend_count) =
-                (coordinator.clamp_ttl(ttl), coordinator.now(), coordinator.suspend_count());
-            let answer = match downgrade {
-                true => coordinator.downgrade(&id, ttl, ack_basis.1).await,
-                false => coordinator.renew(&id, ttl, ack_basis.1).await,
+
+            let ttl = coordinator.clamp_ttl(ttl);
+            let started = coordinator.now();
+            let suspend_count = coordinator.suspend_count();
+            let result = if downgrade {
+                coordinator.downgrade(&id, ttl, ack_basis.1).await
+            } else {
+                coordinator.renew(&id, ttl, ack_basis.1).await
             };
             CompletedOperation::Renewed(
                 PendingRenewal { lease, pending, ack_basis, started, ttl, suspend_count },
-                answer,
+                result,
             )
         }));
     }

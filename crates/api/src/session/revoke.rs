@@ -110,10 +110,12 @@ impl SessionManager {
         by.log_event_confirmed("revoke", revocation.audit_fields())
             .await
             .map_err(RevokeError::Audit)?;
+
         let outcome = self.revoke_as(revocation, by).await;
         if revocation.manner != RevokeMode::Now || revocation.lease.is_some() {
             return outcome;
         }
+
         // The guards that a resync has written in place of a long hold can also hide its holder.
         let had_guards = self.coordinator.delete_hold_guards(&revocation.name).await;
         if had_guards && matches!(outcome, Err(RevokeError::NoQuorum(_))) {
@@ -131,6 +133,7 @@ impl SessionManager {
         if !is_path(&revocation.name) || by.has_force_below(revocation.name.as_str()) {
             return Ok(self.revoke_all(revocation, by).await?);
         }
+
         for _ in 1..MAX_ATTEMPTS {
             match self.revoke_exclusive(revocation, by).await? {
                 RevokeReport { outcome: RevokeOutcome::Other(_), .. }
@@ -163,11 +166,9 @@ impl SessionManager {
         if revocation.lease.is_some_and(|lease| lease != held.lease) {
             return Ok(RevokeOutcome::Other(held).into());
         }
+
         // Naming the lease protects a subtree lease that is granted in the meantime.
-        let revoked =
-            self.coordinator.revoke(&revocation.name, Some(held.lease), revocation.manner).await?;
-        self.report_revocation(&revoked, revocation, by);
-        Ok(revoked.into())
+        Ok(self.revoke_one(revocation, Some(held.lease), by).await?.into())
     }
 
     /// Acquires a lock. If another caller holds it, revokes that lease and waits for the lock to
@@ -190,14 +191,12 @@ impl SessionManager {
         options: AcquireOptions,
         by: &CallerAuthorizer,
     ) -> Result<Result<Grant, AcquireFailure>, AuditWriteError> {
-        match self
-            .coordinator
-            .acquire_with_options(AcquireSpec { wait: Duration::ZERO, ..spec.clone() }, options)
-            .await
-        {
+        let without_wait = AcquireSpec { wait: Duration::ZERO, ..spec.clone() };
+        match self.coordinator.acquire_with_options(without_wait, options).await {
             Err(AcquireFailure::Contended { .. }) => {}
             outcome => return Ok(outcome),
         }
+
         let reason = format!(
             "{} takes over",
             spec.owner.as_ref().map_or("another caller", OwnerLabel::as_str)
@@ -214,19 +213,25 @@ impl SessionManager {
         })
     }
 
+    /// Revokes `lease`, or the current holder's lease for `None`, and reports the revocation.
+    async fn revoke_one(
+        &self,
+        revocation: &Revocation,
+        lease: Option<LeaseId>,
+        by: &CallerAuthorizer,
+    ) -> Result<RevokeOutcome, NoQuorum> {
+        let revoked = self.coordinator.revoke(&revocation.name, lease, revocation.manner).await?;
+        self.report_revocation(&revoked, revocation, by);
+        Ok(revoked)
+    }
+
     async fn revoke_all(
         &self,
         revocation: &Revocation,
         by: &CallerAuthorizer,
     ) -> Result<RevokeReport, NoQuorum> {
-        let &Revocation { ref name, lease, manner, .. } = revocation;
-        let revoke_one = async |lease| {
-            let revoked = self.coordinator.revoke(name, lease, manner).await?;
-            self.report_revocation(&revoked, revocation, by);
-            Ok::<_, NoQuorum>(revoked)
-        };
-        if lease.is_some() {
-            return Ok(revoke_one(lease).await?.into());
+        if revocation.lease.is_some() {
+            return Ok(self.revoke_one(revocation, revocation.lease, by).await?.into());
         }
 
         let mut seen = BTreeSet::new();
@@ -234,11 +239,11 @@ impl SessionManager {
         let mut others = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
             let mut is_complete = true;
-            for lease in self.coordinator.leases(name).await? {
+            for lease in self.coordinator.leases(&revocation.name).await? {
                 if !seen.insert(lease) {
                     continue;
                 }
-                match revoke_one(Some(lease)).await? {
+                match self.revoke_one(revocation, Some(lease), by).await? {
                     RevokeOutcome::Foreign => return Ok(RevokeOutcome::Foreign.into()),
                     // The lease has ended in the meantime, or was adopted and has a new ID.
                     RevokeOutcome::Other(_) | RevokeOutcome::Free => is_complete = false,
@@ -255,9 +260,10 @@ impl SessionManager {
                 });
             }
         }
+
         match longest {
             Some(outcome) => Ok(RevokeReport { outcome, others }),
-            None => Ok(revoke_one(None).await?.into()),
+            None => Ok(self.revoke_one(revocation, None, by).await?.into()),
         }
     }
 
@@ -269,29 +275,29 @@ impl SessionManager {
         revocation @ Revocation { name, reason, .. }: &Revocation,
         authorizer: &CallerAuthorizer,
     ) {
-        let (RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else {
+        let (RevokeOutcome::Ending(ended) | RevokeOutcome::Deleted(ended)) = revoked else {
             return;
         };
-        let by = authorizer
-            .identity()
-            .ok()
-            .flatten()
-            .map_or("an operator".to_owned(), |identity| identity.name.clone());
-        let (lease, owner) =
-            (taken.lease.to_string(), taken.owner.as_ref().map_or("", OwnerLabel::as_str));
+
+        let by = match authorizer.identity() {
+            Ok(Some(identity)) => identity.name.clone(),
+            _ => "an operator".to_owned(),
+        };
+        let lease = ended.lease.to_string();
+        let owner = ended.owner.as_ref().map_or("", OwnerLabel::as_str);
         let now = matches!(revoked, RevokeOutcome::Deleted(_));
         warn!(name = name.as_str(), lease, owner, %by, reason, now, "a lock was revoked");
-        authorizer.log_event(
-            "revoked",
-            [revocation.audit_fields(), vec![("lease", json!(lease)), ("owner", json!(owner))]]
-                .concat(),
-        );
+
+        let mut fields = revocation.audit_fields();
+        fields.extend([("lease", json!(lease)), ("owner", json!(owner))]);
+        authorizer.log_event("revoked", fields);
+
         self.coordinator.record_revocation(
             name,
-            &taken.value,
-            taken.left,
+            &ended.value,
+            ended.left,
             &format!("by {by}: {reason}"),
         );
-        self.notify_revoked(&taken.value, &format!("revoked by {by}: {reason}"));
+        self.notify_revoked(&ended.value, &format!("revoked by {by}: {reason}"));
     }
 }

@@ -253,18 +253,14 @@ impl SharedSessionState {
     ///
     /// Does nothing if the session does not hold the lease.
     pub(super) fn revoke(&self, value: &LockValue, why: &str) {
-        let (state, stored) = (&mut *self.state(), value.as_str().as_bytes());
-        let revoked = state
-            .leases
-            .iter()
-            .find(|(_, entry)| {
-                entry
-                    .id
-                    .requested_keys()
-                    .any(|(_, own)| LockValue::is_same_lease(own.as_str().as_bytes(), stored))
-            })
-            .map(|(lease, _)| *lease);
-        if let Some(lease) = revoked {
+        let state = &mut *self.state();
+        let stored = value.as_str().as_bytes();
+        let revoked = state.leases.iter().find(|(_, entry)| {
+            let mut keys = entry.id.requested_keys();
+            keys.any(|(_, own)| LockValue::is_same_lease(own.as_str().as_bytes(), stored))
+        });
+
+        if let Some((&lease, _)) = revoked {
             state.revoked.push((lease, why.to_owned()));
             self.changed.notify_one();
         }
@@ -288,17 +284,18 @@ impl SharedSessionState {
             state.pending_events.push_back(event);
             state.reader.take()
         };
-        reader.into_iter().for_each(Waker::wake);
+        if let Some(reader) = reader {
+            reader.wake();
+        }
     }
 
     /// Queues a `Renewed` event unless one is already queued for this lease.
     pub(super) fn push_renewed(&self, lease: LeaseNumber) {
-        let is_new = self
-            .state()
-            .leases
-            .get_mut(&lease)
-            .is_some_and(|entry| !std::mem::replace(&mut entry.is_queued, true));
-        if is_new {
+        let was_queued = match self.state().leases.get_mut(&lease) {
+            Some(entry) => std::mem::replace(&mut entry.is_queued, true),
+            None => return,
+        };
+        if !was_queued {
             self.push_event(PendingEvent::Renewed(lease));
         }
     }
@@ -311,7 +308,9 @@ impl SharedSessionState {
             state.end.get_or_insert(end);
             state.reader.take()
         };
-        reader.into_iter().for_each(Waker::wake);
+        if let Some(reader) = reader {
+            reader.wake();
+        }
     }
 
     fn poll(&self, context: &Context<'_>) -> Poll<Option<Result<Response, SessionEndReason>>> {
@@ -330,6 +329,7 @@ impl SharedSessionState {
                     }
                 }
             };
+
             if has_capacity {
                 self.changed.notify_one();
             }
@@ -344,6 +344,7 @@ impl SharedSessionState {
     fn render(&self, event: PendingEvent) -> Option<Response> {
         let newest = self.state().acked;
         let now = self.sessions.coordinator.now();
+
         let ((acked, received), what) = match event {
             PendingEvent::Other(what) => (newest, what),
             PendingEvent::Opened { session_id, resumed, after } => {
@@ -367,6 +368,7 @@ impl SharedSessionState {
                 (ack_basis, SessionEvent::Lost(lease, left, reason, detail))
             }
         };
+
         Some(Response { acked, since: now.saturating_duration_since(received), what })
     }
 
@@ -391,6 +393,7 @@ impl SharedSessionState {
         if entry.suspend_count != self.sessions.coordinator.suspend_count() {
             return None;
         }
+
         let started = self.sessions.instant(entry.schedule.started());
         let spent = RequestTimeSpent::between(entry.ack_basis.1, started, now);
         validity::validity(entry.schedule.current_ttl(), spent, self.sessions.coordinator.drift())
@@ -414,11 +417,12 @@ impl SharedSessionState {
         let delivered = state.leases.range(after + 1..).filter(|(_, entry)| entry.grant.is_none());
         let mut leases: Vec<SessionLeaseInfo> = delivered
             .take(MAX_LEASES_PER_MESSAGE + 1)
-            .map(|(lease, entry)| view(*lease, entry, None))
+            .map(|(lease, entry)| lease_info(*lease, entry, None))
             .collect();
+
         let more = leases.len() > MAX_LEASES_PER_MESSAGE;
         leases.truncate(MAX_LEASES_PER_MESSAGE);
-        if let Some(last) = leases.last().filter(|_| more) {
+        if more && let Some(last) = leases.last() {
             state.pending_events.push_front(PendingEvent::Opened {
                 session_id: session_id.clone(),
                 resumed,
@@ -432,35 +436,35 @@ impl SharedSessionState {
     ///
     /// If the lease is too close to expiry, this releases it and reports a failure instead.
     fn deliver(&self, lease: LeaseNumber, now: Instant) -> Option<((Seq, Instant), SessionEvent)> {
-        let (view, grant, ack_basis, ttl) = {
-            let state = &mut *self.state();
-            let entry = state.leases.get_mut(&lease)?;
-            let (grant, ack_basis, ttl) =
-                (entry.grant.take(), entry.ack_basis, entry.schedule.ttl());
-            let is_enough = grant.as_ref().is_none_or(|grant| grant.answer().is_some());
-            let validity = self.validity(entry, now).filter(|_| is_enough);
-            let view = validity.map(|validity| view(lease, entry, Some(validity)));
-            if view.is_none() {
-                state.leases.remove(&lease);
-                self.sessions.coordinator.metrics().session_leases(-1);
-            }
-            (view, grant, ack_basis, ttl)
-        };
-        match (view, grant) {
-            (Some(view), grant) => {
-                if let Some(grant) = grant {
-                    grant.delivered();
-                }
-                Some((ack_basis, SessionEvent::Granted(view)))
-            }
-            (None, grant) => {
-                Some((ack_basis, SessionEvent::Failed(lease, too_late(grant, ttl, now))))
-            }
+        let mut state = self.state();
+        let entry = state.leases.get_mut(&lease)?;
+        let grant = entry.grant.take();
+        let ack_basis = entry.ack_basis;
+        let ttl = entry.schedule.ttl();
+
+        let is_enough = grant.as_ref().is_none_or(|grant| grant.answer().is_some());
+        let validity = self.validity(entry, now);
+        if !is_enough || validity.is_none() {
+            state.leases.remove(&lease);
+            self.sessions.coordinator.metrics().session_leases(-1);
+            drop(state);
+            return Some((ack_basis, SessionEvent::Failed(lease, too_late(grant, ttl, now))));
         }
+
+        let info = lease_info(lease, entry, validity);
+        drop(state);
+        if let Some(grant) = grant {
+            grant.delivered();
+        }
+        Some((ack_basis, SessionEvent::Granted(info)))
     }
 }
 
-fn view(lease: LeaseNumber, entry: &SessionLease, validity: Option<Validity>) -> SessionLeaseInfo {
+fn lease_info(
+    lease: LeaseNumber,
+    entry: &SessionLease,
+    validity: Option<Validity>,
+) -> SessionLeaseInfo {
     SessionLeaseInfo {
         lease,
         id: entry.id.clone(),

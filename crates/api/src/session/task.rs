@@ -88,16 +88,18 @@ impl Session {
                 }
                 SessionTaskEvent::Drain => self.on_drain(),
                 SessionTaskEvent::Time => {
-                    (self.alarm, events_since_check) =
-                        (WakeupTimer::default(), EVENTS_PER_TIMER_CHECK)
+                    self.alarm = WakeupTimer::default();
+                    events_since_check = EVENTS_PER_TIMER_CHECK;
                 }
             }
+
             events_since_check += 1;
             if events_since_check >= EVENTS_PER_TIMER_CHECK {
                 self.process_due_leases();
                 events_since_check = 0;
             }
         }
+
         if let SessionPhase::Ending(end) = self.phase {
             self.shared.end(end);
         }
@@ -113,35 +115,46 @@ impl Session {
         let has_capacity = self.shared.state().pending_events.len() < MAX_UNREAD_EVENTS;
         let is_open = self.phase == SessionPhase::Open;
         self.arm_timer();
+
         tokio::select! {
             biased;
-            Some(done) = self.work.next(), if !self.work.is_empty() => SessionTaskEvent::CompletedOperation(done),
+            Some(done) = self.work.next(), if !self.work.is_empty() => {
+                SessionTaskEvent::CompletedOperation(done)
+            }
             inbound = self.inbox.next(), if is_open && has_capacity => {
-                let (input, options) = inbound.unwrap_or((ClientInput::Broken, AcquireOptions::default()));
+                let (input, options) =
+                    inbound.unwrap_or((ClientInput::Broken, AcquireOptions::default()));
                 SessionTaskEvent::ClientInput(input, options)
             }
             Some(successor) = self.resume_rx.recv() => SessionTaskEvent::Resume(successor),
             () = self.shared.changed(), if is_open => SessionTaskEvent::ReaderChanged,
-            () = async { if let Some(drain) = &mut self.drain { drain.await } }, if self.drain.is_some() => SessionTaskEvent::Drain,
+            () = async { if let Some(drain) = &mut self.drain { drain.await } },
+                if self.drain.is_some() => SessionTaskEvent::Drain,
             () = &mut self.alarm.timer => SessionTaskEvent::Time,
         }
     }
 
     pub(super) fn arm_timer(&mut self) {
-        let away = if let SessionPhase::Detached(until) = self.phase { Some(until) } else { None };
-        let lease = self.stall_grace_until.or_else(|| self.first_due());
-        let Some(at) = lease.into_iter().chain(away).min() else { return };
+        let resume_deadline =
+            if let SessionPhase::Detached(until) = self.phase { Some(until) } else { None };
+        let lease_due = self.stall_grace_until.or_else(|| self.first_due());
+        let Some(at) = lease_due.into_iter().chain(resume_deadline).min() else { return };
         if self.alarm.at.is_none_or(|set| at < set) {
             self.alarm =
                 WakeupTimer { at: Some(at), timer: self.coordinator.env().sleep_until(at) };
         }
     }
 
+    fn has_leases(&self) -> bool {
+        !self.shared.state().leases.is_empty()
+    }
+
     pub(super) fn is_finished(&mut self) -> bool {
-        let has_leases = || !self.shared.state().leases.is_empty();
         match self.phase {
             SessionPhase::Ending(_) => self.work.is_empty(),
-            SessionPhase::Open if self.drain.is_none() && self.work.is_empty() && !has_leases() => {
+            SessionPhase::Open
+                if self.drain.is_none() && self.work.is_empty() && !self.has_leases() =>
+            {
                 self.phase = SessionPhase::Ending(SessionEndReason::Draining);
                 true
             }
@@ -156,8 +169,8 @@ impl Session {
         }
     }
 
-    pub(super) fn send_event(&self, what: SessionEvent) {
-        self.shared.push_event(PendingEvent::Other(what));
+    pub(super) fn send_event(&self, event: SessionEvent) {
+        self.shared.push_event(PendingEvent::Other(event));
     }
 
     pub(super) fn fail(&self, seq: Seq, failure: RequestError) {
@@ -172,8 +185,11 @@ impl Session {
         if seq <= self.last_seq {
             return self.end_out_of_order(seq, self.last_seq);
         }
-        let is_first = std::mem::replace(&mut self.last_seq, seq) == 0;
+
+        let is_first = self.last_seq == 0;
+        self.last_seq = seq;
         self.shared.state().acked = (seq, received);
+
         let pending = PendingRequest { seq, received };
         match request {
             ClientRequest::Open(options) if is_first => self.open(seq, options),
@@ -206,27 +222,22 @@ impl Session {
     pub(super) fn open(&mut self, seq: Seq, options: SessionOptions) {
         let wanted = options.session_id.clone();
         self.options = options;
-        let resumable =
-            wanted.as_ref().and_then(|id| self.sessions.registry().by_id.get(id).cloned());
-        let successor = resumable
-            .filter(|resumable| {
-                is_same_identity(resumable.identity.as_deref(), self.identity().as_deref())
-            })
-            .map(|resumable| resumable.resume_tx);
-        match (wanted, successor) {
-            (Some(session_id), Some(session)) => {
-                self.work.push(Box::pin(async move {
-                    let (answer, hand_over) = oneshot::channel();
-                    let hand_over = if session.send(ResumeRequest { seq, answer }).is_ok() {
-                        hand_over.await.ok()
-                    } else {
-                        None
-                    };
-                    CompletedOperation::Resumed { session_id, seq, hand_over }
-                }));
-            }
-            _ => self.open_new(),
+
+        let Some(session_id) = wanted else { return self.open_new() };
+        let resumable = self.sessions.registry().by_id.get(&session_id).cloned();
+        let Some(ResumableSession { identity, resume_tx }) = resumable else {
+            return self.open_new();
+        };
+        if !is_same_identity(identity.as_deref(), self.identity().as_deref()) {
+            return self.open_new();
         }
+
+        self.work.push(Box::pin(async move {
+            let (reply, transfer) = oneshot::channel();
+            let is_sent = resume_tx.send(ResumeRequest { seq, reply }).is_ok();
+            let transfer = if is_sent { transfer.await.ok() } else { None };
+            CompletedOperation::Resumed { session_id, seq, transfer }
+        }));
     }
 
     fn identity(&self) -> Option<Arc<Identity>> {
@@ -234,8 +245,11 @@ impl Session {
     }
 
     pub(super) fn open_new(&mut self) {
-        let session_id = (!self.options.reattach.is_zero())
-            .then(|| format!("{:032x}", self.coordinator.env().secret()));
+        let session_id = if self.options.reattach.is_zero() {
+            None
+        } else {
+            Some(format!("{:032x}", self.coordinator.env().secret()))
+        };
         self.finish_open(session_id, false);
     }
 
@@ -250,35 +264,38 @@ impl Session {
     }
 
     /// Transfers this session's leases to the stream that resumes it, and ends this session.
-    pub(super) fn transfer_leases(&mut self, ResumeRequest { seq, answer }: ResumeRequest) {
+    pub(super) fn transfer_leases(&mut self, ResumeRequest { seq, reply }: ResumeRequest) {
         if matches!(self.phase, SessionPhase::Ending(_)) {
             return;
         }
         if seq <= self.last_seq {
             // The resuming session may already have ended.
-            drop(answer.send(Err(self.last_seq)));
+            drop(reply.send(Err(self.last_seq)));
             return;
         }
+
         self.cancel_undelivered();
         self.due.clear();
         self.phase = SessionPhase::Ending(SessionEndReason::Resumed);
+
         let leases = std::mem::take(&mut self.shared.state().leases);
         self.coordinator.metrics().session_leases(-(leases.len() as i64));
         // If the resuming session has ended in the meantime, the leases expire.
-        drop(answer.send(Ok(ResumedSessionLeases { leases })));
+        drop(reply.send(Ok(ResumedSessionLeases { leases })));
     }
 
     pub(super) fn on_leases_transferred(
         &mut self,
         session_id: String,
         seq: Seq,
-        hand_over: Option<Result<ResumedSessionLeases, Seq>>,
+        transfer: Option<Result<ResumedSessionLeases, Seq>>,
     ) {
-        let leases = match hand_over {
+        let leases = match transfer {
             None => return self.open_new(),
             Some(Err(last_seq)) => return self.end_out_of_order(seq, last_seq),
             Some(Ok(ResumedSessionLeases { leases })) => leases,
         };
+
         let now = self.sessions.since_epoch(self.coordinator.now());
         for (lease, mut entry) in leases {
             match self.phase {
@@ -287,12 +304,14 @@ impl Session {
                 }
                 SessionPhase::Ending(_) => {}
                 SessionPhase::Open | SessionPhase::Detached(_) => {
-                    (entry.is_queued, entry.next_due) = (false, None);
+                    entry.is_queued = false;
+                    entry.next_due = None;
                     entry.schedule.renew_now(now);
                     self.insert_lease(lease, entry);
                 }
             }
         }
+
         self.finish_open(Some(session_id), true);
     }
 
@@ -306,8 +325,8 @@ impl Session {
     /// Closes the session cleanly and releases all its leases.
     pub(super) fn close(&mut self) {
         if self.phase == SessionPhase::Open {
-            (self.phase, self.release_on_end) =
-                (SessionPhase::Ending(SessionEndReason::Closed), true);
+            self.phase = SessionPhase::Ending(SessionEndReason::Closed);
+            self.release_on_end = true;
             self.acquires.clear();
             if mutant!("close-does-not-release") {
                 self.abandon_leases();
@@ -324,13 +343,19 @@ impl Session {
         if self.phase != SessionPhase::Open {
             return;
         }
+
         self.cancel_undelivered();
         // Drop the request stream. Its unread data would use up the connection's flow-control
         // window.
         self.inbox = Box::pin(futures::stream::pending());
-        if self.options.release_on_disconnect || mutant!("broken-stream-releases") {
-            (self.phase, self.release_on_end) =
-                (SessionPhase::Ending(SessionEndReason::Closed), true);
+
+        let mut releases = self.options.release_on_disconnect;
+        if mutant!("broken-stream-releases") {
+            releases = true;
+        }
+        if releases {
+            self.phase = SessionPhase::Ending(SessionEndReason::Closed);
+            self.release_on_end = true;
             self.release_all();
         } else if mutant!("broken-stream-is-renewed") {
             self.phase = SessionPhase::Detached(self.coordinator.now() + super::MAX_REATTACH);
@@ -361,15 +386,15 @@ impl Drop for Session {
         // An end reason that was set earlier takes precedence.
         self.shared.end(SessionEndReason::Draining);
         self.abandon_leases();
+
         let registry = &mut *self.sessions.registry();
         registry.states.remove(&Arc::as_ptr(&self.shared).addr());
         self.coordinator.metrics().sessions(registry.states.len());
+
         // Keep the entry if another session has resumed under this ID.
         if let Some(id) = &self.id
-            && registry
-                .by_id
-                .get(id)
-                .is_some_and(|session| session.resume_tx.same_channel(&self.resume_tx))
+            && let Some(session) = registry.by_id.get(id)
+            && session.resume_tx.same_channel(&self.resume_tx)
         {
             registry.by_id.remove(id);
         }

@@ -56,8 +56,9 @@ impl BackgroundWorkLimiter {
         mut release: impl Future<Output = T> + Unpin,
     ) -> T {
         // The semaphores are never closed.
-        let (_permit, start_permit) =
-            (self.releases.acquire().await, self.starting_releases.acquire().await);
+        let _permit = self.releases.acquire().await;
+        let start_permit = self.starting_releases.acquire().await;
+
         tokio::select! {
             biased;
             done = &mut release => return done,
