@@ -17,8 +17,8 @@ use crate::proto;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Queueing {
     Allowed,
-    /// The acquire makes one attempt, unless that would pass a waiter. If it makes none, its response
-    /// has no outcome.
+    /// The acquire makes one attempt, unless that would pass a waiter. If it makes none, its
+    /// response has no outcome.
     Forbidden,
 }
 
@@ -67,10 +67,12 @@ impl Api {
             received,
             deadline,
         )?;
+
         authorizer.may_all(Permission::Lock, spec.names())?;
         if spec.bundle.is_some() {
             node_groups::check_same_group(&self.coordinator, spec.names())?;
         }
+
         if queueing == Queueing::Forbidden && !spec.wait.is_zero() {
             // A multi-key request has a queue per key, and a takeover waits for the revoked lease.
             if spec.bundle.is_some()
@@ -81,22 +83,29 @@ impl Api {
             }
             spec.wait = Duration::ZERO;
         }
+
         spec.trace.clone_from(trace);
-        spec.request.iter_mut().for_each(|(request_id, _)| authorizer.scope_request_id(request_id));
-        let (ttl, requested) = (spec.ttl, (spec.slots == 1).then(|| spec.name.clone()));
+        if let Some((request_id, _)) = &mut spec.request {
+            authorizer.scope_request_id(request_id);
+        }
+        let ttl = spec.ttl;
+        let requested = if spec.slots == 1 { Some(spec.name.clone()) } else { None };
+
         let outcome = if spec.about.takes_over {
             authorizer.may(Permission::Force, spec.name.as_str())?;
             Box::pin(self.sessions.take_over_with_options(spec, options, authorizer)).await?
         } else {
             self.coordinator.acquire_with_options(spec, options).await
         };
+
         let grant = match outcome {
             Ok(grant) => grant.with_observer(authorizer.clone()),
             Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
                 let mut contended =
                     convert::contended(owner, retry_after, sharers, line, name.as_ref());
                 // The blocking name can be an ancestor that the caller may not see.
-                if let Some(blocking) = name.or(requested).filter(|_| !options.abandon)
+                if !options.abandon
+                    && let Some(blocking) = name.or(requested)
                     && self.coordinator.may_be_hold(&blocking, retry_after)
                     && authorizer
                         .visibility()
@@ -114,21 +123,16 @@ impl Api {
             }
             Err(failure) => return Err(failure.into()),
         };
+
         // Recompute the validity as late as possible.
-        match grant.answer() {
-            Some((validity, served_for)) => {
-                let mut response = convert::granted(&grant, validity, served_for);
-                if let Some(proto::acquire_response::Outcome::Granted(granted)) =
-                    &mut response.outcome
-                {
-                    granted.hold_for = options.hold_for.map(proto::proto_duration);
-                }
-                Ok(((response, Some(grant)), RequestOutcome::Granted))
-            }
-            None => {
-                Err(AcquireFailure::TooLate { elapsed: self.coordinator.now() - received, ttl }
-                    .into())
-            }
+        let Some((validity, served_for)) = grant.answer() else {
+            let elapsed = self.coordinator.now() - received;
+            return Err(AcquireFailure::TooLate { elapsed, ttl }.into());
+        };
+        let mut response = convert::granted(&grant, validity, served_for);
+        if let Some(proto::acquire_response::Outcome::Granted(granted)) = &mut response.outcome {
+            granted.hold_for = options.hold_for.map(proto::proto_duration);
         }
+        Ok(((response, Some(grant)), RequestOutcome::Granted))
     }
 }

@@ -56,6 +56,7 @@ pub(super) fn caller_info(
     if reason.is_empty() && while_holding.is_empty() && !takes_over && message.hold_for.is_none() {
         return Ok(default.clone());
     }
+
     if reason.len() > MAX_REASON || reason.contains(char::is_control) {
         let problem = format!(
             "the reason must have at most {MAX_REASON} bytes and no control characters; it has {} \
@@ -73,13 +74,18 @@ pub(super) fn caller_info(
             ),
         ));
     }
+
     let ids = while_holding.iter().map(|id| lock_id(id)).collect::<Result<Vec<_>, _>>();
     let ids = ids.map_err(|error| InvalidField { field: "while_holding", ..error })?;
     let holds = ids.iter().flat_map(holds).collect();
-    let origin =
-        message.hold_for.map(|length| hold_origin(proto::duration(Some(length)), authorizer));
+    let peer = match message.hold_for {
+        Some(length) => {
+            hold_origin(proto::duration(Some(length)), authorizer).append_to(&default.peer)
+        }
+        None => default.peer.clone(),
+    };
     Ok(Arc::new(CallerInfo {
-        peer: origin.map_or_else(|| default.peer.clone(), |origin| origin.append_to(&default.peer)),
+        peer,
         reason: reason.clone(),
         holds,
         refuses,
@@ -115,12 +121,18 @@ fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
 
 /// Expands a lock ID into one entry per lock name that it covers, for deadlock detection.
 fn holds(id: &LockId) -> Vec<HeldLease> {
-    let one = |id: &LockId| HeldLease {
+    match id.parts() {
+        Some(parts) => parts.iter().map(held_lease).collect(),
+        None => vec![held_lease(id)],
+    }
+}
+
+fn held_lease(id: &LockId) -> HeldLease {
+    HeldLease {
         lease: lease_id(id.value.as_str().as_bytes()),
         name: id.name.clone(),
         mode: id.mode,
-    };
-    id.parts().map_or_else(|| vec![one(id)], |parts| parts.iter().map(one).collect())
+    }
 }
 
 /// Validates the `hold_for`, `waited`, `further_wait` and `abandon` fields of an acquire request.
@@ -141,6 +153,7 @@ pub(super) fn parse(
     if let Some(further_wait) = message.further_wait {
         options.further_wait = duration("further_wait", further_wait)?.min(proto::UNLIMITED_WAIT);
     }
+
     options.abandon = message.abandon;
     if message.attempt < 2 && (options.abandon || !options.waited.is_zero()) {
         let field = if options.abandon { "abandon" } else { "waited" };
@@ -148,6 +161,7 @@ pub(super) fn parse(
             and a higher `attempt`";
         return Err(invalid_field(field, problem));
     }
+
     if options.abandon {
         if message.take_over
             || message.wait.is_some_and(|wait| wait != prost_types::Duration::default())
@@ -162,15 +176,18 @@ pub(super) fn parse(
     Ok(options)
 }
 
+fn invalid_hold(problem: String) -> Result<Duration, InvalidField> {
+    Err(invalid_field("hold_for", problem))
+}
+
 fn hold_for(
     message: &proto::AcquireRequest,
     max_hold: Duration,
     authorizer: &CallerAuthorizer,
     groups: &NodeGroupRouter,
 ) -> Result<Duration, InvalidField> {
-    let invalid = |problem: String| Err(invalid_field("hold_for", problem));
     let Some(hold_for) = message.hold_for else {
-        return invalid(
+        return invalid_hold(
             "LOCK_MODE_HOLD requires the length of the hold; set `hold_for`".to_owned(),
         );
     };
@@ -180,14 +197,15 @@ fn hold_for(
         return Err(invalid_field("mode", problem));
     }
     if message.subtree || !message.more_names.is_empty() {
-        return invalid(
+        return invalid_hold(
             "a long hold requires an exclusive lock on one name; omit `more_names` and `subtree`"
                 .to_owned(),
         );
     }
+
     let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, authorizer)?;
     if !groups.supports_holds(&name(&message.name)?) {
-        return invalid(
+        return invalid_hold(
             "long holds need a key prefix, because a node that loses data cannot recover its \
              locks without one; set nodes.key_prefix"
                 .to_owned(),
@@ -202,7 +220,6 @@ pub(super) fn check_hold_length(
     max_hold: Duration,
     authorizer: &CallerAuthorizer,
 ) -> Result<Duration, InvalidField> {
-    let invalid = |problem: String| Err(invalid_field("hold_for", problem));
     let (longest, setting) = match authorizer.max_hold().filter(|longest| *longest < max_hold) {
         Some(longest) => (
             longest,
@@ -210,13 +227,15 @@ pub(super) fn check_hold_length(
         ),
         None => (max_hold, "limits.max_hold"),
     };
+
     if longest.is_zero() {
-        return invalid(format!("long holds are disabled; raise {setting}"));
+        return invalid_hold(format!("long holds are disabled; raise {setting}"));
     }
     if !(Duration::from_millis(Ttl::SHORTEST_MS)..=longest).contains(&hold_for) {
-        let (hold_for, shortest, longest) =
-            (format_days(hold_for), Ttl::SHORTEST_MS, format_days(longest));
-        return invalid(format!(
+        let hold_for = format_days(hold_for);
+        let shortest = Ttl::SHORTEST_MS;
+        let longest = format_days(longest);
+        return invalid_hold(format!(
             "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} \
              ({setting})"
         ));
@@ -227,15 +246,11 @@ pub(super) fn check_hold_length(
 /// Builds the metadata of a lock reservation (`hold_for`): the caller's identity and the requested
 /// duration.
 pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> HoldRequestMetadata {
-    HoldRequestMetadata {
-        length,
-        identity: authorizer
-            .identity()
-            .ok()
-            .flatten()
-            .map(|identity| identity.name.clone())
-            .unwrap_or_default(),
-    }
+    let identity = match authorizer.identity() {
+        Ok(Some(identity)) => identity.name.clone(),
+        _ => String::new(),
+    };
+    HoldRequestMetadata { length, identity }
 }
 
 /// Adds details to a `Contended` response if the lock was reserved with `hold_for`.
@@ -251,6 +266,7 @@ pub(super) async fn describe_hold(
     if proto::duration(refusal.retry_after) < left {
         refusal.retry_after = refusal.hold_left;
     }
+
     let metadata = groups.lease_metadata(&[(name.clone(), lease)]).await.pop().flatten();
     refusal.reason = metadata.map(|(metadata, _)| metadata.reason).unwrap_or_default();
 }

@@ -36,8 +36,10 @@ impl Api {
     ) -> Result<(proto::CallBatchResponse, Vec<Grant>), ApiError> {
         new_context().authorizer.authenticate()?;
         check_batch_length("calls", calls.len())?;
+
         let outcomes = join_all(calls.into_iter().map(|call| self.run_call(call, new_context())));
-        let (mut results, mut grants) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut grants = Vec::new();
         for outcome in outcomes.await {
             let (outcome, grant) = outcome.unwrap_or_else(|error| (failed(&error), None));
             results.push(proto::CallResult { outcome: Some(outcome) });
@@ -59,10 +61,13 @@ impl Api {
         if routes.is_empty() {
             return Ok(());
         }
+
         let authorizer = new_context().authorizer;
         authorizer.authenticate()?;
         let visible = authorizer.visibility();
-        let (mut prefixes, mut groups) = (BTreeSet::new(), BTreeSet::new());
+
+        let mut prefixes = BTreeSet::new();
+        let mut groups = BTreeSet::new();
         // A malformed call fails without contacting any group.
         let entries = calls.iter().filter_map(|call| match call.request.as_ref()? {
             Request::Acquire(acquire) => Some(routes.entry(&acquire.name)),
@@ -72,24 +77,30 @@ impl Api {
         });
         for entry in entries {
             // The error must not reveal the prefixes of other tenants.
-            let entry = entry.filter(|(prefix, _)| {
-                visible.as_ref().is_none_or(|rights| rights.can_see_prefix(prefix))
-            });
-            prefixes.extend(entry.map(|(prefix, _)| &**prefix));
-            groups.insert(entry.map_or((DEFAULT_GROUP, DEFAULT_GROUP), |(_, place)| {
-                (&**place.group(), &**place.destination())
-            }));
+            if let Some((prefix, place)) = entry
+                && visible.as_ref().is_none_or(|rights| rights.can_see_prefix(prefix))
+            {
+                prefixes.insert(&**prefix);
+                groups.insert((&**place.group(), &**place.destination()));
+            } else {
+                groups.insert((DEFAULT_GROUP, DEFAULT_GROUP));
+            }
         }
-        if groups.len() < 2 || mutant!("batch-spans-groups") {
+        if groups.len() < 2 {
             return Ok(());
         }
+        if mutant!("batch-spans-groups") {
+            return Ok(());
+        }
+
         self.coordinator.metrics().count_batch_split();
         let prefixes = Vec::from_iter(prefixes.into_iter().take(MAX_LISTED_PREFIXES)).join("\n");
         Err(ApiError {
             detail: ApiErrorDetail::Facts("MIXED_GROUPS", vec![("prefixes", prefixes)]),
             ..ApiError::new(
                 ErrorCode::FailedPrecondition,
-                "the calls belong to several node groups, so none was run; send one batch per prefix",
+                "the calls belong to several node groups, so none was run; send one batch per \
+                 prefix",
             )
         })
     }

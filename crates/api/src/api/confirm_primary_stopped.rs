@@ -28,10 +28,11 @@ impl Api {
     ) -> Result<proto::ConfirmStoppedResponse, ApiError> {
         context.authorizer.may(Permission::Operate, "")?;
         check_reason(&reason)?;
+
         let group = self.node_group(&group)?;
         let settings = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
-        let (name, configured) =
-            (node_name("node", &node, group, &settings)?, &settings.configured_nodes);
+        let name = node_name("node", &node, group, &settings)?;
+        let configured = &settings.configured_nodes;
         let index = configured.iter().position(|known| *known == name).ok_or_else(|| {
             invalid_field(
                 "node",
@@ -41,6 +42,7 @@ impl Api {
                 ),
             )
         })?;
+
         let fields =
             vec![("group", json!(*group.name)), ("node", json!(*name)), ("reason", json!(reason))];
         context.authorizer.log_event_confirmed("confirm_stopped", fields).await?;
@@ -51,6 +53,7 @@ impl Api {
                 Vec::new(),
             )
         })?;
+
         let left =
             group.nodes()[index].status.vote_status.as_ref().and_then(|status| status.left());
         Ok(proto::ConfirmStoppedResponse { was_waiting, quarantine_left: left.map(proto_duration) })

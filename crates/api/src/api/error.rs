@@ -6,9 +6,9 @@ use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
 use redlockd_cluster::coordinator::{NoQuorum, NoQuorumCause, NodeDiagnostic};
 use redlockd_cluster::metrics::RequestOutcome;
 use redlockd_engine::deadlock::{DeadlockCycle, DeadlockParticipant};
-use redlockd_engine::lease::LockName;
 use redlockd_engine::wait_queue::QueueFull;
 
+use super::convert::display_name;
 use super::unavailable_cause::UnavailableCause;
 use crate::access::authorization::AuditWriteError;
 use crate::access::{AccessDenied, AuthenticationError};
@@ -109,6 +109,7 @@ impl From<AccessDenied> for ApiError {
                 (ErrorCode::PermissionDenied, "MISSING_RIGHT", fields)
             }
         };
+
         Self {
             detail: ApiErrorDetail::Facts(reason, fields),
             ..Self::new(code, denied.to_string())
@@ -167,24 +168,6 @@ impl ApiError {
 
     /// Creates the error for the waiter that is aborted to break a deadlock.
     fn deadlock(DeadlockCycle(members): &DeadlockCycle) -> Self {
-        let describe_member = |member: &DeadlockParticipant| {
-            let DeadlockParticipant { waiter, wants, holds, proxy } = member;
-            let who = if waiter.owner.is_empty() {
-                "a caller without an owner label"
-            } else {
-                &waiter.owner
-            };
-            // Show a subtree key under the path that the caller requested.
-            let display_name =
-                |name: &LockName| name.subtree_root().unwrap_or(name.as_str()).to_owned();
-            let (held, wanted) = (display_name(&holds.name), display_name(wants));
-            match held == wanted && held.starts_with("//") {
-                true => format!(
-                    "{who} at {proxy} holds part of the subtree {held} and waits for another part"
-                ),
-                false => format!("{who} at {proxy} holds {held} and waits for {wanted}"),
-            }
-        };
         let lines: Vec<String> =
             members.iter().take(MAX_DEADLOCK_MEMBERS).map(describe_member).collect();
         let more = members.len().saturating_sub(MAX_DEADLOCK_MEMBERS);
@@ -194,6 +177,7 @@ impl ApiError {
              cycle: release the locks you hold and retry\n  {}{more}",
             lines.join("\n  ")
         );
+
         const KEYS: [&str; MAX_DEADLOCK_MEMBERS] = ["1", "2", "3", "4", "5"];
         Self {
             detail: ApiErrorDetail::Facts(DEADLOCK, KEYS.into_iter().zip(lines).collect()),
@@ -212,14 +196,13 @@ impl ApiError {
 
     /// Returns the message, followed by one line per node diagnostic.
     pub fn text(&self) -> String {
-        let diagnostics = if let ApiErrorDetail::Nodes(_, diagnostics) = &self.detail {
-            &diagnostics[..]
-        } else {
-            &[]
-        };
-        let lines =
-            diagnostics.iter().map(|NodeDiagnostic { node, said }| format!("\n  {node}: {said}"));
-        std::iter::once(self.message.clone()).chain(lines).collect()
+        let mut text = self.message.clone();
+        if let ApiErrorDetail::Nodes(_, diagnostics) = &self.detail {
+            for NodeDiagnostic { node, said: message } in diagnostics {
+                text.push_str(&format!("\n  {node}: {message}"));
+            }
+        }
+        text
     }
 
     /// Returns the reason code of the error's `ErrorInfo`, or an empty string if it has none.
@@ -249,11 +232,26 @@ impl ApiError {
     }
 }
 
+/// Describes what one member of a deadlock holds and waits for.
+fn describe_member(member: &DeadlockParticipant) -> String {
+    let DeadlockParticipant { waiter, wants, holds, proxy } = member;
+    let who =
+        if waiter.owner.is_empty() { "a caller without an owner label" } else { &waiter.owner };
+    let held = display_name(&holds.name);
+    let wanted = display_name(wants);
+
+    if held == wanted && held.starts_with("//") {
+        format!("{who} at {proxy} holds part of the subtree {held} and waits for another part")
+    } else {
+        format!("{who} at {proxy} holds {held} and waits for {wanted}")
+    }
+}
+
 impl From<InvalidField> for ApiError {
-    fn from(bad: InvalidField) -> Self {
-        let message = format!("{}: {}", bad.field, bad.problem);
+    fn from(invalid: InvalidField) -> Self {
+        let message = format!("{}: {}", invalid.field, invalid.problem);
         Self {
-            detail: ApiErrorDetail::Field(bad),
+            detail: ApiErrorDetail::Field(invalid),
             ..Self::new(ErrorCode::InvalidArgument, message)
         }
     }
@@ -261,7 +259,8 @@ impl From<InvalidField> for ApiError {
 
 impl From<NoQuorum> for ApiError {
     fn from(error: NoQuorum) -> Self {
-        let (cause, NoQuorum { needed, nodes }) = (error.cause(), error);
+        let cause = error.cause();
+        let NoQuorum { needed, nodes } = error;
         let message = match cause {
             NoQuorumCause::SplitVote => {
                 "no quorum: the nodes' votes stayed split, so no caller holds the lock; retry"
@@ -295,6 +294,7 @@ impl From<LimitExceeded> for ApiError {
                 "the proxy's access file limits {identity} to {bound} {what}; nothing was done"
             ));
         }
+
         let failure = Self::exhausted(match pool {
             LimitedResource::Requests => {
                 format!(
@@ -333,6 +333,7 @@ impl From<LimitExceeded> for ApiError {
             }
             LimitedResource::Calls => format!("rate limit of {bound} requests per second exceeded"),
         });
+
         if pool == LimitedResource::Lists {
             Self { retry_after: Some(RETRY_LIST_AFTER), ..failure }
         } else {
@@ -348,12 +349,12 @@ impl From<AcquireFailure> for ApiError {
     fn from(failure: AcquireFailure) -> Self {
         match failure {
             AcquireFailure::NoQuorum(no_quorum) => no_quorum.into(),
-            AcquireFailure::NoToken(word) => Self::unavailable(
+            AcquireFailure::NoToken(diagnostic) => Self::unavailable(
                 UnavailableCause::NoFencingToken,
                 "no fencing token: the fencing counter did not respond, so the lock is being \
                  released. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is \
                  acceptable",
-                vec![word],
+                vec![diagnostic],
             ),
             AcquireFailure::TooLate { elapsed, ttl } => Self::unavailable(
                 UnavailableCause::TooLate,
@@ -366,9 +367,11 @@ impl From<AcquireFailure> for ApiError {
                 ),
                 Vec::new(),
             ),
+
             AcquireFailure::Circle(cycle) => Self::deadlock(&cycle),
             AcquireFailure::Draining => Self::draining(),
             AcquireFailure::Deadline => Self::deadline_exceeded(),
+
             AcquireFailure::LineFull(QueueFull { waiters, expected }) => {
                 let message = format!(
                     "the wait queue for this lock is full: {waiters} callers are waiting on this \
@@ -388,6 +391,7 @@ impl From<AcquireFailure> for ApiError {
                 );
                 Self { retry_after: Some(expected.max(RETRY_AFTER)), ..Self::exhausted(message) }
             }
+
             // Not reached in practice: callers turn contention into a regular response first.
             AcquireFailure::Contended { .. } => Self::unavailable(
                 UnavailableCause::Contended,

@@ -40,8 +40,11 @@ pub fn abbreviate(text: &str) -> String {
 /// Formats a duration, as a number of days if it is whole days. `humantime` would show 35 days as a
 /// month and some hours.
 pub(super) fn format_days(duration: Duration) -> String {
-    match (duration.as_secs() / 86_400, duration.as_millis() % 86_400_000) {
-        (days @ 1.., 0) => format!("{days}d"),
-        _ => format_duration(duration).to_string(),
+    let days = duration.as_secs() / 86_400;
+    let rest_ms = duration.as_millis() % 86_400_000;
+    if days > 0 && rest_ms == 0 {
+        format!("{days}d")
+    } else {
+        format_duration(duration).to_string()
     }
 }

@@ -3,11 +3,13 @@
 use std::pin::pin;
 
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_engine::lease::LockName;
 use redlockd_engine::permissions::Permission;
 
 use super::convert;
 use super::error::ApiError;
-use super::handle::{Api, RequestContext};
+use super::handle::{Api, HandlerResult, RequestContext};
+use crate::access::authorization::CallerAuthorizer;
 use crate::admission::LimitedResource;
 use crate::proto;
 
@@ -22,46 +24,70 @@ impl Api {
             let name = convert::name(&message.name)?;
             context.authorizer.may(Permission::See, name.as_str())?;
             let slots = convert::slots(message.slots, &name)?;
-            let (queue, waiters) =
-                (self.waiters_for(&name, &context.authorizer), self.coordinator.waiters(&name));
-            if slots > 1 {
-                let (holders, queue) =
-                    futures::join!(self.coordinator.holders(&name, slots), queue);
-                let holders = holders?;
-                let outcome = if holders.len() == slots as usize {
-                    RequestOutcome::Held
-                } else {
-                    RequestOutcome::Free
-                };
-                let answer = convert::holders(&holders, slots, waiters, queue.first);
-                let answer = proto::GetResponse {
-                    total_waiters: queue.waiters.max(answer.waiters),
-                    ..answer
-                };
-                return Ok((self.add_holder_metadata(&name, answer).await, outcome));
-            }
-            let (holding, around, queue) = futures::join!(
-                self.coordinator.get(&name),
-                self.coordinator.related_path_locks(&name),
-                queue
-            );
-            let (holding, mut around) = (holding?, around?);
-            around.above.take_if(|(above, _)| {
-                context.authorizer.may(Permission::See, above.as_str()).is_err()
-            });
-            let outcome =
-                if holding.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
-            let (hold_left, is_released) =
-                (self.coordinator.hold_left(&name, &holding), holding.is_released());
-            let mut answer = convert::holding(holding, &around, waiters, queue.first);
-            if let Some(proto::get_response::State::Held(held)) = &mut answer.state {
-                (held.hold_left, held.released) =
-                    (hold_left.map(proto::proto_duration), is_released);
-            }
-            let answer =
-                proto::GetResponse { total_waiters: queue.waiters.max(answer.waiters), ..answer };
-            Ok((self.add_holder_metadata(&name, answer).await, outcome))
+
+            let (response, outcome) = if slots > 1 {
+                self.get_semaphore(&name, slots, &context.authorizer).await?
+            } else {
+                self.get_lock(&name, &context.authorizer).await?
+            };
+            Ok((self.add_holder_metadata(&name, response).await, outcome))
         };
         self.serve(Rpc::Get, LimitedResource::Requests, &context, pin!(work)).await
+    }
+
+    async fn get_semaphore(
+        &self,
+        name: &LockName,
+        slots: u32,
+        authorizer: &CallerAuthorizer,
+    ) -> HandlerResult<proto::GetResponse> {
+        let waiters = self.coordinator.waiters(name);
+        let (holders, queue) = futures::join!(
+            self.coordinator.holders(name, slots),
+            self.waiters_for(name, authorizer)
+        );
+        let holders = holders?;
+
+        let outcome = if holders.len() == slots as usize {
+            RequestOutcome::Held
+        } else {
+            RequestOutcome::Free
+        };
+        let mut response = convert::holders(&holders, slots, waiters, queue.first);
+        response.total_waiters = queue.waiters.max(response.waiters);
+        Ok((response, outcome))
+    }
+
+    async fn get_lock(
+        &self,
+        name: &LockName,
+        authorizer: &CallerAuthorizer,
+    ) -> HandlerResult<proto::GetResponse> {
+        let waiters = self.coordinator.waiters(name);
+        let (status, related, queue) = futures::join!(
+            self.coordinator.get(name),
+            self.coordinator.related_path_locks(name),
+            self.waiters_for(name, authorizer)
+        );
+        let status = status?;
+        let mut related = related?;
+        if let Some((ancestor, _)) = &related.above
+            && authorizer.may(Permission::See, ancestor.as_str()).is_err()
+        {
+            related.above = None;
+        }
+
+        let outcome =
+            if status.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
+        let hold_left = self.coordinator.hold_left(name, &status);
+        let is_released = status.is_released();
+
+        let mut response = convert::holding(status, &related, waiters, queue.first);
+        if let Some(proto::get_response::State::Held(held)) = &mut response.state {
+            held.hold_left = hold_left.map(proto::proto_duration);
+            held.released = is_released;
+        }
+        response.total_waiters = queue.waiters.max(response.waiters);
+        Ok((response, outcome))
     }
 }

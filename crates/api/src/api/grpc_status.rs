@@ -25,12 +25,16 @@ impl From<ApiError> for Status {
         if let ApiErrorDetail::Nodes(_, diagnostics) = &mut failure.detail {
             let names: usize = diagnostics.iter().map(|diagnostic| diagnostic.node.len()).sum();
             let longest = MAX_DIAGNOSTIC_CHARS.saturating_sub(names) / diagnostics.len().max(1);
-            diagnostics.iter_mut().for_each(|diagnostic| shorten(&mut diagnostic.said, longest));
+            for diagnostic in diagnostics {
+                shorten(&mut diagnostic.said, longest);
+            }
         }
+
         let mut details = ErrorDetails::new();
         if failure.retry_after.is_some() {
             details.set_retry_info(failure.retry_after);
         }
+
         let text = failure.text();
         match failure.detail {
             ApiErrorDetail::None if failure.retry_after.is_none() => return Self::new(code, text),
@@ -43,12 +47,10 @@ impl From<ApiError> for Status {
                 details.set_error_info(reason, DOMAIN, fields.collect::<HashMap<_, _>>());
             }
             ApiErrorDetail::Nodes(reason, diagnostics) => {
-                let said = |NodeDiagnostic { node, said }: NodeDiagnostic| (node.to_string(), said);
-                details.set_error_info(
-                    reason,
-                    DOMAIN,
-                    diagnostics.into_iter().map(said).collect::<HashMap<_, _>>(),
-                );
+                let fields = diagnostics
+                    .into_iter()
+                    .map(|NodeDiagnostic { node, said: message }| (node.to_string(), message));
+                details.set_error_info(reason, DOMAIN, fields.collect::<HashMap<_, _>>());
             }
         }
         Self::with_error_details(code, text, details)
@@ -59,12 +61,15 @@ impl From<ApiError> for Status {
 ///
 /// The text starts with the problem and ends with the remedy, so both ends are kept.
 fn shorten(text: &mut String, longest: usize) {
-    let (count, half) = (text.chars().count(), longest / 2);
-    if count > longest {
-        let (begin, end): (String, String) =
-            (text.chars().take(half).collect(), text.chars().skip(count - half).collect());
-        *text = format!("{begin} .. {end}");
+    let count = text.chars().count();
+    if count <= longest {
+        return;
     }
+
+    let half = longest / 2;
+    let begin: String = text.chars().take(half).collect();
+    let end: String = text.chars().skip(count - half).collect();
+    *text = format!("{begin} .. {end}");
 }
 
 #[cfg(test)]
@@ -73,14 +78,14 @@ mod tests {
 
     use super::*;
 
-    fn no_quorum_status(nodes: usize, said: &str) -> Status {
-        no_quorum_status_in("redis.production.svc.cluster.local", nodes, said)
+    fn no_quorum_status(nodes: usize, message: &str) -> Status {
+        no_quorum_status_in("redis.production.svc.cluster.local", nodes, message)
     }
 
-    fn no_quorum_status_in(domain: &str, nodes: usize, said: &str) -> Status {
+    fn no_quorum_status_in(domain: &str, nodes: usize, message: &str) -> Status {
         let diagnostic = |n| NodeDiagnostic {
             node: format!("redis-{n}.{domain}:6379").into(),
-            said: said.to_owned(),
+            said: message.to_owned(),
         };
         ApiError::from(NoQuorum {
             needed: nodes / 2 + 1,
@@ -91,7 +96,7 @@ mod tests {
 
     #[test]
     fn diagnostics_of_nine_nodes_fit_in_the_header_limit() {
-        let said = format!(
+        let message = format!(
             "MISCONF {}and now do this",
             "Redis is configured to save snapshots, and it can not persist to disk. ".repeat(9)
         );
@@ -100,7 +105,7 @@ mod tests {
             "redis.production.svc.cluster.local",
             "redis-headless.production-europe-west.svc.cluster.local",
         ] {
-            let status = no_quorum_status_in(domain, 9, &said);
+            let status = no_quorum_status_in(domain, 9, &message);
             assert_eq!(status.message().matches("do this").count(), 9, "{}", status.message());
             let size: usize =
                 status.into_http::<()>().headers().values().map(http::HeaderValue::len).sum();
@@ -110,10 +115,10 @@ mod tests {
 
     #[test]
     fn typical_diagnostics_of_five_nodes_are_not_truncated() {
-        let said = format!(
+        let message = format!(
             "quarantined for another 300.0 s: {}",
             redlockd_engine::membership::RecoveryReason::Missing
         );
-        assert_eq!(no_quorum_status(5, &said).message().matches(&said).count(), 5);
+        assert_eq!(no_quorum_status(5, &message).message().matches(&message).count(), 5);
     }
 }

@@ -62,20 +62,17 @@ impl Api {
         rules: AccessRules,
     ) -> Self {
         let sessions = SessionManager::new(coordinator.clone(), admission.clone());
-        let (caller, caller_info, overviews) =
-            (CallerResourceUsage::default(), Arc::default(), Arc::default());
-        let max_hold = DEFAULT_MAX_HOLD;
         Self {
             coordinator,
             sessions,
             admission,
             ttls,
-            max_hold,
+            max_hold: DEFAULT_MAX_HOLD,
             rules,
-            caller,
-            caller_info,
+            caller: CallerResourceUsage::default(),
+            caller_info: Arc::default(),
             tracer: None,
-            overviews,
+            overviews: Arc::default(),
         }
     }
 
@@ -87,8 +84,8 @@ impl Api {
     }
 
     /// Sets the tracer that samples requests. `None` disables tracing.
-    pub fn with_tracer(self, traces: Option<Arc<Tracer>>) -> Self {
-        Self { tracer: traces, ..self }
+    pub fn with_tracer(self, tracer: Option<Arc<Tracer>>) -> Self {
+        Self { tracer, ..self }
     }
 
     /// Returns a handle for the client `peer`, so that its requests count against that client's
@@ -128,18 +125,12 @@ impl Api {
         credentials: Option<Credentials>,
     ) -> RequestContext {
         let received = self.coordinator.now();
-        // Expire slightly early, so that our error reaches the client before its own timeout fires.
-        let margin = |timeout: Duration| {
-            (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(10))
+        let deadline = timeout.and_then(|timeout| deadline_after(received, timeout));
+        let trace = match &self.tracer {
+            Some(tracer) => tracer.trace_request(headers, received),
+            None => Trace::default(),
         };
-        // A timeout that overflows `Instant` means no deadline.
-        let deadline = timeout
-            .and_then(|timeout| received.checked_add(timeout.saturating_sub(margin(timeout))));
-        let trace = self
-            .tracer
-            .as_ref()
-            .map(|traces| traces.trace_request(headers, received))
-            .unwrap_or_default();
+
         RequestContext {
             received,
             deadline,
@@ -164,10 +155,8 @@ impl Api {
         self.sessions.ended().await;
         self.coordinator.drained().await;
         while !self.admission.is_idle() {
-            self.coordinator
-                .env()
-                .sleep_until(self.coordinator.now() + Duration::from_millis(5))
-                .await;
+            let next_check = self.coordinator.now() + Duration::from_millis(5);
+            self.coordinator.env().sleep_until(next_check).await;
             self.coordinator.drained().await;
         }
     }
@@ -185,26 +174,32 @@ impl Api {
         // The guard records the request as cancelled if this future is dropped.
         let mut guard =
             self.admission.begin_request(rpc, context.received).with_trace(&context.trace);
-        let answer = match guard.admit(pool, &context.authorizer.caller(&self.caller)) {
+
+        let response = match guard.admit(pool, &context.authorizer.caller(&self.caller)) {
             Err(full) => Err(full.into()),
             Ok(()) => {
                 let work = async {
-                    match context.trace.is_enabled() {
+                    if context.trace.is_enabled() {
                         // Boxed, so that the many untraced requests do not pay for the larger
                         // future.
-                        true => Box::pin(context.trace.scope(work)).await,
-                        false => work.await,
+                        Box::pin(context.trace.scope(work)).await
+                    } else {
+                        work.await
                     }
                 };
                 tokio::select! {
                     biased;
-                    answer = work => answer,
-                    () = self.coordinator.deadline(context.deadline) => Err(ApiError::deadline_exceeded()),
+                    response = work => response,
+                    () = self.coordinator.deadline(context.deadline) => {
+                        Err(ApiError::deadline_exceeded())
+                    }
                 }
             }
         };
-        guard.set_outcome(answer.as_ref().map_or_else(ApiError::outcome, |(_, outcome)| *outcome));
-        answer.map(|(answer, _)| answer)
+
+        guard
+            .set_outcome(response.as_ref().map_or_else(ApiError::outcome, |(_, outcome)| *outcome));
+        response.map(|(response, _)| response)
     }
 
     /// Authenticates a caller without checking any permission, for example for gRPC reflection
@@ -212,4 +207,11 @@ impl Api {
     pub fn authenticate(&self, credentials: Option<Credentials>) -> Result<(), ApiError> {
         Ok(CallerAuthorizer::new(&self.rules, credentials).authenticate()?)
     }
+}
+
+/// Returns the deadline of a request, or `None` if the client's `timeout` overflows `Instant`.
+fn deadline_after(received: Instant, timeout: Duration) -> Option<Instant> {
+    // Expire slightly early, so that our error reaches the client before its own timeout fires.
+    let margin = (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(10));
+    received.checked_add(timeout.saturating_sub(margin))
 }

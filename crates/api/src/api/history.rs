@@ -30,6 +30,7 @@ impl Api {
         let work = async {
             let (scope, limit) = parse_request(message)?;
             context.authorizer.may_see(&scope)?;
+
             let visibility = context.authorizer.visibility();
             let HistoryQueryResult { events, reaches_back } =
                 self.coordinator.query_history(&scope, visibility.as_deref(), limit);

@@ -32,17 +32,16 @@ impl Api {
         let hold_for = hold_for.ok_or_else(|| {
             invalid_field("hold_for", "specify how much longer the hold should last, from now")
         })?;
-        let hold_for = check_hold_length(
-            convert::duration("hold_for", hold_for)?,
-            self.max_hold,
-            &authorizer,
-        )?;
+        let hold_for = convert::duration("hold_for", hold_for)?;
+        let hold_for = check_hold_length(hold_for, self.max_hold, &authorizer)?;
+
         let fields = vec![
             ("name", json!(name.as_str())),
             ("hold_for_ms", json!(hold_for.as_millis())),
             ("reason", json!(reason)),
         ];
         authorizer.log_event_confirmed("change_hold", fields).await?;
+
         let value = match self.coordinator.change_hold(&name, hold_for).await? {
             HoldChange::Changed(value) => value,
             HoldChange::NoHold => return Ok(proto::ChangeHoldResponse { changed: false }),
@@ -53,6 +52,7 @@ impl Api {
                 return Err(ApiError::new(ErrorCode::FailedPrecondition, problem.to_owned()));
             }
         };
+
         let lease = (name.clone(), lease_id(value.as_str().as_bytes()));
         let (earlier, held_for) =
             self.coordinator.lease_metadata(&[lease]).await.pop().flatten().unwrap_or_default();
@@ -64,6 +64,7 @@ impl Api {
             peer: hold_origin(held_for + hold_for, &authorizer).append_to(&self.caller_info.peer),
             reason: if reason.is_empty() { earlier.reason } else { reason },
         };
+
         self.coordinator.replace_hold_metadata(&name, &value, &metadata, hold_for).await;
         self.coordinator.record_hold_change(&name, &value, hold_for, &metadata);
         Ok(proto::ChangeHoldResponse { changed: true })

@@ -31,6 +31,7 @@ impl Api {
                 .into());
             }
             context.authorizer.authenticate()?;
+
             let released = self.coordinator.release_and_keep(&id, keep_for).await?;
             self.coordinator.record_release(
                 &id,
@@ -39,15 +40,15 @@ impl Api {
                 context.received,
                 &context.authorizer,
             );
+
             let outcome = if released == ReleaseOutcome::Released {
                 RequestOutcome::Released
             } else {
                 RequestOutcome::NotHeld
             };
-            Ok((
-                proto::ReleaseResponse { outcome: convert::release_outcome(released).into() },
-                outcome,
-            ))
+            let response =
+                proto::ReleaseResponse { outcome: convert::release_outcome(released).into() };
+            Ok((response, outcome))
         };
         self.serve(Rpc::Release, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -66,9 +67,11 @@ impl Api {
             if message.downgrade && !id.can_downgrade() {
                 return Err(ApiError::shared_already());
             }
-            let lease = match message.downgrade {
-                true => self.coordinator.downgrade(&id, ttl, context.received).await?,
-                false => self.coordinator.renew(&id, ttl, context.received).await?,
+
+            let lease = if message.downgrade {
+                self.coordinator.downgrade(&id, ttl, context.received).await?
+            } else {
+                self.coordinator.renew(&id, ttl, context.received).await?
             };
             self.coordinator.record_event(
                 &id,
@@ -76,10 +79,9 @@ impl Api {
                 self.coordinator.now(),
                 &context.authorizer,
             );
-            Ok((
-                convert::renewed(lease),
-                if lease.held { RequestOutcome::Renewed } else { RequestOutcome::Lost },
-            ))
+
+            let outcome = if lease.held { RequestOutcome::Renewed } else { RequestOutcome::Lost };
+            Ok((convert::renewed(lease), outcome))
         };
         self.serve(Rpc::Renew, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -93,11 +95,10 @@ impl Api {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
             context.authorizer.authenticate()?;
+
             let lease = self.coordinator.check(&id, context.received).await?;
-            Ok((
-                convert::checked(lease, &id),
-                if lease.held { RequestOutcome::Held } else { RequestOutcome::NotHeld },
-            ))
+            let outcome = if lease.held { RequestOutcome::Held } else { RequestOutcome::NotHeld };
+            Ok((convert::checked(lease, &id), outcome))
         };
         self.serve(Rpc::Check, LimitedResource::Requests, &context, pin!(work)).await
     }

@@ -15,16 +15,17 @@ impl Api {
     pub(super) async fn add_holder_metadata(
         &self,
         name: &LockName,
-        mut answer: proto::GetResponse,
+        mut response: proto::GetResponse,
     ) -> proto::GetResponse {
-        let held = if let Some(get_response::State::Held(held)) = &mut answer.state {
+        let held = if let Some(get_response::State::Held(held)) = &mut response.state {
             Some(held)
         } else {
             None
         };
-        let tree = answer.tree.as_mut().and_then(|tree| tree.holder.as_mut());
+        let tree = response.tree.as_mut().and_then(|tree| tree.holder.as_mut());
         let mut holders: Vec<&mut proto::Holder> =
-            held.into_iter().chain(&mut answer.holders).chain(tree).collect();
+            held.into_iter().chain(&mut response.holders).chain(tree).collect();
+
         let leases: Vec<_> =
             holders.iter().map(|holder| (name.clone(), parse_lease_id(&holder.lease))).collect();
         let remaining: Vec<_> = holders
@@ -35,21 +36,23 @@ impl Api {
             self.coordinator.lease_metadata(&leases),
             self.coordinator.times_since_renewal(name, &remaining)
         );
+
         for ((holder, metadata), renewed_ago) in holders.iter_mut().zip(metadata).zip(renewals) {
             holder.renewed_ago = renewed_ago.map(proto_duration);
             if let Some((metadata, held_for)) = metadata {
                 let (peer, identity) = split_peer(&metadata.peer, held_for);
                 holder.held_for = Some(proto_duration(held_for));
-                holder.hold_left = holder
-                    .hold_left
-                    .or(holder.time_left.filter(|_| identity.is_some() && holder.holders == 0));
-                (holder.proxy, holder.peer, holder.reason) =
-                    (metadata.proxy, peer, metadata.reason);
+                if holder.hold_left.is_none() && identity.is_some() && holder.holders == 0 {
+                    holder.hold_left = holder.time_left;
+                }
+                holder.proxy = metadata.proxy;
+                holder.peer = peer;
+                holder.reason = metadata.reason;
                 holder.identity = identity.unwrap_or_default();
             }
             holder.hold_ends_in = self.hold_ends_in(holder.hold_left);
         }
-        answer
+        response
     }
 
     /// Fills in the lease metadata of every lock in a listing.
@@ -62,18 +65,23 @@ impl Api {
             .collect();
         let leases = leases.unwrap_or_default();
         let metadata = self.coordinator.lease_metadata(&leases).await;
+
         for ((lock, (name, _)), metadata) in locks.iter_mut().zip(&leases).zip(metadata) {
             let mut is_hold = false;
             if let Some((metadata, held_for)) = metadata {
                 let (peer, identity) = split_peer(&metadata.peer, held_for);
-                (lock.held_for, is_hold) = (Some(proto_duration(held_for)), identity.is_some());
-                (lock.proxy, lock.peer, lock.reason) = (metadata.proxy, peer, metadata.reason);
+                is_hold = identity.is_some();
+                lock.held_for = Some(proto_duration(held_for));
+                lock.proxy = metadata.proxy;
+                lock.peer = peer;
+                lock.reason = metadata.reason;
                 lock.identity = identity.unwrap_or_default();
             }
+
             // Without metadata, a long key may be another program's.
             is_hold |= lock.held_for.is_some()
                 && self.coordinator.outlasts_leases(name, proto::duration(lock.time_left));
-            lock.hold_left = lock.time_left.filter(|_| is_hold && lock.holders == 0);
+            lock.hold_left = if is_hold && lock.holders == 0 { lock.time_left } else { None };
             lock.hold_ends_in = self.hold_ends_in(lock.hold_left);
         }
     }
@@ -93,10 +101,8 @@ impl Api {
 /// reserved, or if the reservation has ended.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     let (peer, origin) = HoldRequestMetadata::split(stored);
-    (
-        peer.to_owned(),
-        origin.filter(|origin| held_for < origin.length).map(|origin| origin.identity),
-    )
+    let identity = origin.filter(|origin| held_for < origin.length).map(|origin| origin.identity);
+    (peer.to_owned(), identity)
 }
 
 fn parse_lease_id(text: &str) -> LeaseId {

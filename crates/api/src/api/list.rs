@@ -20,14 +20,16 @@ impl Api {
     ) -> Result<proto::ListResponse, ApiError> {
         let work = async {
             let position = take_unordered_position(&mut message)?;
-            let (mut page, host) = (convert::page(&message)?, convert::host(&message.host)?);
+            let mut page = convert::page(&message)?;
+            let host = convert::host(&message.host)?;
             context.authorizer.may_see_below(page.prefix.as_str())?;
             page.seen_by = context.authorizer.visibility();
             let restricted = page.seen_by.is_some();
+
             let _permit = self
                 .admission
                 .acquire_permit(LimitedResource::Lists, &context.authorizer.caller(&self.caller))?;
-            let mut answer = match position {
+            let mut response = match position {
                 None => {
                     convert::listing(self.coordinator.list_on_host(&page, host).await?, restricted)
                 }
@@ -43,8 +45,9 @@ impl Api {
                     }
                 }
             };
-            self.add_lock_metadata(&mut answer.locks).await;
-            Ok((answer, RequestOutcome::Ok))
+
+            self.add_lock_metadata(&mut response.locks).await;
+            Ok((response, RequestOutcome::Ok))
         };
         self.serve(Rpc::List, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -65,7 +68,11 @@ fn take_unordered_position(
     if message.page_token.is_empty() {
         return Ok(Some(ListingPosition::default()));
     }
-    let position =
-        page_token::decode_unordered(&convert::prefix(&message.prefix)?, &message.page_token);
-    Ok(position.inspect(|_| message.page_token.clear()))
+
+    let prefix = convert::prefix(&message.prefix)?;
+    let position = page_token::decode_unordered(&prefix, &message.page_token);
+    if position.is_some() {
+        message.page_token.clear();
+    }
+    Ok(position)
 }

@@ -10,7 +10,7 @@ use redlockd_engine::lease::LockName;
 use redlockd_engine::permissions::{Permission, PermissionSet};
 use redlockd_engine::wait_report::{ReportedWaiter, WaitReport};
 
-use super::convert::{prefix, proto_mode};
+use super::convert::{display_name, prefix, proto_mode};
 use super::error::ApiError;
 use super::handle::{Api, RequestContext};
 use crate::access::authorization::CallerAuthorizer;
@@ -37,33 +37,11 @@ impl Api {
             } else {
                 MAX_QUEUES.min(message.limit as usize)
             };
-            let (reports, visibility) =
-                (self.coordinator.waits().await, context.authorizer.visibility());
-            let visibility = visibility.as_deref();
-            let sees = |name: &LockName| {
-                display_name(name).starts_with(prefix.as_str())
-                    && is_visible(display_name(name), visibility)
-            };
-            let queues = merge_queues(&reports, visibility, sees);
-            let waiters = queues.iter().fold(0_u32, |sum, queue| sum.saturating_add(queue.waiters));
-            let is_seen = |DeadlockCycle(members): &DeadlockCycle| {
-                members.iter().all(|member| sees(&member.wants) && sees(&member.holds.name))
-            };
-            let deadlocks = deadlock::find_cycles(&reports)
-                .into_iter()
-                .filter(is_seen)
-                .map(|cycle| deadlock(cycle, visibility))
-                .collect();
-            let queues = queues.into_iter().take(limit).collect();
-            Ok((
-                proto::ListWaitsResponse {
-                    lines: queues,
-                    deadlocks,
-                    waiters,
-                    restricted: visibility.is_some(),
-                },
-                RequestOutcome::Ok,
-            ))
+
+            let reports = self.coordinator.waits().await;
+            let visibility = context.authorizer.visibility();
+            let response = waits_response(&reports, prefix.as_str(), visibility.as_deref(), limit);
+            Ok((response, RequestOutcome::Ok))
         };
         self.serve(Rpc::ListWaits, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -83,11 +61,34 @@ impl Api {
     }
 }
 
-/// Returns the lock name to show to clients.
-///
-/// The internal key of a subtree lock is shown as the path that the client requested.
-fn display_name(name: &LockName) -> &str {
-    name.subtree_root().unwrap_or(name.as_str())
+/// Builds the `ListWaits` response for the locks under `prefix`, with at most `limit` queues.
+fn waits_response(
+    reports: &[WaitReport],
+    prefix: &str,
+    visibility: Option<&PermissionSet>,
+    limit: usize,
+) -> proto::ListWaitsResponse {
+    let mut queues = merge_queues(reports, visibility, |name| is_listed(name, prefix, visibility));
+    let waiters = queues.iter().fold(0_u32, |sum, queue| sum.saturating_add(queue.waiters));
+    queues.truncate(limit);
+
+    let mut deadlocks = Vec::new();
+    for cycle in deadlock::find_cycles(reports) {
+        let is_shown = cycle.0.iter().all(|member| {
+            is_listed(&member.wants, prefix, visibility)
+                && is_listed(&member.holds.name, prefix, visibility)
+        });
+        if is_shown {
+            deadlocks.push(deadlock(cycle, visibility));
+        }
+    }
+
+    proto::ListWaitsResponse { lines: queues, deadlocks, waiters, restricted: visibility.is_some() }
+}
+
+fn is_listed(name: &LockName, prefix: &str, visibility: Option<&PermissionSet>) -> bool {
+    let name = display_name(name);
+    name.starts_with(prefix) && is_visible(name, visibility)
 }
 
 /// Returns whether a caller with the permissions `visibility` may view the lock `name`. `None`
@@ -116,24 +117,30 @@ fn merge_queues(
             first.extend(queue.first.iter().map(|waiter| (&*report.proxy, waiter)));
         }
     }
-    let queue = |(name, (waiters, mut first)): (&str, MergedQueue<'_>)| {
+
+    let mut queues = Vec::new();
+    for (name, (waiters, mut first)) in found {
         first.sort_by_key(|(_, waiter)| std::cmp::Reverse(waiter.waited_ms));
-        let first =
-            first.into_iter().map(|(proxy, waiter)| one(proxy, waiter, visibility)).collect();
-        proto::WaitingLine { name: name.to_owned(), waiters, first }
-    };
-    let mut queues: Vec<_> = found.into_iter().map(queue).collect();
+        let first = first
+            .into_iter()
+            .map(|(proxy, waiter)| proto_waiter(proxy, waiter, visibility))
+            .collect();
+        queues.push(proto::WaitingLine { name: name.to_owned(), waiters, first });
+    }
     queues.sort_by_key(|queue| std::cmp::Reverse(queue.waiters));
     queues
 }
 
-fn one(proxy: &str, waiter: &ReportedWaiter, visibility: Option<&PermissionSet>) -> proto::Waiter {
+fn proto_waiter(
+    proxy: &str,
+    waiter: &ReportedWaiter,
+    visibility: Option<&PermissionSet>,
+) -> proto::Waiter {
     let holds = waiter.holds.iter().map(|holds| display_name(&holds.name));
-    let duration = |ms| Some(proto_duration(Duration::from_millis(ms)));
     proto::Waiter {
         owner: waiter.owner.clone(),
-        waited: duration(waiter.waited_ms),
-        waits_still: duration(waiter.more_ms),
+        waited: Some(proto_duration(Duration::from_millis(waiter.waited_ms))),
+        waits_still: Some(proto_duration(Duration::from_millis(waiter.more_ms))),
         proxy: proxy.to_owned(),
         mode: proto_mode(waiter.mode),
         holds: holds.filter(|name| is_visible(name, visibility)).map(str::to_owned).collect(),
@@ -144,12 +151,12 @@ fn deadlock(
     DeadlockCycle(members): DeadlockCycle,
     visibility: Option<&PermissionSet>,
 ) -> proto::Deadlock {
-    let member = |DeadlockParticipant { proxy, waiter, wants, holds }: &DeadlockParticipant| {
+    let members = members.iter().map(|DeadlockParticipant { proxy, waiter, wants, holds }| {
         proto::DeadlockMember {
-            waiter: Some(one(proxy, waiter, visibility)),
+            waiter: Some(proto_waiter(proxy, waiter, visibility)),
             holds: display_name(&holds.name).to_owned(),
             wants: display_name(wants).to_owned(),
         }
-    };
-    proto::Deadlock { members: members.iter().map(member).collect() }
+    });
+    proto::Deadlock { members: members.collect() }
 }

@@ -4,7 +4,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use redlock_types::owner::is_on_host;
-use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::task::spawn_boxed;
 use redlockd_engine::lease::OwnerLabel;
@@ -44,10 +43,12 @@ impl Api {
     /// identifies the cluster while it grows.
     #[doc(hidden)]
     pub fn node_list(&self) -> Vec<String> {
-        let list = |group: &NodeGroup| {
-            group.stored_settings().map_or_else(|| group.node_names(), |settings| settings.nodes)
+        let Some(group) = self.coordinator.iter().next() else { return Vec::new() };
+        let names = match group.stored_settings() {
+            Some(settings) => settings.nodes,
+            None => group.node_names(),
         };
-        self.coordinator.iter().take(1).flat_map(list).map(|name| name.to_string()).collect()
+        names.iter().map(ToString::to_string).collect()
     }
 
     /// Handles `Overview`: returns the cluster's readiness and a summary of the held locks.
@@ -63,15 +64,14 @@ impl Api {
             if is_first {
                 self.spawn_scanner();
             }
-            let known = self.wait_for_snapshot(&view).await;
-            let mut response = self.overview_response(&view, known).await;
-            if context
-                .authorizer
-                .identity()
-                .is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.operate))
+
+            let snapshot = self.wait_for_snapshot(&view).await;
+            let mut response = self.overview_response(&view, snapshot).await;
+            if let Ok(identity) = context.authorizer.identity()
+                && identity.is_none_or(|identity| identity.rights.operate)
             {
-                (response.cluster, response.node_list) =
-                    (self.cluster_addresses(), self.node_list());
+                response.cluster = self.cluster_addresses();
+                response.node_list = self.node_list();
             }
             Ok((response, RequestOutcome::Ok))
         };
@@ -94,7 +94,8 @@ impl Api {
     }
 
     fn spawn_scanner(&self) {
-        let (overviews, coordinator) = (self.overviews.clone(), self.coordinator.clone());
+        let overviews = self.overviews.clone();
+        let coordinator = self.coordinator.clone();
         spawn_boxed(async move {
             let drain_begins = coordinator.draining_owned();
             tokio::select! {
@@ -108,16 +109,17 @@ impl Api {
     /// for its first scan to finish.
     async fn wait_for_snapshot(&self, view: &OverviewFilter) -> Option<OverviewSnapshot> {
         loop {
-            let read = self.overviews.scan_finished.notified();
-            tokio::pin!(read);
-            read.as_mut().enable();
-            let known = self.overviews.snapshot(view)?;
-            let until = known.since + FIRST_SCAN_TIMEOUT;
-            if known.is_complete || self.coordinator.now() >= until {
-                return Some(known);
+            let scan_finished = self.overviews.scan_finished.notified();
+            tokio::pin!(scan_finished);
+            scan_finished.as_mut().enable();
+
+            let snapshot = self.overviews.snapshot(view)?;
+            let until = snapshot.since + FIRST_SCAN_TIMEOUT;
+            if snapshot.is_complete || self.coordinator.now() >= until {
+                return Some(snapshot);
             }
             tokio::select! {
-                () = read => {}
+                () = scan_finished => {}
                 () = self.coordinator.env().sleep_until(until) => {}
             }
         }
@@ -128,20 +130,24 @@ impl Api {
     /// The list is empty if the proxy as a whole is not ready.
     fn groups_not_ready(&self) -> Vec<String> {
         let is_ready = self.coordinator.ready().is_ok();
-        let troubles = self.coordinator.problems().into_iter().filter(|_| is_ready);
-        troubles.map(|(group, reasons)| format!("{group}: {}", reasons.join("; "))).collect()
+        let problems = self.coordinator.problems().into_iter();
+        if !is_ready {
+            return Vec::new();
+        }
+        problems.map(|(group, reasons)| format!("{group}: {}", reasons.join("; "))).collect()
     }
 
     async fn overview_response(
         &self,
         view: &OverviewFilter,
-        known: Option<OverviewSnapshot>,
+        snapshot: Option<OverviewSnapshot>,
     ) -> proto::OverviewResponse {
         let weakest = self.coordinator.weakest();
         let quorum = weakest.quorum();
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.
-        let [voting, needed, nodes] =
-            [weakest.voting(), quorum.size(), quorum.listed()].map(|number| number as u32);
+        let voting = weakest.voting() as u32;
+        let needed = quorum.size() as u32;
+        let nodes = quorum.listed() as u32;
         let mut response = proto::OverviewResponse {
             not_ready: self.coordinator.ready().err().unwrap_or_default(),
             groups_not_ready: self.groups_not_ready(),
@@ -154,32 +160,34 @@ impl Api {
             unfinished: true,
             ..proto::OverviewResponse::default()
         };
+
         let at_risk = self.sessions.at_risk().into_iter().filter(|lease| {
             let label = lease.owner.as_ref().map_or("", OwnerLabel::as_str);
             view.filter.matches(lease.name.as_str(), owner_without_pid(label))
                 && view.host.as_ref().is_none_or(|host| is_on_host(label, host))
         });
         response.at_risk = at_risk.map(convert::at_risk).collect();
-        let Some(OverviewSnapshot { digest, since, is_complete, is_partial }) = known else {
+
+        let Some(OverviewSnapshot { summary, since, is_complete, is_partial }) = snapshot else {
             return response;
         };
         response.partial = is_partial;
         // Older clients ignore `partial`, and would report that no lock is held.
-        response.unfinished = !is_complete || (is_partial && digest.locks() == 0);
+        response.unfinished = !is_complete || (is_partial && summary.locks() == 0);
         response.age = Some(proto_duration(self.coordinator.now() - since));
-        response.locks = digest.locks();
+        response.locks = summary.locks();
 
-        let entries = digest.oldest_holds().chain(digest.longest()).chain(digest.first());
+        let entries = summary.oldest_holds().chain(summary.longest()).chain(summary.first());
         let held = self.coordinator.to_listed_locks(entries, since);
         let mut held: Vec<proto::HeldLock> = held.into_iter().map(convert::held_lock).collect();
         self.add_lock_metadata(&mut held).await;
-        response.oldest_holds = held.drain(..digest.oldest_holds().count()).collect();
-        response.first = held.split_off(digest.longest().count());
+        response.oldest_holds = held.drain(..summary.oldest_holds().count()).collect();
+        response.first = held.split_off(summary.longest().count());
         response.longest_held = held;
 
-        let share =
-            |(owner, locks): (&str, u64)| proto::OwnerShare { owner: owner.to_owned(), locks };
-        response.owners = digest.owners(MAX_OWNERS).into_iter().map(share).collect();
+        for (owner, locks) in summary.owners(MAX_OWNERS) {
+            response.owners.push(proto::OwnerShare { owner: owner.to_owned(), locks });
+        }
         response
     }
 }

@@ -23,9 +23,11 @@ pub(super) fn keys(
     if message.more_names.is_empty() && !message.subtree && !multi_key::is_path(name) {
         return Ok(None);
     }
+
     check_mode(message, mode, slots)?;
     let names = names(message, name)?;
     let keys = multi_key::required_keys(&names, mode, slots, message.subtree);
+
     let bytes: usize = keys.iter().map(|key| key.name.as_str().len()).sum();
     let field = if message.more_names.is_empty() { "name" } else { "more_names" };
     if keys.len() > MAX_KEYS || bytes > MAX_BYTES {
@@ -39,7 +41,8 @@ pub(super) fn keys(
             format!("{what}; the limit is {MAX_KEYS} locks and {MAX_BYTES} bytes"),
         ));
     }
-    Ok((keys.len() > 1).then(|| keys.into()))
+
+    Ok(if keys.len() > 1 { Some(keys.into()) } else { None })
 }
 
 /// Checks that `mode` and `slots` are compatible with `subtree` and `more_names`.
@@ -54,6 +57,7 @@ fn check_mode(
     let field = if message.subtree { "subtree" } else { "more_names" };
     let is_multi_key = message.subtree || !message.more_names.is_empty();
     let is_all = message.mode == i32::from(proto::LockMode::All);
+
     if message.subtree && mode == HoldMode::Shared {
         return Err(invalid_field(
             "subtree",
@@ -93,7 +97,9 @@ fn names(message: &proto::AcquireRequest, name: &LockName) -> Result<Vec<LockNam
             ),
         ));
     }
-    let (mut names, mut seen) = (vec![name.clone()], BTreeSet::from([name.clone()]));
+
+    let mut names = vec![name.clone()];
+    let mut seen = BTreeSet::from([name.clone()]);
     for text in more {
         let name = LockName::new(text).map_err(|error| {
             invalid_field("more_names", format!("{:?} {error}", abbreviate(text)))
@@ -110,16 +116,17 @@ fn names(message: &proto::AcquireRequest, name: &LockName) -> Result<Vec<LockNam
         }
         names.push(name);
     }
-    match names.iter().position(|name| message.subtree && !multi_key::is_path(name)) {
-        Some(at) => {
-            let field = if at == 0 { "name" } else { "more_names" };
-            let why = "`subtree` requires a lock name that is a path: one that begins with `//`, \
-                has no empty segment and does not end in `/`";
-            Err(invalid_field(
-                field,
-                format!("{:?} is not a path; {why}", abbreviate(names[at].as_str())),
-            ))
-        }
-        None => Ok(names),
+
+    if message.subtree
+        && let Some(at) = names.iter().position(|name| !multi_key::is_path(name))
+    {
+        let field = if at == 0 { "name" } else { "more_names" };
+        let why = "`subtree` requires a lock name that is a path: one that begins with `//`, \
+            has no empty segment and does not end in `/`";
+        return Err(invalid_field(
+            field,
+            format!("{:?} is not a path; {why}", abbreviate(names[at].as_str())),
+        ));
     }
+    Ok(names)
 }

@@ -7,8 +7,8 @@
 
 use std::pin::pin;
 
-use redlockd_cluster::coordinator::{NoQuorum, ServerStatusSnapshot};
-use redlockd_cluster::groups::{NodeGroupRouter, prefix_migration::MigrationStartError};
+use redlockd_cluster::coordinator::NoQuorum;
+use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, prefix_migration::MigrationStartError};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::lease::LockName;
 use redlockd_engine::permissions::Permission;
@@ -28,41 +28,13 @@ use crate::proto::{self, proto_duration};
 /// Returns the status of every Redis server, ordered by node group, and the table that routes lock
 /// names to groups.
 pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
-    let (mut nodes, mut statuses) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut statuses = Vec::new();
     for group in groups.iter() {
-        let status = |node: ServerStatusSnapshot, role| proto::NodeStatus {
-            group: group.name.to_string(),
-            ..node_status(node, role)
-        };
-        let labels = group.node_names().into_iter().zip(group.primaries());
-        for (index, (node, (name, primary))) in group.nodes().into_iter().zip(labels).enumerate() {
-            let losses = group.loss_history(index);
-            nodes.push(proto::NodeStatus {
-                primary: primary.as_deref().unwrap_or_default().to_owned(),
-                name: name.to_string(),
-                evicted_ago: losses.evicted_at.map(|at| proto_duration(groups.now() - at)),
-                resumed_ago: losses.resumed_at.map(|at| proto_duration(groups.now() - at)),
-                ..status(node, proto::NodeRole::Lock)
-            });
-        }
-        nodes.extend(group.fence().map(|fence| status(fence, proto::NodeRole::Fence)));
-        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
-        let [quorum, voting, all] =
-            [group.quorum().size(), group.voting(), group.quorum().listed()]
-                .map(|number| number as u32);
-        let (not_ready, settings) = (
-            groups.group_problems(group),
-            group.stored_settings().map(|settings| stored_settings(&settings, group)),
-        );
-        statuses.push(proto::GroupStatus {
-            name: group.name.to_string(),
-            quorum,
-            voting,
-            nodes: all,
-            not_ready,
-            settings,
-        });
+        nodes.extend(server_statuses(groups, group));
+        statuses.push(group_status(groups, group));
     }
+
     let weakest = groups.weakest();
     proto::ListNodesResponse {
         nodes,
@@ -72,6 +44,43 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
         routes: groups.routes().iter().map(|(prefix, place)| route(prefix, place)).collect(),
         rejected_config: groups.rejected_config().unwrap_or_default(),
         unoptimized_build: !IS_OPTIMIZED,
+    }
+}
+
+/// Returns the status of each lock node of `group`, followed by that of its counter server.
+fn server_statuses(groups: &NodeGroupRouter, group: &NodeGroup) -> Vec<proto::NodeStatus> {
+    let mut nodes = Vec::new();
+    let labels = group.node_names().into_iter().zip(group.primaries());
+    for (index, (node, (name, primary))) in group.nodes().into_iter().zip(labels).enumerate() {
+        let losses = group.loss_history(index);
+        nodes.push(proto::NodeStatus {
+            group: group.name.to_string(),
+            primary: primary.as_deref().unwrap_or_default().to_owned(),
+            name: name.to_string(),
+            evicted_ago: losses.evicted_at.map(|at| proto_duration(groups.now() - at)),
+            resumed_ago: losses.resumed_at.map(|at| proto_duration(groups.now() - at)),
+            ..node_status(node, proto::NodeRole::Lock)
+        });
+    }
+
+    if let Some(counter_server) = group.fence() {
+        nodes.push(proto::NodeStatus {
+            group: group.name.to_string(),
+            ..node_status(counter_server, proto::NodeRole::Fence)
+        });
+    }
+    nodes
+}
+
+fn group_status(groups: &NodeGroupRouter, group: &NodeGroup) -> proto::GroupStatus {
+    proto::GroupStatus {
+        name: group.name.to_string(),
+        // These counts are at most `MAX_NODES`, so the casts cannot truncate.
+        quorum: group.quorum().size() as u32,
+        voting: group.voting() as u32,
+        nodes: group.quorum().listed() as u32,
+        not_ready: groups.group_problems(group),
+        settings: group.stored_settings().map(|settings| stored_settings(&settings, group)),
     }
 }
 
@@ -96,17 +105,16 @@ pub(super) fn check_same_group<'a>(
     names: impl Iterator<Item = &'a LockName>,
 ) -> Result<(), ApiError> {
     let Some((one, other)) = groups.find_split_names(names) else { return Ok(()) };
-    let describe =
-        |name: &LockName| format!("{:?} is in group {}", name.as_str(), groups.group_of(name));
-    Err(invalid_field(
-        "more_names",
-        format!(
-            "all lock names of a request must be in the same node group, but {} and {}",
-            describe(one),
-            describe(other)
-        ),
-    )
-    .into())
+    let problem = format!(
+        "all lock names of a request must be in the same node group, but {} and {}",
+        describe_placement(groups, one),
+        describe_placement(groups, other)
+    );
+    Err(invalid_field("more_names", problem).into())
+}
+
+fn describe_placement(groups: &NodeGroupRouter, name: &LockName) -> String {
+    format!("{:?} is in group {}", name.as_str(), groups.group_of(name))
 }
 
 impl Api {
@@ -137,21 +145,19 @@ impl Api {
                 );
             }
             check_reason(&reason)?;
-            context
-                .authorizer
-                .log_event_confirmed(
-                    "move",
-                    vec![
-                        ("prefix", json!(prefix)),
-                        ("group", json!(group)),
-                        ("reason", json!(reason)),
-                        ("force", json!(force)),
-                    ],
-                )
-                .await?;
-            let started = match force {
-                true => self.coordinator.force_migration(&prefix, &group).await,
-                false => self.coordinator.start_migration(&prefix, &group).await,
+
+            let fields = vec![
+                ("prefix", json!(prefix)),
+                ("group", json!(group)),
+                ("reason", json!(reason)),
+                ("force", json!(force)),
+            ];
+            context.authorizer.log_event_confirmed("move", fields).await?;
+
+            let started = if force {
+                self.coordinator.force_migration(&prefix, &group).await
+            } else {
+                self.coordinator.start_migration(&prefix, &group).await
             };
             let routes = match started {
                 Ok(routes) => routes,
@@ -159,19 +165,15 @@ impl Api {
                     self.coordinator.routes()
                 }
                 Err(why) => {
-                    let lost = self
-                        .coordinator
-                        .group_bypassed_by_force(&prefix, &group)
-                        .filter(|_| !force);
-                    return Err(migration_error(why, &group, lost.as_deref()));
+                    let lost = self.coordinator.group_bypassed_by_force(&prefix, &group);
+                    // A caller that has already used `--force` needs no advice to do so.
+                    let lost = if force { None } else { lost.as_deref() };
+                    return Err(migration_error(why, &group, lost));
                 }
             };
-            Ok((
-                proto::MoveNamesResponse {
-                    route: Some(route(&prefix, &routes.placement_of_prefix(&prefix))),
-                },
-                RequestOutcome::Ok,
-            ))
+
+            let route = route(&prefix, &routes.placement_of_prefix(&prefix));
+            Ok((proto::MoveNamesResponse { route: Some(route) }, RequestOutcome::Ok))
         };
         self.serve(Rpc::MoveNames, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -198,19 +200,20 @@ fn migration_error(why: MigrationStartError, group: &str, lost: Option<&str>) ->
         )
         .into(),
         MigrationStartError::Unknown(name) => {
-            let what = format!(
+            let message = format!(
                 "the name prefix belongs to node group {name}, which is not configured on this \
                  proxy; use a proxy that has that group or, {FORCE_ADVICE}"
             );
-            ApiError::new(ErrorCode::FailedPrecondition, what)
+            ApiError::new(ErrorCode::FailedPrecondition, message)
         }
+
         MigrationStartError::Not(PrefixMigrationError::OnItsWay(prefix)) => {
-            let what = format!(
+            let message = format!(
                 "name prefix {prefix:?} is still migrating to another node group, and only one \
                  prefix can migrate at a time; wait for that migration to finish, or abort it by \
                  moving the prefix to its source group"
             );
-            ApiError::new(ErrorCode::FailedPrecondition, what)
+            ApiError::new(ErrorCode::FailedPrecondition, message)
         }
         MigrationStartError::Not(PrefixMigrationError::IsThere) => ApiError::new(
             ErrorCode::FailedPrecondition,
@@ -221,15 +224,16 @@ fn migration_error(why: MigrationStartError, group: &str, lost: Option<&str>) ->
             "the table that routes lock names to node groups has reached its maximum number of \
              prefixes; merge some prefixes first",
         ),
+
         MigrationStartError::TooSoon(left) => {
-            let what = format!(
+            let message = format!(
                 "cannot migrate this name prefix yet: its previous node group may still hold \
                  leases from an earlier migration; retry in {} s",
                 left.as_secs() + 1
             );
             ApiError {
                 retry_after: Some(left),
-                ..ApiError::new(ErrorCode::FailedPrecondition, what)
+                ..ApiError::new(ErrorCode::FailedPrecondition, message)
             }
         }
         MigrationStartError::Missing(NoQuorum { nodes, .. }) => {

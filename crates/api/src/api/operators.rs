@@ -44,6 +44,7 @@ impl Api {
         let work = async {
             let revocation = revocation(message)?;
             context.authorizer.may(Permission::Force, revocation.name.as_str())?;
+
             let mut revoked = self
                 .sessions
                 .try_revoke(&revocation, &context.authorizer)
@@ -53,6 +54,7 @@ impl Api {
                 // The key of a long hold outlasts the lease on which a job relies.
                 lease.left = self.coordinator.lease_time_within(&revocation.name, lease.left);
             }
+
             let outcome = if matches!(revoked.outcome, RevokeOutcome::Free) {
                 RequestOutcome::Free
             } else {
@@ -76,7 +78,8 @@ impl Api {
     ) -> Option<String> {
         let identity = CallerAuthorizer::new(&self.rules, credentials).identity().ok().flatten()?;
         let is_named = identity.name != ANYBODY;
-        (is_named && identity.rights.allow(Permission::Force, name)).then(|| identity.name.clone())
+        let may_revoke = is_named && identity.rights.allow(Permission::Force, name);
+        if may_revoke { Some(identity.name.clone()) } else { None }
     }
 }
 
@@ -91,23 +94,26 @@ fn revocation(message: proto::RevokeRequest) -> Result<Revocation, InvalidField>
         );
         return Err(invalid_field("reason", problem));
     }
-    let lease = match if_lease.is_empty() {
-        true => None,
-        false => Some(LeaseId::parse(&if_lease).ok_or_else(|| {
-            invalid_field(
-                "if_lease",
-                format!(
-                    "{:?} is not a lease ID; expected 16 hex digits, as shown by Get and List",
-                    abbreviate(&if_lease)
-                ),
-            )
-        })?),
-    };
+
+    let lease = if if_lease.is_empty() { None } else { Some(lease_condition(&if_lease)?) };
+
     Ok(Revocation {
         name: name(&text)?,
         reason,
         lease,
         manner: if now { RevokeMode::Now } else { RevokeMode::RunsOut },
+    })
+}
+
+fn lease_condition(if_lease: &str) -> Result<LeaseId, InvalidField> {
+    LeaseId::parse(if_lease).ok_or_else(|| {
+        invalid_field(
+            "if_lease",
+            format!(
+                "{:?} is not a lease ID; expected 16 hex digits, as shown by Get and List",
+                abbreviate(if_lease)
+            ),
+        )
     })
 }
 
@@ -151,19 +157,18 @@ fn revoke_response(
         }
         RevokeOutcome::Free => Outcome::Free(proto::Free {}),
         RevokeOutcome::Other(held) => {
-            let (lease, owner) = (
-                held.lease,
-                held.owner.as_ref().map_or("a caller without an owner label", OwnerLabel::as_str),
-            );
-            let what = format!(
+            let lease = held.lease;
+            let owner =
+                held.owner.as_ref().map_or("a caller without an owner label", OwnerLabel::as_str);
+            let message = format!(
                 "the lock is held by another lease ({lease}, owned by {owner}); nothing was done"
             );
-            return Err(ApiError::new(ErrorCode::FailedPrecondition, what));
+            return Err(ApiError::new(ErrorCode::FailedPrecondition, message));
         }
         RevokeOutcome::Foreign => {
-            let what = "the lock's key was not written by redlockd and cannot be revoked; delete \
-                it on each Redis node with DEL; nothing was done";
-            return Err(ApiError::new(ErrorCode::FailedPrecondition, what));
+            let message = "the lock's key was not written by redlockd and cannot be revoked; \
+                delete it on each Redis node with DEL; nothing was done";
+            return Err(ApiError::new(ErrorCode::FailedPrecondition, message));
         }
     };
 
@@ -181,15 +186,12 @@ fn identity(known: Result<Option<Arc<Identity>>, AuthenticationError>) -> proto:
             unknown: AccessDenied::Stranger(error).to_string(),
             ..proto::WhoAmIResponse::default()
         },
-        Ok(None) => {
-            let all = || vec!["*".to_owned()];
-            proto::WhoAmIResponse {
-                lock: all(),
-                force: all(),
-                operate: true,
-                ..proto::WhoAmIResponse::default()
-            }
-        }
+        Ok(None) => proto::WhoAmIResponse {
+            lock: vec!["*".to_owned()],
+            force: vec!["*".to_owned()],
+            operate: true,
+            ..proto::WhoAmIResponse::default()
+        },
         Ok(Some(identity)) => proto::WhoAmIResponse {
             identity: identity.name.clone(),
             unknown: String::new(),
@@ -214,12 +216,18 @@ pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto
         ServerHealth::Down => proto::NodeState::Down,
         ServerHealth::Unfit => proto::NodeState::Unfit,
     };
+
     let quarantine_left =
         status.vote_status.as_ref().and_then(VoteStatus::left).map(proto_duration);
     let standby = condition == ServerHealth::Unfit
         && status.reach == Reachability::Up
         && status.vote_status.as_ref().is_some_and(VoteStatus::is_standby);
     let probe = status.probe.as_ref();
+    let uptime = match probe {
+        Some(probe) if condition != ServerHealth::Down => Some(proto_duration(probe.uptime)),
+        _ => None,
+    };
+
     proto::NodeStatus {
         node: address.to_string(),
         role: role.into(),
@@ -227,9 +235,7 @@ pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto
         detail,
         version: probe.map(|probe| probe.version.to_string()).unwrap_or_default(),
         run_id: probe.map(|probe| probe.run_id.to_string()).unwrap_or_default(),
-        uptime: probe
-            .filter(|_| condition != ServerHealth::Down)
-            .map(|probe| proto_duration(probe.uptime)),
+        uptime,
         round_trip: status.round_trip.map(proto_duration),
         queued: u32::try_from(status.queued).unwrap_or(u32::MAX),
         in_flight: u32::try_from(status.in_flight).unwrap_or(u32::MAX),

@@ -1,8 +1,8 @@
 //! Caches the summaries of held locks that `Overview` returns.
 //!
 //! One background task scans the locks for all callers and runs only while overviews are being
-//! requested. Each filter ([`OverviewFilter`]) has its own summary. A filter is one combination of prefix,
-//! owner, host and permissions.
+//! requested. Each filter ([`OverviewFilter`]) has its own summary. A filter is one combination of
+//! prefix, owner, host and permissions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub(super) struct OverviewFilter {
 }
 
 impl OverviewFilter {
-    fn survey(&self) -> LockSummaryBuilder {
+    fn new_builder(&self) -> LockSummaryBuilder {
         LockSummaryBuilder::new(self.filter.clone(), self.host.clone())
     }
 }
@@ -72,13 +72,15 @@ struct CachedOverview {
     last_requested: Instant,
     /// The result of the last complete scan. `None` until the first one finishes.
     complete: Option<OverviewSnapshot>,
-    in_progress: (Instant, LockSummaryBuilder),
+    /// The start of the current scan, or the time of the first request if that came later.
+    building_since: Instant,
+    builder: LockSummaryBuilder,
 }
 
 impl CachedOverview {
     fn new(view: OverviewFilter, now: Instant) -> Self {
-        let in_progress = (now, view.survey());
-        Self { view, last_requested: now, complete: None, in_progress }
+        let builder = view.new_builder();
+        Self { view, last_requested: now, complete: None, building_since: now, builder }
     }
 }
 
@@ -87,7 +89,7 @@ impl CachedOverview {
 /// It includes the start time of the scan that produced it, and whether that scan finished.
 #[derive(Clone)]
 pub(super) struct OverviewSnapshot {
-    pub digest: LockSummary,
+    pub summary: LockSummary,
     pub since: Instant,
     pub is_complete: bool,
     /// Whether the scan reached fewer nodes than a quorum, so that locks might be missing.
@@ -105,14 +107,14 @@ impl OverviewCache {
     /// summaries that are still in use.
     pub(super) fn request_view(&self, view: &OverviewFilter, now: Instant) -> Option<bool> {
         let state = &mut *self.state();
-        if let Some(known) = state.views.iter_mut().find(|known| known.view == *view) {
-            known.last_requested = now;
+        if let Some(cached) = state.views.iter_mut().find(|cached| cached.view == *view) {
+            cached.last_requested = now;
         } else {
             if state.views.len() == MAX_VIEWS {
                 let (oldest, last_requested) = state
                     .views
                     .iter()
-                    .map(|known| known.last_requested)
+                    .map(|cached| cached.last_requested)
                     .enumerate()
                     .min_by_key(|(_, at)| *at)?;
                 if now - last_requested < MIN_IDLE_BEFORE_EVICTION {
@@ -120,25 +122,31 @@ impl OverviewCache {
                 }
                 state.views.swap_remove(oldest);
             }
+
             state.views.push(CachedOverview::new(view.clone(), now));
             if state.is_scanning {
                 self.view_added.notify_one();
             }
         }
-        Some(!std::mem::replace(&mut state.is_scanning, true))
+
+        let needs_scanner = !state.is_scanning;
+        state.is_scanning = true;
+        Some(needs_scanner)
     }
 
     pub(super) fn snapshot(&self, view: &OverviewFilter) -> Option<OverviewSnapshot> {
         let state = self.state();
-        let known = state.views.iter().find(|known| known.view == *view)?;
-        let (since, survey) = &known.in_progress;
-        let so_far = || OverviewSnapshot {
-            digest: survey.summary().clone(),
-            since: *since,
+        let cached = state.views.iter().find(|cached| cached.view == *view)?;
+        if let Some(complete) = &cached.complete {
+            return Some(complete.clone());
+        }
+
+        Some(OverviewSnapshot {
+            summary: cached.builder.summary().clone(),
+            since: cached.building_since,
             is_complete: false,
             is_partial: false,
-        };
-        Some(known.complete.clone().unwrap_or_else(so_far))
+        })
     }
 
     /// Prepares the cached lock summaries for a new scan of the held locks, and evicts unused ones.
@@ -146,9 +154,12 @@ impl OverviewCache {
     /// Returns `false` if the cache is now empty.
     fn begin_scan(&self, now: Instant) -> bool {
         let state = &mut *self.state();
-        state.views.retain(|known| now - known.last_requested < VIEW_IDLE_TIMEOUT);
+        state.views.retain(|cached| now - cached.last_requested < VIEW_IDLE_TIMEOUT);
         state.is_scanning = !state.views.is_empty();
-        state.views.iter_mut().for_each(|known| known.in_progress = (now, known.view.survey()));
+        for cached in &mut state.views {
+            cached.building_since = now;
+            cached.builder = cached.view.new_builder();
+        }
         state.is_scanning
     }
 
@@ -157,11 +168,12 @@ impl OverviewCache {
     /// A summary that was first requested during the scan is not published, because it missed the
     /// locks scanned earlier.
     fn finish_scan(&self, began: Instant, has_quorum: bool) {
-        for known in self.state().views.iter_mut().filter(|known| known.in_progress.0 == began) {
-            let digest =
-                std::mem::replace(&mut known.in_progress.1, known.view.survey()).summary().clone();
-            known.complete = Some(OverviewSnapshot {
-                digest,
+        for cached in self.state().views.iter_mut().filter(|cached| cached.building_since == began)
+        {
+            let summary = cached.builder.summary().clone();
+            cached.builder = cached.view.new_builder();
+            cached.complete = Some(OverviewSnapshot {
+                summary,
                 since: began,
                 is_complete: true,
                 is_partial: !has_quorum,
@@ -172,12 +184,12 @@ impl OverviewCache {
 
     /// Scans the held locks repeatedly until clients stop requesting overviews.
     pub(super) async fn run_scanner(self: Arc<Self>, coordinator: Arc<NodeGroupRouter>) {
-        for turn in 0.. {
+        for rotation in 0.. {
             let began = coordinator.now();
             if !self.begin_scan(began) {
                 return;
             }
-            if let Ok(has_quorum) = coordinator.scan_in_background(turn, began, &*self).await {
+            if let Ok(has_quorum) = coordinator.scan_in_background(rotation, began, &*self).await {
                 self.finish_scan(began, has_quorum);
             }
             tokio::select! {
@@ -190,21 +202,23 @@ impl OverviewCache {
 
 impl ScanConsumer for OverviewCache {
     fn add_rows(&self, rows: Vec<ScannedLock>, asked_ms: u64, is_first_node: bool) {
-        for known in &mut self.state().views {
-            rows.iter().for_each(|row| known.in_progress.1.put(row, asked_ms, is_first_node));
+        for cached in &mut self.state().views {
+            for row in &rows {
+                cached.builder.put(row, asked_ms, is_first_node);
+            }
         }
     }
 
     fn needs_all_nodes(&self) -> bool {
-        self.state().views.iter().any(|known| known.in_progress.1.needs_all_nodes())
+        self.state().views.iter().any(|cached| cached.builder.needs_all_nodes())
     }
 
     fn needs_all_holders(&self) -> bool {
-        self.state().views.iter().any(|known| known.in_progress.1.needs_all_holders())
+        self.state().views.iter().any(|cached| cached.builder.needs_all_holders())
     }
 
     fn is_urgent(&self) -> bool {
-        self.state().views.iter().any(|known| known.complete.is_none())
+        self.state().views.iter().any(|cached| cached.complete.is_none())
     }
 }
 
@@ -277,7 +291,9 @@ mod tests {
         overviews.finish_scan(now + second, true);
         assert!(overviews.is_urgent(), "the second view has no result yet");
         let known = |number| {
-            overviews.snapshot(&view(number)).map(|known| (known.digest.locks(), known.is_complete))
+            overviews
+                .snapshot(&view(number))
+                .map(|known| (known.summary.locks(), known.is_complete))
         };
         assert_eq!((known(1), known(2)), (Some((1, true)), Some((1, false))));
         overviews.begin_scan(now + 3 * second);

@@ -26,10 +26,9 @@ pub(super) fn encode_unordered(prefix: &NamePrefix, position: &ListingPosition) 
 /// Decodes a token that [`encode_unordered`] produced for `prefix`. Returns `None` for any other
 /// text.
 pub(super) fn decode_unordered(prefix: &NamePrefix, text: &str) -> Option<ListingPosition> {
-    ListingPosition::parse(
-        std::str::from_utf8(verify_checksum(text)?.strip_prefix(&*unordered_header(prefix))?)
-            .ok()?,
-    )
+    let payload = verify_checksum(text)?;
+    let position = payload.strip_prefix(&*unordered_header(prefix))?;
+    ListingPosition::parse(std::str::from_utf8(position).ok()?)
 }
 
 fn unordered_header(prefix: &NamePrefix) -> Vec<u8> {
@@ -47,7 +46,8 @@ pub fn decode(text: &str) -> Result<LockName, String> {
         "the value is not a valid page token and may be truncated or modified; pass the exact \
          next_page_token that List returned",
     )?;
-    match bytes.split_first() {
+
+    let name = match bytes.split_first() {
         Some((&VERSION, name)) => {
             std::str::from_utf8(name).ok().and_then(|name| LockName::new(name).ok())
         }
@@ -59,8 +59,8 @@ pub fn decode(text: &str) -> Result<LockName, String> {
             );
         }
         _ => None,
-    }
-    .ok_or_else(|| {
+    };
+    name.ok_or_else(|| {
         "the page token has an unsupported version; restart the listing from the first page"
             .to_owned()
     })
@@ -70,7 +70,7 @@ pub fn decode(text: &str) -> Result<LockName, String> {
 fn verify_checksum(text: &str) -> Option<Vec<u8>> {
     let mut bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
     let checksum: [u8; 4] = bytes.split_off(bytes.len().checked_sub(4)?).try_into().ok()?;
-    (crc32fast::hash(&bytes).to_be_bytes() == checksum).then_some(bytes)
+    if crc32fast::hash(&bytes).to_be_bytes() == checksum { Some(bytes) } else { None }
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ impl Api {
     ) -> Result<proto::RenewBatchResponse, ApiError> {
         new_context().authorizer.authenticate()?;
         check_batch_length("renewals", renewals.len())?;
+
         let responses =
             join_all(renewals.into_iter().map(|renewal| self.renew(renewal, new_context()))).await;
         Ok(proto::RenewBatchResponse { results: responses.into_iter().map(to_result).collect() })

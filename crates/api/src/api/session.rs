@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _};
 use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::coordinator::acquire::request::CallerInfo;
+use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{Ttl, TtlBounds};
@@ -34,6 +35,7 @@ use crate::session::{
     Message, RequestError as SessionFailure, Response, SessionEndReason, SessionEvent,
     SessionLeaseInfo, SessionOptions, SessionOutbox,
 };
+use crate::telemetry::otlp::Tracer;
 
 /// An item read from the client's side of a session stream.
 // Nearly every value is a message, so boxing it would only add an allocation.
@@ -61,65 +63,30 @@ impl Api {
         input: impl Stream<Item = SessionStreamInput> + Send + 'static,
         RequestContext { received, deadline, authorizer, .. }: RequestContext,
     ) -> Result<ResponseStream, ApiError> {
-        let (coordinator, ttls, stream_error) =
-            (self.coordinator.clone(), self.ttls, StreamErrorSlot::default());
-        let (error_slot, by, caller_info, traces) = (
-            stream_error.clone(),
-            authorizer.clone(),
-            self.caller_info.clone(),
-            self.tracer.clone(),
-        );
-        let (max_hold, mut needs_close_message) = (self.max_hold, false);
-        let inbound = move |input| match input {
-            SessionStreamInput::Message(message) => {
-                needs_close_message |= matches!(&message.message, Some(ClientMessage::Open(open)) if open.explicit_close);
-                let options = match &message.message {
-                    Some(ClientMessage::Acquire(proto::SessionAcquire {
-                        request: Some(request),
-                        ..
-                    })) => acquire_options::parse(request, max_hold, &by, &coordinator),
-                    _ => Ok(AcquireOptions::default()),
-                };
-                // Only an acquire is rejected for exceeding a limit. The session shortens the rest.
-                let is_acquire = matches!(message.message, Some(ClientMessage::Acquire(_)));
-                let ttls = if is_acquire {
-                    coordinator.clamp_ttls(by.ttls(&ttls))
-                } else {
-                    by.ttls(&ttls)
-                };
-                let mut message =
-                    decode_message(message, (&by, &caller_info), &ttls, coordinator.now());
-                let options = options.unwrap_or_else(|invalid| {
-                    message.request = ClientRequest::Invalid(invalid);
-                    AcquireOptions::default()
-                });
-                if let (Some(traces), ClientRequest::Acquire(spec, _)) =
-                    (&traces, &mut message.request)
-                {
-                    spec.trace = traces.trace_session_message(message.received);
-                }
-                (ClientInput::Message(message), options)
-            }
-            SessionStreamInput::Ended if needs_close_message => {
-                (ClientInput::Broken, AcquireOptions::default())
-            }
-            SessionStreamInput::Ended => (ClientInput::Ended, AcquireOptions::default()),
-            SessionStreamInput::Broken(why) => {
-                why.into_iter().for_each(|why| drop(error_slot.set(why)));
-                (ClientInput::Broken, AcquireOptions::default())
-            }
+        let stream_error = StreamErrorSlot::default();
+        let mut decoder = InputDecoder {
+            coordinator: self.coordinator.clone(),
+            authorizer: authorizer.clone(),
+            caller_info: self.caller_info.clone(),
+            tracer: self.tracer.clone(),
+            ttls: self.ttls,
+            max_hold: self.max_hold,
+            needs_close_message: false,
+            stream_error: stream_error.clone(),
         };
+
         let mut guard = self.admission.begin_request(Rpc::Session, received);
         let rate_check = guard.check_rate_limit(&authorizer.caller(&self.caller));
-        let open = |()| {
+        let opened = rate_check.and_then(|()| {
             self.sessions.open_with_options(
-                input.map(inbound).boxed(),
+                input.map(move |input| decoder.decode(input)).boxed(),
                 self.caller.clone(),
                 authorizer,
                 self.ttls.longest,
             )
-        };
-        match rate_check.and_then(open) {
+        });
+
+        match opened {
             Ok(outbox) => {
                 let coordinator = self.coordinator.clone();
                 let deadline = Box::pin(async move { coordinator.deadline(deadline).await });
@@ -134,23 +101,83 @@ impl Api {
     }
 }
 
-/// The credentials and caller metadata of a session's client.
-type MessageSender<'a> = (&'a CallerAuthorizer, &'a Arc<CallerInfo>);
+/// The converter from the items of one client's stream to the inputs of its session.
+struct InputDecoder {
+    coordinator: Arc<NodeGroupRouter>,
+    authorizer: CallerAuthorizer,
+    caller_info: Arc<CallerInfo>,
+    tracer: Option<Arc<Tracer>>,
+    ttls: TtlBounds,
+    max_hold: Duration,
+    /// Whether the client has set `explicit_close`.
+    needs_close_message: bool,
+    stream_error: StreamErrorSlot,
+}
 
-fn decode_message(
-    message: proto::SessionRequest,
-    sender: MessageSender<'_>,
-    ttls: &TtlBounds,
-    received: Instant,
-) -> Message {
-    let request =
-        request(message.message, sender, ttls, received).unwrap_or_else(ClientRequest::Invalid);
-    Message { seq: message.seq, received, request }
+impl InputDecoder {
+    fn decode(&mut self, input: SessionStreamInput) -> (ClientInput, AcquireOptions) {
+        match input {
+            SessionStreamInput::Message(message) => self.decode_message(message),
+            // HAProxy reports a failed client connection as a half-closed stream.
+            SessionStreamInput::Ended if self.needs_close_message => {
+                (ClientInput::Broken, AcquireOptions::default())
+            }
+            SessionStreamInput::Ended => (ClientInput::Ended, AcquireOptions::default()),
+            SessionStreamInput::Broken(why) => {
+                if let Some(why) = why {
+                    drop(self.stream_error.set(why));
+                }
+                (ClientInput::Broken, AcquireOptions::default())
+            }
+        }
+    }
+
+    fn decode_message(
+        &mut self,
+        proto::SessionRequest { seq, message }: proto::SessionRequest,
+    ) -> (ClientInput, AcquireOptions) {
+        if let Some(ClientMessage::Open(open)) = &message {
+            self.needs_close_message |= open.explicit_close;
+        }
+        let options = match &message {
+            Some(ClientMessage::Acquire(proto::SessionAcquire {
+                request: Some(request), ..
+            })) => {
+                acquire_options::parse(request, self.max_hold, &self.authorizer, &self.coordinator)
+            }
+            _ => Ok(AcquireOptions::default()),
+        };
+
+        // Only an acquire is rejected for exceeding a limit. The session shortens the rest.
+        let mut ttls = self.authorizer.ttls(&self.ttls);
+        if matches!(message, Some(ClientMessage::Acquire(_))) {
+            ttls = self.coordinator.clamp_ttls(ttls);
+        }
+
+        let received = self.coordinator.now();
+        let mut request = request(message, &self.authorizer, &self.caller_info, &ttls, received)
+            .unwrap_or_else(ClientRequest::Invalid);
+        let options = match options {
+            Ok(options) => options,
+            Err(invalid) => {
+                request = ClientRequest::Invalid(invalid);
+                AcquireOptions::default()
+            }
+        };
+
+        if let Some(tracer) = &self.tracer
+            && let ClientRequest::Acquire(spec, _) = &mut request
+        {
+            spec.trace = tracer.trace_session_message(received);
+        }
+        (ClientInput::Message(Message { seq, received, request }), options)
+    }
 }
 
 fn request(
     message: Option<ClientMessage>,
-    (authorizer, caller_info): MessageSender<'_>,
+    authorizer: &CallerAuthorizer,
+    caller_info: &Arc<CallerInfo>,
     ttls: &TtlBounds,
     received: Instant,
 ) -> Result<ClientRequest, InvalidField> {
@@ -172,12 +199,11 @@ fn request(
             })?;
             let caller_info =
                 acquire_options::caller_info(&acquire_request, caller_info, authorizer)?;
-            let (spec, max_hold) = (
-                convert::acquire(acquire_request, caller_info, ttls, received, None)?,
-                max_hold(acquire.max_hold)?,
-            );
-            if let Some(hold) =
-                max_hold.filter(|hold| hold.as_millis() < spec.min_validity_ms.into())
+            let spec = convert::acquire(acquire_request, caller_info, ttls, received, None)?;
+
+            let max_hold = max_hold(acquire.max_hold)?;
+            if let Some(hold) = max_hold
+                && hold.as_millis() < spec.min_validity_ms.into()
             {
                 let problem = format!(
                     "the maximum hold time of {hold:?} is less than the requested min_validity of \
@@ -229,7 +255,8 @@ fn options(open: proto::SessionOpen) -> Result<SessionOptions, InvalidField> {
              cannot recover released leases; set only one of them",
         ));
     }
-    let session_id = (!open.session_id.is_empty()).then_some(open.session_id);
+
+    let session_id = if open.session_id.is_empty() { None } else { Some(open.session_id) };
     Ok(SessionOptions { reattach, release_on_disconnect: open.release_on_disconnect, session_id })
 }
 
@@ -276,6 +303,7 @@ impl Stream for ResponseStream {
         if self.deadline.as_mut().poll(context).is_ready() {
             return self.end(Some(ApiError::deadline_exceeded()));
         }
+
         match self.outbox.poll_next(context) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(Some(Ok(response))) => Poll::Ready(Some(Ok(encode_response(response)))),
@@ -288,11 +316,13 @@ impl Stream for ResponseStream {
     }
 }
 
-fn encode_response(Response { acked, since, what }: Response) -> proto::SessionResponse {
-    let validity = |validity: Option<Validity>| {
-        Some(proto_duration(validity.map(Validity::as_duration).unwrap_or_default()))
-    };
-    let answer = match what {
+/// Converts a validity to its protobuf field, which is zero if no validity is known to remain.
+fn validity(validity: Option<Validity>) -> Option<prost_types::Duration> {
+    Some(proto_duration(validity.map(Validity::as_duration).unwrap_or_default()))
+}
+
+fn encode_response(Response { acked, since, what: event }: Response) -> proto::SessionResponse {
+    let message = match event {
         SessionEvent::Opened { session_id, resumed, leases, more } => {
             ProxyMessage::Opened(proto::SessionOpened {
                 session_id: session_id.unwrap_or_default(),
@@ -304,16 +334,8 @@ fn encode_response(Response { acked, since, what }: Response) -> proto::SessionR
         }
         SessionEvent::Granted(lease) => ProxyMessage::Granted(granted(lease)),
         SessionEvent::Contended { acquire, owner, retry_after, sharers, line, name } => {
-            ProxyMessage::Contended(proto::SessionContended {
-                acquire,
-                contended: Some(convert::contended(
-                    owner,
-                    retry_after,
-                    sharers,
-                    line,
-                    name.as_ref(),
-                )),
-            })
+            let contended = convert::contended(owner, retry_after, sharers, line, name.as_ref());
+            ProxyMessage::Contended(proto::SessionContended { acquire, contended: Some(contended) })
         }
         SessionEvent::Renewed(lease, left) => {
             ProxyMessage::Renewed(proto::SessionRenewed { lease, validity: validity(Some(left)) })
@@ -334,10 +356,11 @@ fn encode_response(Response { acked, since, what }: Response) -> proto::SessionR
         SessionEvent::Failed(request, why) => ProxyMessage::Failed(failed(request, why)),
         SessionEvent::Draining => ProxyMessage::Draining(proto::SessionDraining {}),
     };
+
     proto::SessionResponse {
         acked_seq: acked,
         since_ack: Some(proto_duration(since)),
-        message: Some(answer),
+        message: Some(message),
     }
 }
 
@@ -354,6 +377,7 @@ fn granted(
         }),
         (None, None) => Fencing::NoToken(convert::granted_without_token()),
     };
+
     let validity = validity.map(|validity| proto_duration(validity.as_duration()));
     proto::SessionGranted {
         lease,
@@ -415,6 +439,7 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
         SessionFailure::Unwritten(why) => why.into(),
         SessionFailure::Denied(denied) => denied.into(),
     };
+
     let retry_after = failure.retry_after.map(proto_duration);
     proto::SessionFailed {
         request,

@@ -38,11 +38,18 @@ impl Api {
         check_reason(&reason)?;
         let group = self.node_group(&group)?;
         let before = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
+
         if !on_data_loss.is_empty() {
-            let policy = DataLossPolicy::parse(&on_data_loss).filter(|_| nodes.is_empty());
-            let problem = "the policy must be `wait` or `resume`, and `nodes` must be empty";
-            let policy = policy.ok_or_else(|| invalid_field("on_data_loss", problem.to_owned()))?;
+            let policy = match DataLossPolicy::parse(&on_data_loss) {
+                Some(policy) if nodes.is_empty() => policy,
+                _ => {
+                    let problem =
+                        "the policy must be `wait` or `resume`, and `nodes` must be empty";
+                    return Err(invalid_field("on_data_loss", problem).into());
+                }
+            };
             group.read_membership(|view| view.check_policy(policy)).transpose()?;
+
             if !dry_run {
                 let fields = vec![
                     ("group", json!(*group.name)),
@@ -57,6 +64,7 @@ impl Api {
                 ..Default::default()
             });
         }
+
         let target = nodes
             .iter()
             .map(|node| node_name("nodes", node, group, &before))
@@ -71,6 +79,7 @@ impl Api {
             context.authorizer.log_event_confirmed("set_nodes", fields).await?;
             group.set_nodes(&target).await.map_err(unconfirmed)?;
         }
+
         Ok(proto::SetNodesResponse {
             stored: texts(&before.nodes),
             steps: steps.iter().map(|nodes| proto::NodeList { nodes: texts(nodes) }).collect(),
@@ -100,24 +109,16 @@ impl Api {
         context.authorizer.may(Permission::Operate, "")?;
         let proto::SetLimitsRequest { max_ttl, dry_run, reason } = message;
         check_reason(&reason)?;
+
         let duration = max_ttl
             .and_then(|duration| std::time::Duration::try_from(duration).ok())
             .unwrap_or_default();
         let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let max_ttl = Ttl::from_millis(ms, Ttl::LONGEST)
-            .filter(|ttl| *ttl >= self.ttls.default)
-            .ok_or_else(|| {
-                let [given, least, most] =
-                    [duration, self.ttls.default.as_duration(), Ttl::LONGEST.as_duration()]
-                        .map(format_duration);
-                invalid_field(
-                    "max_ttl",
-                    format!(
-                        "{given} is out of range; choose a value from {least} (limits.default_ttl) \
-                         to {most}"
-                    ),
-                )
-            })?;
+        let max_ttl = match Ttl::from_millis(ms, Ttl::LONGEST) {
+            Some(ttl) if ttl >= self.ttls.default => ttl,
+            _ => return Err(max_ttl_out_of_range(duration, self.ttls.default)),
+        };
+
         self.coordinator.check_can_change_settings()?;
         let stored = self
             .coordinator
@@ -126,17 +127,22 @@ impl Api {
             .map(|settings| settings.max_ttl)
             .max();
         if !dry_run {
-            context
-                .authorizer
-                .log_event_confirmed(
-                    "set_limits",
-                    vec![("max_ttl_ms", json!(ms)), ("reason", json!(reason))],
-                )
-                .await?;
+            let fields = vec![("max_ttl_ms", json!(ms)), ("reason", json!(reason))];
+            context.authorizer.log_event_confirmed("set_limits", fields).await?;
             self.coordinator.set_max_ttl(max_ttl).await.map_err(unconfirmed)?;
         }
         Ok(proto::SetLimitsResponse { stored_max_ttl: stored.map(proto_duration) })
     }
+}
+
+fn max_ttl_out_of_range(given: std::time::Duration, default_ttl: Ttl) -> ApiError {
+    let given = format_duration(given);
+    let least = format_duration(default_ttl.as_duration());
+    let most = format_duration(Ttl::LONGEST.as_duration());
+    let problem = format!(
+        "{given} is out of range; choose a value from {least} (limits.default_ttl) to {most}"
+    );
+    invalid_field("max_ttl", problem).into()
 }
 
 /// Checks the reason that an operator gives for the audit log.
@@ -159,22 +165,26 @@ pub(super) fn node_name(
     group: &NodeGroup,
     settings: &StoredSettings,
 ) -> Result<Arc<str>, ApiError> {
-    let (text, names) = (text.trim(), &settings.configured_nodes);
+    let text = text.trim();
+    let names = &settings.configured_nodes;
     if let Some(name) = names.iter().find(|name| ***name == *text) {
         return Ok(name.clone());
     }
+
     // Such a text can contain a password, so an error must not repeat it.
-    let address = match text.contains("://") || text.contains('@') {
-        true => match RedisAddress::parse_nodes(text).as_deref() {
+    let address = if text.contains("://") || text.contains('@') {
+        match RedisAddress::parse_nodes(text).as_deref() {
             Ok([address]) => address.label(),
             _ => {
                 let problem = "an entry is not a valid Redis URL for one node; give each node as \
                      `redlockd nodes` shows it";
                 return Err(invalid_field(field, problem.to_owned()).into());
             }
-        },
-        false => text.to_owned(),
+        }
+    } else {
+        text.to_owned()
     };
+
     let index = group.nodes().iter().position(|node| *node.address == *address);
     Ok(index.map_or_else(|| Arc::from(&*abbreviate(&address)), |index| names[index].clone()))
 }
@@ -214,27 +224,27 @@ fn texts(names: &[Arc<str>]) -> Vec<String> {
     names.iter().map(ToString::to_string).collect()
 }
 
+fn pending_change(blocker: &SettingChangeBlocker) -> proto::PendingChange {
+    let left = match blocker {
+        SettingChangeBlocker::Leases(left) => Some(proto_duration(*left)),
+        _ => None,
+    };
+    proto::PendingChange { waiting_for: blocker.to_string(), left, ..Default::default() }
+}
+
 /// Converts a group's stored settings to their protobuf message.
 pub(super) fn stored_settings(
     settings: &StoredSettings,
     group: &NodeGroup,
 ) -> proto::StoredSettings {
-    let pending = |wait: &SettingChangeBlocker| proto::PendingChange {
-        waiting_for: wait.to_string(),
-        left: if let SettingChangeBlocker::Leases(left) = wait {
-            Some(proto_duration(*left))
-        } else {
-            None
-        },
-        ..Default::default()
-    };
     let steps_left = settings.steps_left();
-    let list_change = settings.list_change.as_ref().map(|wait| proto::PendingChange {
+    let list_change = settings.list_change.as_ref().map(|blocker| proto::PendingChange {
         // A list has at most `MAX_NODES` nodes, so the cast cannot truncate.
         steps_left: steps_left as u32,
         ends_in: settings.last_step_in().map(proto_duration),
-        ..pending(wait)
+        ..pending_change(blocker)
     });
+
     let cluster_id = group.read_membership(MembershipView::cluster_id).flatten();
     let policy = group.read_membership(MembershipView::data_loss_policy).unwrap_or_default();
     proto::StoredSettings {
@@ -244,7 +254,7 @@ pub(super) fn stored_settings(
         pinned_max_ttl: settings.pinned_max_ttl.map(proto_duration),
         grant_limit: Some(proto_duration(settings.grant_limit)),
         list_change,
-        max_ttl_change: settings.max_ttl_change.as_ref().map(pending),
+        max_ttl_change: settings.max_ttl_change.as_ref().map(pending_change),
         cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
         on_data_loss: policy.as_str().to_owned(),
         differences: differences(settings, &group.name)

@@ -39,7 +39,9 @@ impl WatchState {
             let event = tokio::select! {
                 biased;
                 () = self.coordinator.draining() => break ApiError::draining(),
-                () = self.coordinator.deadline(self.deadline) => break ApiError::deadline_exceeded(),
+                () = self.coordinator.deadline(self.deadline) => {
+                    break ApiError::deadline_exceeded();
+                }
                 event = self.watch.next() => match event {
                     Ok(event) => convert::event(event),
                     Err(unknown) => break unknown.into(),
@@ -51,6 +53,7 @@ impl WatchState {
                 Err(failure) => break failure,
             }
         };
+
         self.guard.take()?.set_outcome(failure.outcome());
         Some(Err(failure))
     }
@@ -63,6 +66,7 @@ impl WatchState {
     ) -> Result<Option<proto::WatchResponse>, ApiError> {
         let Some(rights) = self.authorizer.visibility() else { return Ok(Some(event)) };
         self.authorizer.authenticate()?;
+
         Ok(match event.kind() {
             proto::WatchEventKind::Complete => {
                 let detail =
@@ -71,7 +75,8 @@ impl WatchState {
                 Some(proto::WatchResponse { detail, ..event })
             }
             proto::WatchEventKind::Gap => Some(event),
-            _ => rights.allow(Permission::See, &event.name).then_some(event),
+            _ if rights.allow(Permission::See, &event.name) => Some(event),
+            _ => None,
         })
     }
 }
@@ -89,25 +94,27 @@ impl Api {
             Ok(scope)
         });
         let caller = authorizer.caller(&self.caller);
-        let place = |scope| {
+        let started = scope.and_then(|scope| {
             guard.check_rate_limit(&caller)?;
-            let place = self.admission.acquire_permit(LimitedResource::Watches, &caller)?;
-            Ok((self.coordinator.watch(scope)?, place))
-        };
-        match scope.and_then(place) {
-            Ok((watch, place)) => {
+            let permit = self.admission.acquire_permit(LimitedResource::Watches, &caller)?;
+            Ok((self.coordinator.watch(scope)?, permit))
+        });
+
+        match started {
+            Ok((watch, permit)) => {
                 let coordinator = self.coordinator.clone();
-                let watching = WatchState {
+                let state = WatchState {
                     coordinator,
                     watch,
                     authorizer,
                     deadline,
-                    _permit: place,
+                    _permit: permit,
                     guard: Some(guard),
                 };
-                let next =
-                    async |mut watching: WatchState| Some((watching.next().await?, watching));
-                Ok(Box::pin(stream::unfold(watching, next)))
+                let events = stream::unfold(state, async |mut state: WatchState| {
+                    Some((state.next().await?, state))
+                });
+                Ok(Box::pin(events))
             }
             Err(failure) => {
                 guard.set_outcome(failure.outcome());

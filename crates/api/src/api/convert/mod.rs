@@ -47,7 +47,8 @@ pub fn acquire(
 ) -> Result<AcquireSpec, InvalidField> {
     let ttl = ttl(message.ttl, bounds)?;
     let request = request(&message)?;
-    let (mode, name) = (mode(message.mode)?, name(&message.name)?);
+    let mode = mode(message.mode)?;
+    let name = name(&message.name)?;
     let slots = slots(message.slots, &name)?;
     if mode == HoldMode::Shared && slots > 1 {
         return Err(invalid_field(
@@ -58,6 +59,7 @@ pub fn acquire(
             ),
         ));
     }
+
     Ok(AcquireSpec {
         bundle: super::multi_key::keys(&message, &name, mode, slots)?,
         slots,
@@ -130,6 +132,7 @@ fn decode_page_token(token: &str, prefix: &NamePrefix) -> Result<Option<LockName
     if token.is_empty() {
         return Ok(None);
     }
+
     let last_name =
         page_token::decode(token).map_err(|problem| invalid_field("page_token", problem))?;
     if !last_name.as_str().starts_with(prefix.as_str()) {
@@ -167,9 +170,7 @@ pub fn prefix(text: &str) -> Result<NamePrefix, InvalidField> {
 ///
 /// Returns `None` for an empty filter, which matches all owners.
 pub fn share(text: &str) -> Result<Option<String>, InvalidField> {
-    let owner = OwnerLabel::new(text)
-        .map_err(|error| invalid_field("owner", format!("{:?} {error}", abbreviate(text))))?;
-    Ok(owner.map(|owner| owner_without_pid(owner.as_str()).to_owned()))
+    Ok(owner(text)?.map(|owner| owner_without_pid(owner.as_str()).to_owned()))
 }
 
 /// Validates a host filter. Returns `None` for an empty filter, which matches all hosts.
@@ -183,7 +184,7 @@ pub(super) fn host(text: &str) -> Result<Option<&str>, InvalidField> {
         );
         return Err(invalid_field("host", problem));
     }
-    Ok(Some(text).filter(|text| !text.is_empty()))
+    Ok(if text.is_empty() { None } else { Some(text) })
 }
 
 /// Decodes a lock ID. The ID is a secret, so errors never include it.
@@ -224,11 +225,15 @@ pub(crate) fn renewal_ttl(
     field: Option<ProtoDuration>,
     bounds: &TtlBounds,
 ) -> Result<Ttl, InvalidField> {
-    let requested = field.map(|field| duration("ttl", field)).transpose()?;
-    let ms = requested.map(|requested| requested.min(Ttl::LONGEST.as_duration()).as_millis());
+    let Some(requested) = field else { return Ok(bounds.default) };
+    let requested = duration("ttl", requested)?.min(Ttl::LONGEST.as_duration());
+
     // The cast is lossless: the value is at most an hour.
-    ms.and_then(|ms| Ttl::from_millis(ms as u64, Ttl::LONGEST))
-        .map_or_else(|| ttl(field, bounds), Ok)
+    match Ttl::from_millis(requested.as_millis() as u64, Ttl::LONGEST) {
+        Some(ttl) => Ok(ttl),
+        // The TTL is too short, which is the same error as for an acquire.
+        None => ttl(field, bounds),
+    }
 }
 
 /// Validates `keep_for`, the duration for which a released lock stays unavailable to other callers.
@@ -299,7 +304,7 @@ fn min_validity(field: Option<ProtoDuration>, ttl: Ttl) -> Result<u64, InvalidFi
 
 /// Converts a protobuf duration. Fails if it is negative.
 pub fn duration(field: &'static str, duration: ProtoDuration) -> Result<Duration, InvalidField> {
-    let (seconds, nanos) = (duration.seconds, duration.nanos);
+    let ProtoDuration { seconds, nanos } = duration;
     Duration::try_from(duration).map_err(|_| {
         invalid_field(
             field,
@@ -337,7 +342,8 @@ fn token_required(field: i32) -> Result<bool, InvalidField> {
 }
 
 fn request(message: &proto::AcquireRequest) -> Result<Option<(Vec<u8>, u32)>, InvalidField> {
-    let (id, attempt) = (&message.request_id, message.attempt);
+    let id = &message.request_id;
+    let attempt = message.attempt;
     if id.is_empty() {
         return match attempt {
             0 => Ok(None),
@@ -350,6 +356,7 @@ fn request(message: &proto::AcquireRequest) -> Result<Option<(Vec<u8>, u32)>, In
             )),
         };
     }
+
     if !(16..=64).contains(&id.len()) {
         return Err(invalid_field(
             "request_id",

@@ -45,6 +45,7 @@ pub fn granted(grant: &Grant, validity: Validity, served_for: Duration) -> proto
             ),
         }),
     };
+
     let id = grant.lock_id();
     proto::AcquireResponse {
         outcome: Some(proto::acquire_response::Outcome::Granted(proto::Granted {
@@ -82,6 +83,13 @@ fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
+/// Returns the lock name to show to clients.
+///
+/// The internal key of a subtree lock is shown as the path that the client requested.
+pub(crate) fn display_name(name: &LockName) -> &str {
+    name.subtree_root().unwrap_or(name.as_str())
+}
+
 /// Returns the owner label as a protobuf string, which is empty if there is no owner.
 pub fn label(owner: Option<&OwnerLabel>) -> String {
     owner.map(|owner| owner.as_str().to_owned()).unwrap_or_default()
@@ -113,9 +121,11 @@ pub fn renewed(lease: LeaseStatus) -> proto::RenewResponse {
 pub fn checked(lease: LeaseStatus, id: &LockId) -> proto::CheckResponse {
     use proto::check_response::Outcome;
     use proto::still_held::Fencing;
-    let Some(validity) = lease.validity.filter(|_| lease.held) else {
-        return proto::CheckResponse { outcome: Some(Outcome::NotHeld(proto::NotHeld {})) };
+    let validity = match lease.validity {
+        Some(validity) if lease.held => validity,
+        _ => return proto::CheckResponse { outcome: Some(Outcome::NotHeld(proto::NotHeld {})) },
     };
+
     let fencing = match id.token.map(Token::get) {
         Some(token) => Fencing::FencingToken(token),
         None => Fencing::NoToken(granted_without_token()),
@@ -143,10 +153,10 @@ pub fn holding(
     queue: Vec<proto::Waiter>,
 ) -> proto::GetResponse {
     use proto::get_response::State;
-    let state = holding
-        .held
-        .as_ref()
-        .map_or(State::Free(proto::Free {}), |held| State::Held(holder(0, held)));
+    let state = match &holding.held {
+        Some(held) => State::Held(holder(0, held)),
+        None => State::Free(proto::Free {}),
+    };
     let votes = holding.votes.into_iter().map(|(node, vote)| node_vote(&node, vote)).collect();
     let holders = holding.sharers.iter().map(|held| holder(0, held)).collect();
     let tree = around.above.as_ref();
@@ -154,6 +164,7 @@ pub fn holding(
         name: name.as_str().to_owned(),
         holder: Some(holder(0, held)),
     });
+
     proto::GetResponse {
         state: Some(state),
         votes,
@@ -177,12 +188,12 @@ pub fn holders(
     queue: Vec<proto::Waiter>,
 ) -> proto::GetResponse {
     use proto::get_response::State;
-    let first = holders
-        .iter()
-        .min_by_key(|(_, held)| held.left)
-        .filter(|_| holders.len() == slots as usize);
-    let state =
-        first.map_or(State::Free(proto::Free {}), |(slot, held)| State::Held(holder(*slot, held)));
+    let is_full = holders.len() == slots as usize;
+    let state = match holders.iter().min_by_key(|(_, held)| held.left) {
+        Some((slot, held)) if is_full => State::Held(holder(*slot, held)),
+        _ => State::Free(proto::Free {}),
+    };
+
     let holders = holders.iter().map(|(slot, held)| holder(*slot, held)).collect();
     proto::GetResponse {
         state: Some(state),
@@ -222,6 +233,7 @@ fn node_vote(node: &str, vote: NodeLockState) -> proto::NodeVote {
         NodeLockState::Free => (NodeVoteState::Free, None, String::new()),
         NodeLockState::Unknown(why) => (NodeVoteState::Unknown, None, why),
     };
+
     proto::NodeVote {
         node: node.to_owned(),
         state: state.into(),
@@ -272,17 +284,6 @@ pub fn held_lock(held: ListedLock) -> proto::HeldLock {
 /// Converts a lock event to a `Watch` response.
 pub fn event(event: WatchEvent) -> proto::WatchResponse {
     use proto::WatchEventKind as Kind;
-    let of = |kind: Kind, name: &LockName, mode: HoldMode| proto::WatchResponse {
-        kind: kind.into(),
-        name: name.as_str().to_owned(),
-        mode: proto_mode(mode),
-        ..proto::WatchResponse::default()
-    };
-    let held = |kind, name: &LockName, mode, owner: Option<OwnerLabel>, ttl| proto::WatchResponse {
-        owner: label(owner.as_ref()),
-        ttl: Some(proto_duration(ttl)),
-        ..of(kind, name, mode)
-    };
     match event {
         WatchEvent::Complete => {
             proto::WatchResponse { kind: Kind::Complete.into(), ..proto::WatchResponse::default() }
@@ -292,11 +293,40 @@ pub fn event(event: WatchEvent) -> proto::WatchResponse {
             detail,
             ..proto::WatchResponse::default()
         },
-        WatchEvent::Granted(name, mode, owner, ttl) => held(Kind::Granted, &name, mode, owner, ttl),
-        WatchEvent::HandedOver(name, owner, ttl) => {
-            held(Kind::HandedOver, &name, HoldMode::Exclusive, owner, ttl)
+        WatchEvent::Granted(name, mode, owner, ttl) => {
+            grant_event(Kind::Granted, &name, mode, owner, ttl)
         }
-        WatchEvent::Released(name, mode) => of(Kind::Released, &name, mode),
-        WatchEvent::Expired(name, mode) => of(Kind::Expired, &name, mode),
+        WatchEvent::HandedOver(name, owner, ttl) => {
+            grant_event(Kind::HandedOver, &name, HoldMode::Exclusive, owner, ttl)
+        }
+        WatchEvent::Released(name, mode) => lock_event(Kind::Released, &name, mode),
+        WatchEvent::Expired(name, mode) => lock_event(Kind::Expired, &name, mode),
+    }
+}
+
+fn lock_event(
+    kind: proto::WatchEventKind,
+    name: &LockName,
+    mode: HoldMode,
+) -> proto::WatchResponse {
+    proto::WatchResponse {
+        kind: kind.into(),
+        name: name.as_str().to_owned(),
+        mode: proto_mode(mode),
+        ..proto::WatchResponse::default()
+    }
+}
+
+fn grant_event(
+    kind: proto::WatchEventKind,
+    name: &LockName,
+    mode: HoldMode,
+    owner: Option<OwnerLabel>,
+    ttl: Duration,
+) -> proto::WatchResponse {
+    proto::WatchResponse {
+        owner: label(owner.as_ref()),
+        ttl: Some(proto_duration(ttl)),
+        ..lock_event(kind, name, mode)
     }
 }
