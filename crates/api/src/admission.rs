@@ -144,13 +144,14 @@ impl CallerResourceUsage {
     ///
     /// `now` is in nanoseconds since a fixed instant.
     fn check_rate(&self, now: u64) -> Result<(), LimitExceeded> {
-        let Some((limits, rate)) = self.limits.as_ref().and_then(|own| Some((own, own.rate?)))
-        else {
-            return Ok(());
-        };
+        let Some(limits) = &self.limits else { return Ok(()) };
+        let Some(rate) = limits.rate else { return Ok(()) };
+
         let used = &self.in_use[LimitedResource::Calls as usize];
-        let next = |used: usize| rate_limit::take(rate, used as u64, now).map(|next| next as usize);
-        match used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next) {
+        let update = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
+            rate_limit::take(rate, used as u64, now).map(|next| next as usize)
+        });
+        match update {
             Ok(_) => Ok(()),
             Err(_) => Err(LimitExceeded {
                 pool: LimitedResource::Calls,
@@ -195,10 +196,9 @@ pub struct AdmissionControl {
 /// The last quarter is reserved for clients with few connections, which may exceed the limit.
 fn max_connections() -> usize {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-    usize::try_from(files.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(16))
-        .unwrap_or(usize::MAX / 4)
-        / 4
-        * 3
+    let available = files.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(16);
+    let available = usize::try_from(available).unwrap_or(usize::MAX / 4);
+    available / 4 * 3
 }
 
 /// Returns whether a caller may use one more unit of a limited resource.
@@ -229,9 +229,8 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let pool = self.pool as usize;
         self.admission.in_use[pool].fetch_sub(1, Ordering::Relaxed);
-        if self.caller.in_use[pool].fetch_sub(1, Ordering::Relaxed) == 1
-            && self.pool == LimitedResource::Requests
-        {
+        let was_last = self.caller.in_use[pool].fetch_sub(1, Ordering::Relaxed) == 1;
+        if was_last && self.pool == LimitedResource::Requests {
             self.admission.active_callers.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -291,17 +290,15 @@ impl RequestGuard {
     /// Returns whether this request's caller has far fewer requests in flight than the average
     /// caller.
     pub fn is_low_volume(&self) -> bool {
-        let Some(permit) =
-            self.permit.as_ref().filter(|permit| permit.pool == LimitedResource::Requests)
-        else {
+        let Some(permit) = &self.permit else { return false };
+        if permit.pool != LimitedResource::Requests {
             return false;
-        };
+        }
+
         let requests = LimitedResource::Requests as usize;
         let own = permit.caller.in_use[requests].load(Ordering::Relaxed);
-        let (all, callers) = (
-            self.admission.in_use[requests].load(Ordering::Relaxed),
-            self.admission.active_callers.load(Ordering::Relaxed),
-        );
+        let all = self.admission.in_use[requests].load(Ordering::Relaxed);
+        let callers = self.admission.active_callers.load(Ordering::Relaxed);
         is_low_volume(own, all, callers)
     }
 
@@ -329,6 +326,7 @@ impl Drop for RequestGuard {
                 now,
             );
         }
+
         if self.permit.is_some() {
             self.admission.in_flight.fetch_sub(1, Ordering::Relaxed);
             self.admission.metrics.request_ends();
@@ -345,6 +343,7 @@ impl AdmissionControl {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
+        // In the order of `LimitedResource`.
         let bounds = [
             requests,
             waiters,
@@ -355,15 +354,14 @@ impl AdmissionControl {
             max_connections(),
             0,
         ];
-        let (in_flight, active_callers, started) =
-            (AtomicUsize::new(0), AtomicUsize::new(0), env.now());
+
         Arc::new(Self {
             bounds,
             in_use: PoolCounters::default(),
             callers: Mutex::default(),
-            in_flight,
-            active_callers,
-            started,
+            in_flight: AtomicUsize::new(0),
+            active_callers: AtomicUsize::new(0),
+            started: env.now(),
             env,
             metrics,
         })
@@ -377,6 +375,7 @@ impl AdmissionControl {
         if let Some(known) = callers.get(&peer).and_then(Weak::upgrade) {
             return CallerResourceUsage { in_use: known, limits: None };
         }
+
         // Prune departed peers only when the map would otherwise have to grow.
         if callers.len() == callers.capacity() {
             callers.retain(|_, caller| caller.strong_count() > 0);
@@ -393,12 +392,15 @@ impl AdmissionControl {
         pool: LimitedResource,
         caller: &CallerResourceUsage,
     ) -> Result<Permit, LimitExceeded> {
-        let (number, bound) = (pool as usize, self.bounds[pool as usize]);
-        let in_use = self.in_use[number].fetch_add(1, Ordering::Relaxed);
-        let own = caller.in_use[number].fetch_add(1, Ordering::Relaxed);
+        let index = pool as usize;
+        let bound = self.bounds[index];
+        let in_use = self.in_use[index].fetch_add(1, Ordering::Relaxed);
+        let own = caller.in_use[index].fetch_add(1, Ordering::Relaxed);
         if own == 0 && pool == LimitedResource::Requests {
             self.active_callers.fetch_add(1, Ordering::Relaxed);
         }
+
+        // If a check fails, dropping the permit restores the counters.
         let permit = Permit { admission: self.clone(), caller: caller.clone(), pool };
         caller.check_limit(pool, own)?;
         if has_capacity(bound, in_use, own) {

@@ -2,6 +2,7 @@
 //! store: the node list, `max_ttl` and the data loss policy.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use humantime::format_duration;
 use redlockd_engine::membership::{MembershipView, StoredSettings};
@@ -10,14 +11,20 @@ use redlockd_engine::routing_table::DEFAULT_GROUP;
 /// Returns a description and a remedy for each setting of `group` whose value in effect differs
 /// from this proxy's configuration.
 pub fn differences(settings: &StoredSettings, group: &str) -> Vec<(String, String)> {
-    let nodes = settings.nodes_differ().then(|| node_list_difference(settings, group));
-    let max_ttl = settings.max_ttl_differs().then(|| max_ttl_difference(settings));
-    nodes.into_iter().chain(max_ttl).collect()
+    let mut differences = Vec::new();
+    if settings.nodes_differ() {
+        differences.push(node_list_difference(settings, group));
+    }
+    if settings.max_ttl_differs() {
+        differences.push(max_ttl_difference(settings));
+    }
+    differences
 }
 
 /// Returns a description and a remedy if the data loss policy in effect is not the configured one.
 pub fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, String)> {
-    let (configured, option) = (view.overridden_policy()?.as_str(), group_option(group));
+    let configured = view.overridden_policy()?.as_str();
+    let option = group_option(group);
     let remedy = if view.has_policy_conflict() {
         "This proxy grants no locks. Change its nodes.on_data_loss"
     } else if view.wants_resume() {
@@ -25,6 +32,7 @@ pub fn policy_difference(view: &MembershipView, group: &str) -> Option<(String, 
     } else {
         "Change its nodes.on_data_loss"
     };
+
     let stored = view.data_loss_policy().as_str();
     Some((
         format!("the on_data_loss in effect is {stored}, but this proxy asks for {configured}"),
@@ -43,9 +51,11 @@ fn describe(setting: &str, is_changing: bool, target: &str, configured: &str) ->
 
 fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, String) {
     let is_changing = settings.pinned_nodes.is_some() && settings.steps_left() > 0;
-    let (target, configured) = (settings.target_nodes(), settings.configured_nodes.join(","));
+    let target = settings.target_nodes();
+    let configured = settings.configured_nodes.join(",");
     let option = group_option(group);
     let command = format!("run `redlockd nodes set {option}{configured}`");
+
     let remedy = match names_after_replacement(target, &settings.configured_nodes) {
         _ if is_changing => "Update nodes.urls when the change is complete".to_owned(),
         Some(names) => format!(
@@ -62,6 +72,7 @@ fn node_list_difference(settings: &StoredSettings, group: &str) -> (String, Stri
         }
         None => format!("Correct nodes.urls, or {command}"),
     };
+
     (describe("node list", is_changing, &target.join(","), &configured), remedy)
 }
 
@@ -73,20 +84,28 @@ fn names_after_replacement<'a>(
 ) -> Option<Vec<&'a str>> {
     let missing: Vec<_> = listed.iter().filter(|name| !configured.contains(name)).collect();
     let [missing] = missing[..] else { return None };
-    let name = |name: &'a Arc<str>| &**if listed.contains(name) { name } else { missing };
-    (listed.len() == configured.len()).then(|| configured.iter().map(name).collect())
+    if listed.len() != configured.len() {
+        return None;
+    }
+
+    let names = configured.iter().map(|name| if listed.contains(name) { name } else { missing });
+    Some(names.map(|name| &**name).collect())
+}
+
+/// Formats a duration without spaces, so that it is one argument of a command.
+fn duration_argument(duration: Duration) -> String {
+    format_duration(duration).to_string().replace(' ', "")
 }
 
 fn max_ttl_difference(settings: &StoredSettings) -> (String, String) {
     let is_changing = settings.pinned_max_ttl.is_some() && settings.max_ttl_change.is_some();
-    let [target, configured] =
-        [settings.pinned_max_ttl.unwrap_or(settings.max_ttl), settings.configured_max_ttl]
-            .map(|duration| format_duration(duration).to_string().replace(' ', ""));
-    let remedy = match is_changing {
-        true => "Update limits.max_ttl when the change is complete".to_owned(),
-        false => {
-            format!("Update limits.max_ttl, or run `redlockd limits set --max-ttl {configured}`")
-        }
+    let target = duration_argument(settings.pinned_max_ttl.unwrap_or(settings.max_ttl));
+    let configured = duration_argument(settings.configured_max_ttl);
+
+    let remedy = if is_changing {
+        "Update limits.max_ttl when the change is complete".to_owned()
+    } else {
+        format!("Update limits.max_ttl, or run `redlockd limits set --max-ttl {configured}`")
     };
     (describe("max_ttl", is_changing, &target, &configured), remedy)
 }

@@ -36,7 +36,8 @@ fn lookalike_name(character: char) -> Option<&'static str> {
         '\u{a0}' | '\u{2007}' | '\u{202f}' => Some("a no-break space"),
         '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => Some("an invisible character"),
         '\u{2018}'..='\u{201f}' => Some("a typographic quotation mark"),
-        _ => (character.is_whitespace() && !character.is_ascii()).then_some("a non-ASCII space"),
+        _ if character.is_whitespace() && !character.is_ascii() => Some("a non-ASCII space"),
+        _ => None,
     }
 }
 
@@ -44,7 +45,10 @@ fn lookalike_name(character: char) -> Option<&'static str> {
 impl fmt::Display for TomlError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        self.lookalike.map_or(Ok(()), |name| write!(f, "; the line contains {name}, so retype it"))
+        if let Some(name) = self.lookalike {
+            write!(f, "; the line contains {name}, so retype it")?;
+        }
+        Ok(())
     }
 }
 

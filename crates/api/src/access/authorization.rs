@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use redlockd_cluster::coordinator::history::{LeaseEvent, LeaseObserver};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::fencing::Token;
-use redlockd_engine::lease::{LockName, LockSelector, OwnerLabel, Ttl, TtlBounds};
+use redlockd_engine::lease::{LockName, LockSelector, LockValue, OwnerLabel, Ttl, TtlBounds};
 use redlockd_engine::lease_identity::lease_id;
 use redlockd_engine::permissions::{Permission, PermissionSet};
 use serde_json::json;
@@ -93,15 +93,15 @@ type PermissionQuery<'a> = (Permission, &'a str);
 impl CallerAuthorizer {
     /// Pairs a caller's credentials with the access rules. Pass `None` for an anonymous caller.
     pub fn new(rules: &AccessRules, credentials: Option<Credentials>) -> Self {
-        let inner = || {
-            Arc::new(CallerAuthorizerState {
-                rules: rules.clone(),
-                credentials,
-                cached_identity: Mutex::default(),
-                cached_audit_fields: Mutex::default(),
-            })
-        };
-        Self(rules.needs_credentials().then(inner))
+        if !rules.needs_credentials() {
+            return Self(None);
+        }
+        Self(Some(Arc::new(CallerAuthorizerState {
+            rules: rules.clone(),
+            credentials,
+            cached_identity: Mutex::default(),
+            cached_audit_fields: Mutex::default(),
+        })))
     }
 
     fn file(&self) -> Option<(&CallerAuthorizerState, &AccessFile)> {
@@ -171,11 +171,11 @@ impl CallerAuthorizer {
 
     fn authorize(
         &self,
-        asked: Option<PermissionQuery<'_>>,
+        query: Option<PermissionQuery<'_>>,
         allows: impl FnOnce(&PermissionSet) -> bool,
     ) -> Result<(), AccessDenied> {
         let Some((inner, file)) = self.file() else { return Ok(()) };
-        let denied = match (inner.identity(file), asked) {
+        let denied = match (inner.identity(file), query) {
             (Err(error), _) => AccessDenied::Stranger(error),
             (Ok(identity), Some((right, name))) if !allows(&identity.rights) => {
                 AccessDenied::Missing {
@@ -186,18 +186,23 @@ impl CallerAuthorizer {
             }
             (Ok(_), _) => return Ok(()),
         };
-        inner.audit_denial(&denied, asked, file.is_enforced());
+
+        inner.audit_denial(&denied, query, file.is_enforced());
         if file.record_denial(&denied) { Err(denied) } else { Ok(()) }
     }
 
     /// Returns the permissions that restrict which locks this caller may view, or `None` if the
     /// caller may view all locks.
     pub fn visibility(&self) -> Option<Arc<PermissionSet>> {
-        let (inner, file) = self.file().filter(|(_, file)| file.is_enforced())?;
+        let (inner, file) = self.file()?;
+        if !file.is_enforced() {
+            return None;
+        }
+
         let rights =
             inner.identity(file).map(|identity| identity.rights.clone()).unwrap_or_default();
         // Only the pattern `*` matches the empty name.
-        (!rights.allow(Permission::See, "")).then_some(rights)
+        if rights.allow(Permission::See, "") { None } else { Some(rights) }
     }
 
     /// Appends the caller's identity to the idempotency key of an acquire request.
@@ -215,18 +220,18 @@ impl CallerAuthorizer {
     /// An authenticated caller uses the counters of its identity. Any other caller uses `peer`, the
     /// counters of its IP address or Unix user.
     pub fn caller(&self, peer: &CallerResourceUsage) -> CallerResourceUsage {
-        self.identity()
-            .ok()
-            .flatten()
-            .map_or_else(|| peer.clone(), |identity| identity.caller.clone())
+        match self.identity() {
+            Ok(Some(identity)) => identity.caller.clone(),
+            _ => peer.clone(),
+        }
     }
 
     /// Lowers the default and maximum TTL in `bounds` to the `max_ttl` of the caller's identity, if
     /// one is set.
     pub fn ttls(&self, bounds: &TtlBounds) -> TtlBounds {
         let longest = self.identity().ok().flatten().and_then(|identity| identity.max_ttl);
-        let within = |ttl: Ttl| longest.map_or(ttl, |longest| longest.min(ttl));
-        TtlBounds { default: within(bounds.default), longest: within(bounds.longest) }
+        let Some(longest) = longest else { return *bounds };
+        TtlBounds { default: longest.min(bounds.default), longest: longest.min(bounds.longest) }
     }
 
     /// Returns the longest `hold_for` duration that this caller may request.
@@ -271,28 +276,24 @@ impl CallerAuthorizer {
 ///
 /// Each lock name of the lease gets its own entry.
 impl LeaseObserver for CallerAuthorizer {
-    fn sees(&self, id: &LockId, fate: LeaseEvent<'_>) {
+    fn sees(&self, id: &LockId, event: LeaseEvent<'_>) {
         let Some(inner) = self.0.as_deref() else { return };
         let Some(audit) = inner.rules.audit.as_deref().filter(|audit| audit.logs_leases()) else {
             return;
         };
+
         for (name, value) in id.requested_keys() {
-            let lease_fields = || {
-                inner
-                    .encoded_caller_fields()
-                    .text("name", name.as_str())
-                    .text("lease", &lease_id(value.as_str().as_bytes()).to_string())
-            };
-            let (event, fields) = match fate {
+            let (event, fields) = match event {
                 LeaseEvent::Granted { ttl, owner, .. } => {
-                    let fields = lease_fields()
+                    let fields = inner
+                        .lease_fields(name, value)
                         .value("token", id.token.map(Token::get))
                         .value("ttl_ms", ttl.as_millis());
                     ("granted", fields.text("owner", owner.map_or("", OwnerLabel::as_str)))
                 }
-                LeaseEvent::Adopted(_) => ("adopted", lease_fields()),
-                LeaseEvent::Released => ("released", lease_fields()),
-                LeaseEvent::Lost(why) => ("lost", lease_fields().text("why", why)),
+                LeaseEvent::Adopted(_) => ("adopted", inner.lease_fields(name, value)),
+                LeaseEvent::Released => ("released", inner.lease_fields(name, value)),
+                LeaseEvent::Lost(why) => ("lost", inner.lease_fields(name, value).text("why", why)),
                 LeaseEvent::Renewed | LeaseEvent::ReleasedTooLate => return,
             };
             audit.log_encoded(event, fields);
@@ -304,17 +305,20 @@ impl CallerAuthorizerState {
     /// Returns the caller's identity. A successful lookup is cached until the access file changes.
     fn identity(&self, file: &AccessFile) -> Result<Arc<Identity>, AuthenticationError> {
         let access = file.access();
-        let mut known = self.cached_identity.lock();
-        if let Some((_, identity)) = known.as_ref().filter(|(by, _)| Arc::ptr_eq(by, &access)) {
+        let mut cached = self.cached_identity.lock();
+        if let Some((policy, identity)) = &*cached
+            && Arc::ptr_eq(policy, &access)
+        {
             return Ok(identity.clone());
         }
+
         let identity = match &self.credentials {
             Some(Credentials { peer_credentials, token }) => {
                 access.identify(peer_credentials, token.as_deref())
             }
             None => access.identify(&PeerCredentials::default(), None),
         }?;
-        *known = Some((access, identity.clone()));
+        *cached = Some((access, identity.clone()));
         Ok(identity)
     }
 
@@ -335,6 +339,7 @@ impl CallerAuthorizerState {
             .as_ref()
             .map(|credentials| credentials.peer_credentials.peer())
             .unwrap_or_default();
+
         vec![
             ("identity", identity.map(|known| known.name.clone()).unwrap_or_default().into()),
             ("by", json!(by)),
@@ -346,32 +351,47 @@ impl CallerAuthorizerState {
     /// appending more fields.
     fn encoded_caller_fields(&self) -> JsonEncodedFields {
         let access = self.rules.file.as_deref().map(AccessFile::access);
-        let mut written = self.cached_audit_fields.lock();
-        written.take_if(|(by, _)| by.as_ref().map(Arc::as_ptr) != access.as_ref().map(Arc::as_ptr));
-        written.get_or_insert_with(|| (access, self.caller_fields().into())).1.clone_for_append()
+        let mut cached = self.cached_audit_fields.lock();
+        if let Some((policy, _)) = &*cached
+            && policy.as_ref().map(Arc::as_ptr) != access.as_ref().map(Arc::as_ptr)
+        {
+            *cached = None;
+        }
+
+        let (_, fields) = cached.get_or_insert_with(|| (access, self.caller_fields().into()));
+        fields.clone_for_append()
+    }
+
+    /// Returns the fields with which every audit entry about a lease starts.
+    fn lease_fields(&self, name: &LockName, value: &LockValue) -> JsonEncodedFields {
+        self.encoded_caller_fields()
+            .text("name", name.as_str())
+            .text("lease", &lease_id(value.as_str().as_bytes()).to_string())
     }
 
     fn audit_denial(
         &self,
         denied: &AccessDenied,
-        asked: Option<PermissionQuery<'_>>,
+        query: Option<PermissionQuery<'_>>,
         is_enforced: bool,
     ) {
         let Some(audit) = &self.rules.audit else { return };
+
         let mut fields = self.caller_fields();
-        if let Some((right, name)) = asked {
+        if let Some((right, name)) = query {
             fields.extend([("right", json!(right.as_str())), ("name", json!(name))]);
         }
         if let AccessDenied::Stranger(_) = denied {
             fields.push(("why", json!(denied.to_string())));
         }
         fields.push(("enforced", json!(is_enforced)));
+
         // Deduplicate by IP address only, because each connection has a different port.
         let host = self
             .credentials
             .as_ref()
             .and_then(|credentials| credentials.peer_credentials.address)
             .map(|address| address.ip());
-        audit.log_deduplicated("denied", fields, format!("{host:?} {asked:?} {denied:?}"));
+        audit.log_deduplicated("denied", fields, format!("{host:?} {query:?} {denied:?}"));
     }
 }

@@ -56,6 +56,7 @@ impl AccessFile {
         let text = read(path)?;
         let access = Arc::new(parse(path, &text)?);
         validate(&access)?;
+
         metrics.access_version(version(&text));
         let state = Mutex::new(LoadedPolicy { text, access, last_error: None });
         Ok(Self {
@@ -89,6 +90,7 @@ impl AccessFile {
             state.last_error = None;
             return None;
         }
+
         let parsed = read.and_then(|text| {
             let access = parse(&self.path, &text)?;
             (self.validate)(&access).map(|()| (access, text))
@@ -102,11 +104,12 @@ impl AccessFile {
                 Some(Ok(()))
             }
             Err(why) => {
-                let is_new = state.last_error.replace(why.clone()).as_ref() != Some(&why);
-                if is_new {
-                    warn!(%why, "cannot reload the access file; the previous version stays active");
+                if state.last_error.as_ref() == Some(&why) {
+                    return None;
                 }
-                is_new.then_some(Err(why))
+                state.last_error = Some(why.clone());
+                warn!(%why, "cannot reload the access file; the previous version stays active");
+                Some(Err(why))
             }
         }
     }

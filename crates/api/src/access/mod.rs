@@ -128,6 +128,7 @@ impl fmt::Display for AccessDenied {
             Self::Stranger(AuthenticationError::User(user)) => {
                 write!(f, "no identity in {FILE} lists the local user ID {user}")
             }
+
             Self::Missing { identity, right: right @ Permission::Operate, .. } => {
                 write!(
                     f,
@@ -159,7 +160,9 @@ impl AccessPolicy {
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
         let tables = crate::toml_syntax::parse(text)
             .map_err(|error| vec![format!("line {}: {error}", error.line)])?;
-        let (mut access, mut errors) = (Self::default(), Vec::new());
+
+        let mut access = Self::default();
+        let mut errors = Vec::new();
         for (name, table) in &tables {
             match table {
                 Value::Table(table) => access.add(name, table, &mut errors),
@@ -180,6 +183,7 @@ impl AccessPolicy {
                 errors.push(format!("[{name}] {key}: {what}"));
             }
         }
+
         identity.caller = identity.caller.with_limits(identity.limits.clone());
         self.identities.push(Arc::new(identity));
     }
@@ -201,17 +205,23 @@ impl AccessPolicy {
             "lock" => rights.lock = patterns(string_list(value)?)?,
             "see" => rights.see = patterns(string_list(value)?)?,
             "force" => rights.force = patterns(string_list(value)?)?,
+            "operate" => {
+                rights.operate =
+                    value.as_bool().ok_or("the value of `operate` must be true or false")?
+            }
+
             "rate" => identity.limits.rate = Some(number(value)?),
             "waiters" => identity.limits.waiters = Some(number(value)? as usize),
             "sessions" => identity.limits.sessions = Some(number(value)? as usize),
             "watches" => identity.limits.watches = Some(number(value)? as usize),
             "max_ttl" => identity.max_ttl = Some(ttl(value)?),
             "max_hold" => identity.max_hold = Some(max_hold(value)?),
-            "operate" => {
-                rights.operate =
-                    value.as_bool().ok_or("the value of `operate` must be true or false")?
+
+            "tokens" => {
+                for text in string_list(value)? {
+                    self.add_token(&text)?;
+                }
             }
-            "tokens" => string_list(value)?.iter().try_for_each(|text| self.add_token(text))?,
             "users" => {
                 identity.users =
                     string_list(value)?.iter().map(|text| user(text)).collect::<Result<_, _>>()?;
@@ -220,16 +230,14 @@ impl AccessPolicy {
                 })?;
             }
             "certificates" => {
-                identity.certificates = patterns(
-                    string_list(value)?
-                        .iter()
-                        .map(|text| certificate(text))
-                        .collect::<Result<_, _>>()?,
-                )?;
+                let texts = string_list(value)?;
+                let names = texts.iter().map(|text| certificate(text)).collect::<Result<_, _>>()?;
+                identity.certificates = patterns(names)?;
                 self.check_no_overlap(|other| {
                     identity.certificates.first_overlap(&other.certificates).is_some()
                 })?;
             }
+
             _ => {
                 return Err("unknown key; the valid keys are certificates, tokens, users, lock, \
                     see, force, operate, rate, waiters, sessions, watches, max_ttl and max_hold"
@@ -260,6 +268,7 @@ impl AccessPolicy {
             "expected a token hash as printed by `redlockd token`: `sha256:` followed by 64 hex \
              digits",
         )?;
+
         match self.tokens.insert(hash, self.identities.len()) {
             Some(_) => {
                 Err("a token hash appears twice in this file; list each token only once".to_owned())
@@ -283,17 +292,18 @@ impl AccessPolicy {
                 .map(|number| self.identities[*number].clone())
                 .ok_or(AuthenticationError::Token);
         }
-        let owner = |name: &String| {
-            self.identities.iter().find(|identity| identity.certificates.covering(name).is_some())
-        };
-        let user =
-            |user: u32| self.identities.iter().find(|identity| identity.users.contains(&user));
+
         let known = credentials
             .certificate
             .iter()
-            .find_map(owner)
-            .or_else(|| credentials.user.and_then(user));
-        known.or_else(|| self.named(ANYBODY)).cloned().ok_or_else(|| match credentials {
+            .find_map(|name| self.with_certificate(name))
+            .or_else(|| self.with_user(credentials.user?))
+            .or_else(|| self.named(ANYBODY));
+        if let Some(identity) = known {
+            return Ok(identity.clone());
+        }
+
+        Err(match credentials {
             PeerCredentials { user: Some(user), .. } => AuthenticationError::User(*user),
             PeerCredentials { certificate, .. } if certificate.is_empty() => {
                 AuthenticationError::Nothing
@@ -302,6 +312,14 @@ impl AccessPolicy {
                 AuthenticationError::Certificate(certificate.clone())
             }
         })
+    }
+
+    fn with_certificate(&self, name: &str) -> Option<&Arc<Identity>> {
+        self.identities.iter().find(|identity| identity.certificates.covering(name).is_some())
+    }
+
+    fn with_user(&self, user: u32) -> Option<&Arc<Identity>> {
+        self.identities.iter().find(|identity| identity.users.contains(&user))
     }
 
     /// Looks up an identity by name.
@@ -334,15 +352,16 @@ fn ttl(value: &Value) -> Result<Ttl, String> {
 
 fn max_hold(value: &Value) -> Result<Duration, String> {
     let duration = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
-    let duration = duration.filter(|duration| *duration <= MAX_HOLD_LIMIT);
-    if let Some(warning) =
-        duration.and(value.as_str()).and_then(redlock_types::text::month_unit_warning)
-    {
+    let Some(duration) = duration.filter(|duration| *duration <= MAX_HOLD_LIMIT) else {
+        return Err(
+            "the maximum hold must be a duration of at most 400d, such as \"25h\"".to_owned()
+        );
+    };
+
+    if let Some(warning) = value.as_str().and_then(redlock_types::text::month_unit_warning) {
         tracing::warn!("max_hold in the access file: {warning}");
     }
-    duration.ok_or_else(|| {
-        "the maximum hold must be a duration of at most 400d, such as \"25h\"".to_owned()
-    })
+    Ok(duration)
 }
 
 fn string_list(value: &Value) -> Result<Vec<String>, String> {
@@ -370,11 +389,13 @@ fn certificate(text: &str) -> Result<String, String> {
 }
 
 fn user(text: &str) -> Result<u32, String> {
-    let known = || nix::unistd::User::from_name(text).ok().flatten().map(|user| user.uid.as_raw());
-    text.parse()
-        .ok()
-        .or_else(known)
-        .ok_or_else(|| format!("user {text:?} does not exist on this host"))
+    if let Ok(id) = text.parse() {
+        return Ok(id);
+    }
+    match nix::unistd::User::from_name(text) {
+        Ok(Some(user)) => Ok(user.uid.as_raw()),
+        _ => Err(format!("user {text:?} does not exist on this host")),
+    }
 }
 
 fn hash(digits: &str) -> Option<[u8; 32]> {

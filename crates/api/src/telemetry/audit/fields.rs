@@ -37,7 +37,9 @@ impl JsonEncodedFields {
     }
 
     fn begin_field(&mut self, name: &'static str) -> &mut Vec<u8> {
-        [",\"", name, "\":"].iter().for_each(|part| self.0.extend_from_slice(part.as_bytes()));
+        for part in [",\"", name, "\":"] {
+            self.0.extend_from_slice(part.as_bytes());
+        }
         &mut self.0
     }
 

@@ -86,6 +86,7 @@ impl AuditLog {
             env.clone(),
             metrics.clone(),
         );
+
         // The thread exits when the last sender is dropped.
         std::thread::Builder::new()
             .name("audit".to_owned())
@@ -122,18 +123,21 @@ impl AuditLog {
         fields: AuditFields,
     ) -> Result<(), String> {
         let (confirm, is_written) = oneshot::channel();
-        if self
-            .commands
-            .try_send(WriterCommand::WriteAndConfirm(self.entry(event, fields, None), confirm))
-            .is_err()
-        {
+        let command = WriterCommand::WriteAndConfirm(self.entry(event, fields, None), confirm);
+        if self.commands.try_send(command).is_err() {
             return Err(format!("the audit queue is full with {QUEUE_CAPACITY} entries"));
         }
+
         let timeout = self.env.sleep_until(self.env.now() + CONFIRM_TIMEOUT);
         tokio::select! {
             biased;
-            written = is_written => written.unwrap_or_else(|_| Err("the audit writer thread has exited".to_owned())),
-            () = timeout => Err(format!("the write to the audit log timed out after {} s", CONFIRM_TIMEOUT.as_secs())),
+            written = is_written => {
+                written.unwrap_or_else(|_| Err("the audit writer thread has exited".to_owned()))
+            }
+            () = timeout => {
+                let seconds = CONFIRM_TIMEOUT.as_secs();
+                Err(format!("the write to the audit log timed out after {seconds} s"))
+            }
         }
     }
 

@@ -14,7 +14,9 @@ pub(super) enum AuditOutput {
 /// Writes to standard output and flushes, so that success means the data has left the process.
 fn write_stdout(bytes: &[u8]) -> io::Result<usize> {
     let mut out = stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).map(|()| bytes.len())
+    out.write_all(bytes)?;
+    out.flush()?;
+    Ok(bytes.len())
 }
 
 impl AuditOutput {
@@ -47,13 +49,13 @@ impl AuditOutput {
         let mut written = 0;
         while written < bytes.len() {
             let rest = &bytes[written..];
-            let some = match self {
+            let result = match self {
                 Self::File { file, .. } => file.write(rest),
                 Self::Stdout => write_stdout(rest),
             };
-            match some {
+            match result {
                 Ok(0) => return (written, Err(io::ErrorKind::WriteZero.into())),
-                Ok(some) => written += some,
+                Ok(count) => written += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return (written, Err(error)),
             }

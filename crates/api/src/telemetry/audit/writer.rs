@@ -34,6 +34,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// Buffer size in bytes at which the writer stops collecting entries and writes them.
 const FLUSH_THRESHOLD: usize = 64 * 1024;
 
+/// The name of the event that reports dropped entries.
+const GAP_EVENT: &str = "gap";
+
 pub(super) struct AuditWriter {
     target: AuditOutput,
     proxy: Value,
@@ -62,6 +65,16 @@ struct RepeatedAuditEntry {
     suppressed: u64,
 }
 
+impl RepeatedAuditEntry {
+    fn has_window_ended(&self, now: SystemTime) -> bool {
+        match now.duration_since(self.since) {
+            Ok(elapsed) => elapsed >= DEDUP_WINDOW,
+            // If the wall clock stepped back, end the window immediately.
+            Err(_) => true,
+        }
+    }
+}
+
 impl AuditWriter {
     pub(super) fn new(
         target: AuditOutput,
@@ -70,13 +83,12 @@ impl AuditWriter {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let (repeats, buffer) = (HashMap::new(), Vec::with_capacity(FLUSH_THRESHOLD));
         Self {
             target,
             proxy: json!(proxy),
             cached_prefix: (None, String::new()),
-            repeats,
-            buffer,
+            repeats: HashMap::new(),
+            buffer: Vec::with_capacity(FLUSH_THRESHOLD),
             dropped,
             is_broken: false,
             is_torn: false,
@@ -93,18 +105,18 @@ impl AuditWriter {
             let mut next = command.ok();
             while let Some(command) = next.take() {
                 self.execute(command);
-                next = if self.buffer.len() < FLUSH_THRESHOLD {
-                    commands.try_recv().ok()
-                } else {
-                    None
-                };
+                if self.buffer.len() < FLUSH_THRESHOLD {
+                    next = commands.try_recv().ok();
+                }
             }
+
             let is_drained = self.buffer.len() < FLUSH_THRESHOLD;
             self.append_repeat_counts(is_last);
             // A failed flush has already logged the error and counted the lost entries.
             if self.flush().is_ok() {
                 self.write_gap_entry();
             }
+
             if is_last {
                 return;
             }
@@ -136,9 +148,11 @@ impl AuditWriter {
     fn append_or_count(&mut self, line: AuditEntry) {
         let Some(dedup_key) = &line.dedup_key else { return self.append(&line, 1) };
         if let Some(repeated) = self.repeats.get_mut(dedup_key) {
-            (repeated.suppressed, repeated.line) = (repeated.suppressed + 1, line);
+            repeated.suppressed += 1;
+            repeated.line = line;
             return;
         }
+
         if self.repeats.len() < MAX_DEDUP_KEYS {
             self.repeats.insert(
                 dedup_key.clone(),
@@ -153,22 +167,18 @@ impl AuditWriter {
     /// Only entries whose deduplication window has ended are summarized, unless `all` is set.
     fn append_repeat_counts(&mut self, all: bool) {
         let now = self.env.wall_clock();
-        // If the wall clock stepped back, end the window immediately.
-        let is_over = |repeated: &RepeatedAuditEntry| {
-            all || now.duration_since(repeated.since).is_ok_and(|since| since >= DEDUP_WINDOW)
-                || now < repeated.since
-        };
         let over: Vec<String> = self
             .repeats
             .iter()
-            .filter(|(_, repeated)| is_over(repeated))
+            .filter(|(_, repeated)| all || repeated.has_window_ended(now))
             .map(|(dedup_key, _)| dedup_key.clone())
             .collect();
+
         for dedup_key in over {
-            if let Some(RepeatedAuditEntry { line, suppressed: suppressed @ 1.., .. }) =
-                self.repeats.remove(&dedup_key)
+            if let Some(repeated) = self.repeats.remove(&dedup_key)
+                && repeated.suppressed > 0
             {
-                self.append(&line, suppressed);
+                self.append(&repeated.line, repeated.suppressed);
             }
         }
     }
@@ -178,19 +188,19 @@ impl AuditWriter {
     /// If writing fails, that number is kept for the next attempt.
     fn write_gap_entry(&mut self) {
         let missing = self.dropped.swap(0, Ordering::Relaxed);
-        if missing > 0 {
-            self.append(
-                &AuditEntry {
-                    event: "gap",
-                    fields: JsonEncodedFields::default(),
-                    dedup_key: None,
-                    at: self.env.wall_clock(),
-                },
-                missing,
-            );
-            if self.write().is_err() {
-                self.dropped.fetch_add(missing, Ordering::Relaxed);
-            }
+        if missing == 0 {
+            return;
+        }
+
+        let entry = AuditEntry {
+            event: GAP_EVENT,
+            fields: JsonEncodedFields::default(),
+            dedup_key: None,
+            at: self.env.wall_clock(),
+        };
+        self.append(&entry, missing);
+        if self.write().is_err() {
+            self.dropped.fetch_add(missing, Ordering::Relaxed);
         }
     }
 
@@ -201,12 +211,14 @@ impl AuditWriter {
             self.cached_prefix =
                 (Some(ms), format!(r#"{{"time":"{time}","proxy":{},"event":""#, self.proxy));
         }
+
         let out = &mut self.buffer;
+        out.extend_from_slice(self.cached_prefix.1.as_bytes());
         // Event names are static and need no escaping.
-        [self.cached_prefix.1.as_bytes(), line.event.as_bytes(), b"\"", line.fields.as_bytes()]
-            .iter()
-            .for_each(|part| out.extend_from_slice(part));
-        if line.dedup_key.is_some() || line.event == "gap" {
+        out.extend_from_slice(line.event.as_bytes());
+        out.push(b'"');
+        out.extend_from_slice(line.fields.as_bytes());
+        if line.dedup_key.is_some() || line.event == GAP_EVENT {
             // Writing to a `Vec` cannot fail.
             let _ = write!(out, r#","count":{count}"#);
         }
@@ -230,12 +242,17 @@ impl AuditWriter {
             // Terminate the partial line, so that the next entry starts on its own line.
             self.buffer.insert(0, b'\n');
         }
+
         let (written, outcome) = self.target.write(&self.buffer);
-        let (there, lost) = self.buffer.split_at(written);
-        self.is_torn = there.last().map_or(self.is_torn, |last| *last != b'\n');
+        let (stored, lost) = self.buffer.split_at(written);
+        if let Some(last) = stored.last() {
+            self.is_torn = *last != b'\n';
+        }
         let lost = lost.iter().filter(|byte| **byte == b'\n').count() as u64;
         self.buffer.clear();
-        match (std::mem::replace(&mut self.is_broken, outcome.is_err()), &outcome) {
+
+        let was_broken = std::mem::replace(&mut self.is_broken, outcome.is_err());
+        match (was_broken, &outcome) {
             (false, Err(error)) => {
                 warn!(%error, "cannot write to the audit file; entries are dropped and counted \
                     until writing succeeds")

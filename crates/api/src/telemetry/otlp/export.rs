@@ -51,9 +51,11 @@ impl SpanSender {
         metrics: Arc<Metrics>,
     ) -> std::io::Result<Self> {
         let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
-        let (ending, ended) = (CancellationToken::new(), CancellationToken::new());
+        let ending = CancellationToken::new();
+        let ended = CancellationToken::new();
         let sender =
             Self { queue, metrics: metrics.clone(), ending: ending.clone(), ended: ended.clone() };
+
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             let _ended = ended.drop_guard();
             let runtime = match Builder::new_current_thread().enable_all().build() {
@@ -63,6 +65,7 @@ impl SpanSender {
                         not be exported");
                 }
             };
+
             runtime.block_on(async {
                 let exporter = match exporter(endpoint, proxy) {
                     Ok(exporter) => exporter,
@@ -101,11 +104,12 @@ fn exporter(
     proxy: String,
 ) -> Result<SpanExporter, opentelemetry_otlp::ExporterBuildError> {
     let is_encrypted = endpoint.starts_with("https:");
-    let builder = SpanExporter::builder().with_tonic().with_endpoint(endpoint);
-    let mut exporter = match is_encrypted {
-        true => builder.with_tls_config(ClientTlsConfig::new().with_enabled_roots()).build()?,
-        false => builder.build()?,
-    };
+    let mut builder = SpanExporter::builder().with_tonic().with_endpoint(endpoint);
+    if is_encrypted {
+        builder = builder.with_tls_config(ClientTlsConfig::new().with_enabled_roots());
+    }
+
+    let mut exporter = builder.build()?;
     exporter.set_resource(&resource(proxy));
     Ok(exporter)
 }
@@ -133,13 +137,15 @@ async fn send(
     ending: &CancellationToken,
     metrics: &Metrics,
 ) {
-    let (mut batch, mut is_failing) = (Vec::new(), false);
+    let mut batch = Vec::new();
+    let mut is_failing = false;
     loop {
         tokio::select! {
             biased;
             count = spans.recv_many(&mut batch, MAX_BATCH_SIZE) => if count == 0 { return },
             () = ending.cancelled() => return,
         }
+
         let count = batch.len();
         let sent = timeout(EXPORT_TIMEOUT, exporter.export(std::mem::take(&mut batch))).await;
         let failure = match sent {
@@ -147,6 +153,7 @@ async fn send(
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(format!("the trace export timed out after {EXPORT_TIMEOUT:?}")),
         };
+
         metrics.spans_dropped(if failure.is_some() { count as u64 } else { 0 });
         match (&failure, is_failing) {
             (Some(why), false) => {
@@ -157,6 +164,7 @@ async fn send(
             _ => {}
         }
         is_failing = failure.is_some();
+
         if count < MAX_BATCH_SIZE {
             tokio::select! {
                 () = sleep(EXPORT_INTERVAL) => {}

@@ -89,8 +89,9 @@ impl Tracer {
         let scope = InstrumentationScope::builder("redlockd")
             .with_version(env!("CARGO_PKG_VERSION"))
             .build();
-        let (sampler, sender) =
-            (Sampler::TraceIdRatioBased(ratio), SpanSender::start(endpoint, proxy, metrics)?);
+        let sampler = Sampler::TraceIdRatioBased(ratio);
+        let sender = SpanSender::start(endpoint, proxy, metrics)?;
+
         Ok(Arc::new(Self {
             sampler,
             follows_caller,
@@ -104,16 +105,18 @@ impl Tracer {
     /// Starts a trace for a request with these headers. The trace is inactive if the request is not
     /// sampled.
     pub fn trace_request(self: &Arc<Self>, headers: &HeaderMap, received: Instant) -> Trace {
-        match TraceParent::from_headers(headers) {
-            None => self.sample(received, None),
-            Some(parent) if self.follows_caller && !parent.is_sampled() => Trace::default(),
-            Some(parent) => {
-                let context = parent
-                    .context()
-                    .filter(|context| self.follows_caller || self.is_in_sample(context.trace_id()));
-                context.map(|context| self.start_trace(context, received, None)).unwrap_or_default()
-            }
+        let Some(parent) = TraceParent::from_headers(headers) else {
+            return self.sample(received, None);
+        };
+        if self.follows_caller && !parent.is_sampled() {
+            return Trace::default();
         }
+
+        let Some(context) = parent.context() else { return Trace::default() };
+        if !self.follows_caller && !self.is_in_sample(context.trace_id()) {
+            return Trace::default();
+        }
+        self.start_trace(context, received, None)
     }
 
     /// Starts a trace for one session message, if it is sampled. Each message gets its own trace,
@@ -154,7 +157,7 @@ impl Tracer {
         stream_rpc: Option<Rpc>,
     ) -> Trace {
         Trace::new(Arc::new(RequestSpanRecorder {
-            traces: self.clone(),
+            tracer: self.clone(),
             span_id: self.ids.new_span_id(),
             parent,
             stream_rpc,
@@ -166,7 +169,7 @@ impl Tracer {
 
 /// The span recorder of one sampled request. Spans are queued for export as they end.
 struct RequestSpanRecorder {
-    traces: Arc<Tracer>,
+    tracer: Arc<Tracer>,
     /// ID of the request's server span.
     span_id: SpanId,
     parent: SpanContext,
@@ -208,7 +211,7 @@ impl RequestSpanRecorder {
     }
 
     fn child_span(&self, name: &'static str, attributes: Vec<KeyValue>) -> SpanFields {
-        let id = self.traces.ids.new_span_id();
+        let id = self.tracer.ids.new_span_id();
         SpanFields {
             name: name.into(),
             id,
@@ -226,6 +229,7 @@ impl RequestSpanRecorder {
         } else {
             method.clone()
         };
+
         let (code, is_server_error) = status_code(outcome);
         let mut attributes = vec![
             KeyValue::new("rpc.system.name", "grpc"),
@@ -236,6 +240,7 @@ impl RequestSpanRecorder {
         if is_server_error {
             attributes.push(KeyValue::new("error.type", code));
         }
+
         let status = if is_server_error { Status::error("") } else { Status::Unset };
         SpanFields {
             name: name.into(),
@@ -264,7 +269,8 @@ impl SpanRecorder for RequestSpanRecorder {
                 SpanFields { id: self.votes_span_id(number), ..span }
             }
             TraceSpan::Vote { of, node, answer, is_known, sent } => {
-                let (node, answer) = (node.to_owned(), answer.to_owned());
+                let node = node.to_owned();
+                let answer = answer.to_owned();
                 let status = if is_known { Status::Unset } else { Status::error(answer.clone()) };
                 let mut attributes = vec![
                     KeyValue::new("redlock.node", node),
@@ -278,8 +284,10 @@ impl SpanRecorder for RequestSpanRecorder {
                 SpanFields { parent, status, ..self.child_span("vote", attributes) }
             }
         };
-        let (trace, state) = (self.parent.trace_id(), self.parent.trace_state().clone());
-        self.traces.sender.enqueue(SpanData {
+
+        let trace = self.parent.trace_id();
+        let state = self.parent.trace_state().clone();
+        self.tracer.sender.enqueue(SpanData {
             span_context: SpanContext::new(trace, span.id, TraceFlags::SAMPLED, false, state),
             parent_span_id: span.parent,
             parent_span_is_remote: matches!(part, TraceSpan::Call { .. })
@@ -293,7 +301,7 @@ impl SpanRecorder for RequestSpanRecorder {
             events: SpanEvents::default(),
             links: SpanLinks::default(),
             status: span.status,
-            instrumentation_scope: self.traces.scope.clone(),
+            instrumentation_scope: self.tracer.scope.clone(),
         });
     }
 }

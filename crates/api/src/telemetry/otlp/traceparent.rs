@@ -19,7 +19,11 @@ impl<'a> TraceParent<'a> {
     /// malformed.
     pub(super) fn from_headers(headers: &'a HeaderMap) -> Option<Self> {
         let mut values = headers.get_all("traceparent").iter();
-        let (value, None) = (values.next()?, values.next()) else { return None };
+        let value = values.next()?;
+        if values.next().is_some() {
+            return None;
+        }
+
         let text = value.to_str().ok().filter(|text| is_well_formed(text))?;
         Some(Self { headers, text })
     }
@@ -31,10 +35,9 @@ impl<'a> TraceParent<'a> {
 
     /// Returns the caller's span context, including its `tracestate`.
     pub(super) fn context(&self) -> Option<SpanContext> {
-        let (trace, span) = (
-            TraceId::from_hex(&self.text[3..35]).ok()?,
-            SpanId::from_hex(&self.text[36..52]).ok()?,
-        );
+        let trace = TraceId::from_hex(&self.text[3..35]).ok()?;
+        let span = SpanId::from_hex(&self.text[36..52]).ok()?;
+
         let states: Vec<&str> = self
             .headers
             .get_all("tracestate")
@@ -47,25 +50,25 @@ impl<'a> TraceParent<'a> {
 }
 
 fn is_well_formed(text: &str) -> bool {
-    let (bytes, rest) = match text.as_bytes().split_at_checked(TRACEPARENT_LEN) {
-        Some(parts) => parts,
-        None => return false,
+    let Some((bytes, rest)) = text.as_bytes().split_at_checked(TRACEPARENT_LEN) else {
+        return false;
     };
-    let fits = |(at, byte): (usize, &u8)| match at {
-        2 | 35 | 52 => *byte == b'-',
-        _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
-    };
-    let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == b'0');
+
     let is_valid_suffix = match &bytes[..2] {
         b"ff" => return false,
         b"00" => rest.is_empty(),
         // Later versions can append fields.
         _ => rest.first().is_none_or(|byte| *byte == b'-'),
     };
-    is_valid_suffix
-        && bytes.iter().enumerate().all(fits)
-        && !is_zero(&bytes[3..35])
-        && !is_zero(&bytes[36..52])
+    let has_valid_characters = bytes.iter().enumerate().all(|(at, byte)| match at {
+        2 | 35 | 52 => *byte == b'-',
+        _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+    });
+    is_valid_suffix && has_valid_characters && !is_zero(&bytes[3..35]) && !is_zero(&bytes[36..52])
+}
+
+fn is_zero(digits: &[u8]) -> bool {
+    digits.iter().all(|digit| *digit == b'0')
 }
 
 #[cfg(test)]
