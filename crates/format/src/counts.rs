@@ -26,11 +26,13 @@ pub fn count(number: u64, what: &str) -> String {
 /// The sentence also notes if the proxy is still counting them, or if the count is old or
 /// incomplete.
 pub fn lock_count_summary(overview: &OverviewResponse) -> String {
-    let (locks, age) = (count(overview.locks, "lock"), format_proto_duration(overview.age));
+    let locks = count(overview.locks, "lock");
+    let age = format_proto_duration(overview.age);
     let may_see = if overview.restricted { " visible to you" } else { "" };
     // Mention the age of the scan only when it is old enough to matter.
     let is_old = from_proto(overview.age).is_some_and(|age| age.as_secs() >= 5);
     let as_of = if is_old { format!(", as of {age} ago") } else { String::new() };
+
     match (overview.unfinished, overview.locks) {
         (_, 0) if overview.partial => {
             "Too few nodes can vote to determine which locks are held.".to_owned()

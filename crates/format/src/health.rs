@@ -43,53 +43,59 @@ pub fn summarize_health(
     overview: &OverviewResponse,
     nodes: Option<&ListNodesResponse>,
 ) -> HealthSummary {
-    let OverviewResponse { not_ready, voting, quorum, nodes: all, groups_not_ready, .. } = overview;
-    let is_granting = not_ready.is_empty();
-    let listed = count(u64::from(*all), "node");
-    let sentence = match is_granting {
-        true if !groups_not_ready.is_empty() => {
-            format!(
-                "Locks are granted, except in these node groups: {}.",
-                groups_not_ready.join("; ")
-            )
-        }
-        true if nodes.is_some_and(|nodes| nodes.groups.len() > 1) => {
-            format!(
-                "Locks are granted. In the least healthy node group, {voting} of {listed} can \
-                 vote (quorum: {quorum})."
-            )
-        }
-        true => format!("Locks are granted. {voting} of {listed} can vote (quorum: {quorum})."),
-        false => format!("No locks are granted: {}.", not_ready.join("; ")),
+    let sentence = headline(overview, nodes);
+    let level = if !overview.not_ready.is_empty() {
+        HealthLevel::Bad
+    } else if overview.voting == overview.nodes && overview.groups_not_ready.is_empty() {
+        HealthLevel::Good
+    } else {
+        HealthLevel::Fair
     };
-    let mood = match (is_granting, voting == all && groups_not_ready.is_empty()) {
-        (true, true) => HealthLevel::Good,
-        (true, false) => HealthLevel::Fair,
-        (false, _) => HealthLevel::Bad,
-    };
+
     let unhealthy: Vec<&NodeStatus> =
         nodes.into_iter().flat_map(failing_nodes_first).filter(is_unhealthy).collect();
     let step = match unhealthy.first() {
-        _ if not_ready.iter().any(|why| why == SHUTTING_DOWN) => {
+        _ if overview.not_ready.iter().any(|why| why == SHUTTING_DOWN) => {
             Some("Use another proxy: this one is shutting down.".to_owned())
         }
         Some(node) => Some(step(node)),
-        None if mood == HealthLevel::Good => None,
+        None if level == HealthLevel::Good => None,
         None => Some("Run `redlockd nodes` to see the state of each node.".to_owned()),
     };
-    let mut wrong: Vec<String> = unhealthy.into_iter().map(wrong).collect();
-    if wrong.is_empty() && mood != HealthLevel::Good {
+
+    let mut problems: Vec<String> = unhealthy.into_iter().map(describe_problem).collect();
+    if problems.is_empty() && level != HealthLevel::Good {
         // A listed node that has no address in this proxy's file appears in no other way.
         let settings =
             nodes.iter().flat_map(|nodes| &nodes.groups).flat_map(|group| &group.settings);
-        wrong.extend(settings.flat_map(|settings| settings.differences.clone()));
+        problems.extend(settings.flat_map(|settings| settings.differences.clone()));
     }
 
-    let mut summary = HealthSummary { mood, sentence, wrong, step };
+    let mut summary = HealthSummary { mood: level, sentence, wrong: problems, step };
     for node in nodes.iter().flat_map(|nodes| &nodes.nodes) {
         summary.add_recent_losses(node);
     }
     summary
+}
+
+/// Returns the sentence that states whether locks can be granted.
+fn headline(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
+    let OverviewResponse { not_ready, voting, quorum, groups_not_ready, .. } = overview;
+    if !not_ready.is_empty() {
+        return format!("No locks are granted: {}.", not_ready.join("; "));
+    }
+    if !groups_not_ready.is_empty() {
+        let groups = groups_not_ready.join("; ");
+        return format!("Locks are granted, except in these node groups: {groups}.");
+    }
+
+    let listed = count(u64::from(overview.nodes), "node");
+    let votes = format!("{voting} of {listed} can vote (quorum: {quorum})");
+    if nodes.is_some_and(|nodes| nodes.groups.len() > 1) {
+        format!("Locks are granted. In the least healthy node group, {votes}.")
+    } else {
+        format!("Locks are granted. {votes}.")
+    }
 }
 
 impl HealthSummary {
@@ -203,22 +209,21 @@ pub fn word(state: NodeState) -> &'static str {
 /// Describes an unhealthy server in one line, such as `r3:6379 is down: connection refused`.
 ///
 /// The state name is not repeated if the reason starts with it.
-fn wrong(node: &NodeStatus) -> String {
-    let (word, role) = (
-        state_name(node),
-        if node.role() == NodeRole::Fence { "The fencing counter " } else { "" },
-    );
-    let reason = node
-        .detail
-        .strip_prefix(word)
-        .map_or(&*node.detail, |rest| rest.trim_start_matches([':', ' ']));
-    format!("{role}{} is {word}: {reason}", node.node)
+fn describe_problem(node: &NodeStatus) -> String {
+    let state = state_name(node);
+    let role = if node.role() == NodeRole::Fence { "The fencing counter " } else { "" };
+    let reason = match node.detail.strip_prefix(state) {
+        Some(rest) => rest.trim_start_matches([':', ' ']),
+        None => &node.detail,
+    };
+    format!("{role}{} is {state}: {reason}", node.node)
 }
 
 /// Returns the first troubleshooting step for an unhealthy server. Keep it consistent with
 /// `docs/troubleshooting.md`.
 fn step(node: &NodeStatus) -> String {
     let address = if node.primary.is_empty() { &node.node } else { &node.primary };
+
     match (node.state(), node.role()) {
         (NodeState::Down, NodeRole::Fence) => {
             format!(
@@ -249,17 +254,21 @@ fn step(node: &NodeStatus) -> String {
         (NodeState::Unfit, _) => {
             format!("Run `redlockd check` for advice on how to fix the Redis server at {address}.")
         }
-        (NodeState::Quarantined, _) => match from_proto(node.quarantine_left) {
-            Some(left) => format!(
-                "Wait for node {} to recover. It will vote again automatically within {}.",
-                node.node,
-                format_duration(left)
-            ),
-            None if node.recovering => {
-                format!("Wait for node {} to recover. It will vote again automatically.", node.node)
-            }
-            None => format!("Run `redlockd nodes` to see what node {} is waiting for.", node.node),
-        },
+        (NodeState::Quarantined, _) => quarantine_step(node),
+    }
+}
+
+fn quarantine_step(node: &NodeStatus) -> String {
+    match from_proto(node.quarantine_left) {
+        Some(left) => format!(
+            "Wait for node {} to recover. It will vote again automatically within {}.",
+            node.node,
+            format_duration(left)
+        ),
+        None if node.recovering => {
+            format!("Wait for node {} to recover. It will vote again automatically.", node.node)
+        }
+        None => format!("Run `redlockd nodes` to see what node {} is waiting for.", node.node),
     }
 }
 

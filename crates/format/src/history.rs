@@ -41,10 +41,12 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
     use HistoryEventKind::{
         Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked, Unspecified,
     };
+
     let lasted = duration(event.lasted);
     let after = format!(" after {}", format_duration(lasted));
     let waited = if lasted < MIN_REPORTED_WAIT { "" } else { &after };
     let token = event.fencing_token.map(|token| format!(", token {token}")).unwrap_or_default();
+
     let (before_owner, after_owner) = match event.kind() {
         Granted | HandedOver => ("to".to_owned(), format!("{waited}{token}")),
         Adopted => (format!("by proxy {proxy} for"), String::new()),
@@ -58,12 +60,14 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
         Refused => ("to".to_owned(), waited.to_owned()),
         Unspecified => ("for".to_owned(), String::new()),
     };
+
     let detail = match event.kind() {
         // The detail of an adoption is the previous lease ID, which serves only to merge histories.
         Adopted => String::new(),
         Lost => event.detail.replace('_', " "),
         _ => event.detail.clone(),
     };
+
     let is_kept = event.kind() == Released && !detail.is_empty();
     let kind = if is_kept { "kept".to_owned() } else { kind_name(event).replace('_', " ") };
     EventText { kind, before_owner, after_owner, detail }

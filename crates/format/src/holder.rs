@@ -102,7 +102,8 @@ pub fn hold_terms(left: Duration, reason: &str) -> String {
 /// A subtree lock consists of several Redis keys, which a deadlock report lists under one path.
 /// The client holds one of these keys and waits for another.
 pub fn contested_subtree(member: &DeadlockMember) -> Option<&str> {
-    (member.holds == member.wants && member.holds.starts_with("//")).then_some(&member.holds)
+    let is_one_subtree = member.holds == member.wants && member.holds.starts_with("//");
+    if is_one_subtree { Some(&member.holds) } else { None }
 }
 
 #[cfg(test)]

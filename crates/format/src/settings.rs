@@ -10,6 +10,7 @@ pub fn node_list(settings: &StoredSettings) -> String {
     let stored = format!("node list in effect: {}", settings.nodes.join(","));
     let is_on_the_way = settings.pinned_nodes.len() != settings.nodes.len()
         || settings.pinned_nodes.iter().any(|name| !settings.nodes.contains(name));
+
     match &settings.list_change {
         Some(change) if is_on_the_way && !settings.pinned_nodes.is_empty() => {
             format!(
@@ -56,18 +57,28 @@ fn progress(change: &PendingChange) -> String {
 
 /// Returns one line for each stored setting, and one for each difference from the configuration.
 pub fn lines(settings: &StoredSettings) -> Vec<String> {
-    let warnings = settings.differences.iter().map(|difference| format!("warning: {difference}"));
+    let mut lines = vec![node_list(settings), max_ttl(settings)];
+
     // Older proxies report neither value.
-    let identity =
-        [("on_data_loss in effect", &settings.on_data_loss), ("cluster ID", &settings.cluster_id)];
-    let identity = identity.into_iter().filter(|(_, value)| !value.is_empty());
-    let identity = identity.map(|(label, value)| format!("{label}: {value}"));
-    [node_list(settings), max_ttl(settings)].into_iter().chain(identity).chain(warnings).collect()
+    if !settings.on_data_loss.is_empty() {
+        lines.push(format!("on_data_loss in effect: {}", settings.on_data_loss));
+    }
+    if !settings.cluster_id.is_empty() {
+        lines.push(format!("cluster ID: {}", settings.cluster_id));
+    }
+
+    for difference in &settings.differences {
+        lines.push(format!("warning: {difference}"));
+    }
+    lines
 }
 
 /// Returns a warning if the proxy has rejected its changed configuration.
 #[doc(hidden)]
 pub fn rejected_config(nodes: &ListNodesResponse) -> Option<String> {
     let why = &nodes.rejected_config;
-    (!why.is_empty()).then(|| format!("warning: this proxy has rejected its changed file: {why}"))
+    if why.is_empty() {
+        return None;
+    }
+    Some(format!("warning: this proxy has rejected its changed file: {why}"))
 }

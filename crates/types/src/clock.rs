@@ -1,5 +1,5 @@
-//! The clock used to measure leases (protocol section 2). It is not slewed by NTP and keeps running
-//! while the host is suspended.
+//! The clock used to measure leases (`docs/design/protocol/leases.md`, "Clock source"). It is not
+//! slewed by NTP and keeps running while the host is suspended.
 //!
 //! The clock behind [`Instant::now`] can be slewed by up to 8% and stops during a suspend, which
 //! would make a lease appear to last longer than it does.
@@ -46,7 +46,9 @@ pub fn for_others(at: Instant) -> Instant {
     if cfg!(test) {
         return at;
     }
-    let (ours, theirs) = (now(), Instant::now());
+
+    let ours = now();
+    let theirs = Instant::now();
     theirs + at.saturating_duration_since(ours) - ours.saturating_duration_since(at)
 }
 
@@ -59,6 +61,7 @@ pub async fn sleep_until(deadline: Instant) {
         Duration::ZERO => return,
         left => sleep(left.min(SUSPEND_POLL_INTERVAL)).await,
     }
+
     loop {
         // Subscribe before reading the clock, so that a suspend in between is not missed.
         let resumed = RESUMED.notified();
@@ -66,6 +69,7 @@ pub async fn sleep_until(deadline: Instant) {
         if left.is_zero() {
             return;
         }
+
         if left > SUSPEND_POLL_INTERVAL {
             start_suspend_monitor();
         }
@@ -82,15 +86,16 @@ pub async fn sleep_until(deadline: Instant) {
 fn start_suspend_monitor() {
     static MONITOR: OnceLock<()> = OnceLock::new();
     MONITOR.get_or_init(|| {
-        let poll = || {
-            loop {
-                std::thread::sleep(SUSPEND_POLL_INTERVAL);
-                now();
-            }
-        };
         // If the thread cannot be spawned, the next caller of `now` detects the suspend.
-        let _ = std::thread::Builder::new().name("redlock-clock".to_owned()).spawn(poll);
+        let _ = std::thread::Builder::new().name("redlock-clock".to_owned()).spawn(poll_clock);
     });
+}
+
+fn poll_clock() {
+    loop {
+        std::thread::sleep(SUSPEND_POLL_INTERVAL);
+        now();
+    }
 }
 
 #[cfg(target_os = "linux")]
@@ -212,21 +217,24 @@ impl SuspendTracker {
     /// The time includes suspends. The flag is `true` if the host was suspended since the previous
     /// call.
     fn now(&self, read: impl Fn(LinuxClock) -> u64) -> (u64, bool) {
-        let (raw, tick) = (read(LinuxClock::Raw), read(LinuxClock::Coarse));
+        let raw = read(LinuxClock::Raw);
+        let tick = read(LinuxClock::Coarse);
         if tick == self.last_coarse.load(Ordering::Acquire) {
             return (raw + self.total.load(Ordering::Acquire), false);
         }
-        let apart = read(LinuxClock::Boot).wrapping_sub(raw);
-        let moved = apart
-            .wrapping_sub(self.boot_offset.load(Ordering::Acquire))
-            .cast_signed()
-            .unsigned_abs();
+
+        let offset = read(LinuxClock::Boot).wrapping_sub(raw);
+        let previous_offset = self.boot_offset.load(Ordering::Acquire);
+        let shift = offset.wrapping_sub(previous_offset).cast_signed().unsigned_abs();
+
         let mut resumed = false;
-        if moved > Self::MIN_SHIFT_NANOS {
-            let (total, apart) = Self::measure(&read);
-            resumed = self.total.fetch_max(total, Ordering::AcqRel) + Self::MIN_SHIFT_NANOS < total;
-            self.boot_offset.store(apart, Ordering::Release);
+        if shift > Self::MIN_SHIFT_NANOS {
+            let (total, offset) = Self::measure(&read);
+            let previous_total = self.total.fetch_max(total, Ordering::AcqRel);
+            resumed = previous_total + Self::MIN_SHIFT_NANOS < total;
+            self.boot_offset.store(offset, Ordering::Release);
         }
+
         self.last_coarse.store(tick, Ordering::Release);
         (raw + self.total.load(Ordering::Acquire), resumed)
     }
@@ -237,12 +245,11 @@ impl SuspendTracker {
     /// `CLOCK_MONOTONIC_RAW`, both in nanoseconds.
     fn measure(read: impl Fn(LinuxClock) -> u64) -> (u64, u64) {
         loop {
-            let (before, raw, boot, after) = (
-                read(LinuxClock::Monotonic),
-                read(LinuxClock::Raw),
-                read(LinuxClock::Boot),
-                read(LinuxClock::Monotonic),
-            );
+            let before = read(LinuxClock::Monotonic);
+            let raw = read(LinuxClock::Raw);
+            let boot = read(LinuxClock::Boot);
+            let after = read(LinuxClock::Monotonic);
+
             if after - before <= Self::MAX_READ_GAP_NANOS {
                 return (boot.saturating_sub(after), boot.wrapping_sub(raw));
             }

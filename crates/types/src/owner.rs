@@ -3,12 +3,9 @@
 /// Returns an owner label without a trailing `:pid`, so that the processes of one host count as one
 /// owner.
 pub fn owner_without_pid(label: &str) -> &str {
-    let process = |(owner, number): &(&str, &str)| {
-        !owner.is_empty()
-            && !number.is_empty()
-            && number.bytes().all(|digit| digit.is_ascii_digit())
-    };
-    label.rsplit_once(':').filter(process).map_or(label, |(owner, _)| owner)
+    let Some((owner, suffix)) = label.rsplit_once(':') else { return label };
+    let is_pid = !suffix.is_empty() && suffix.bytes().all(|digit| digit.is_ascii_digit());
+    if is_pid && !owner.is_empty() { owner } else { label }
 }
 
 /// Returns whether an owner label names `host`, ignoring ASCII case. The label's user and process

@@ -19,15 +19,18 @@ const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"
 /// The result is a valid value for a duration flag and needs no shell quoting. It is rounded down,
 /// so that the remaining time of a lease is never overstated.
 pub fn format_duration(duration: Duration) -> String {
-    let (seconds, ms) = (duration.as_secs(), duration.subsec_millis());
+    let seconds = duration.as_secs();
+    let ms = duration.subsec_millis();
     let Some(index) = UNITS.iter().position(|(size, _)| seconds >= *size) else {
         return format!("{ms}ms");
     };
     if seconds < 10 && ms >= 100 {
         return format!("{seconds}.{}s", ms / 100);
     }
+
     let (size, unit) = UNITS[index];
-    let (count, rest) = (seconds / size, seconds % size);
+    let count = seconds / size;
+    let rest = seconds % size;
     match UNITS.get(index + 1) {
         Some((next_size, next_unit)) if rest >= *next_size => {
             format!("{count}{unit}{}{next_unit}", rest / next_size)
@@ -51,7 +54,13 @@ pub fn without_line_end(text: &str) -> &str {
 pub fn month_unit_warning(duration: &str) -> Option<String> {
     let has_unit =
         duration.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M");
-    has_unit.then(|| format!("the unit M in {duration:?} means months of 30.44 days; write m for minutes or d for days"))
+    if !has_unit {
+        return None;
+    }
+
+    Some(format!(
+        "the unit M in {duration:?} means months of 30.44 days; write m for minutes or d for days"
+    ))
 }
 
 /// Splits a comma-separated list into trimmed, non-empty entries.
@@ -65,19 +74,27 @@ pub fn entries(list: &str) -> Vec<&str> {
         let (url, others) = rest.split_at(next_url(rest));
         let is_followed_by_url = starts_with_url(url) && !others.is_empty();
         let url = if is_followed_by_url { url.trim_end_matches(is_url_separator) } else { url };
-        let host = if url.contains("://") { url.rfind('@').unwrap_or(0) } else { 0 };
-        let end = match without_margin(url).starts_with("redis+unix://") {
-            true => url
-                .trim_end_matches(|character: char| character == ',' || character.is_whitespace())
-                .len(),
-            false => url[host..].find(',').map_or(url.len(), |comma| host + comma),
-        };
+
+        let end = first_entry_end(url);
         entries.push(without_margin(&url[..end]));
         entries.extend(url[end..].split(',').map(without_margin));
         rest = others;
     }
+
     entries.retain(|entry| !entry.is_empty());
     entries
+}
+
+/// Returns the byte offset at which the first entry ends, in a list with no URL after that entry.
+fn first_entry_end(list: &str) -> usize {
+    if without_margin(list).starts_with("redis+unix://") {
+        let url = list.trim_end_matches(|last: char| last == ',' || last.is_whitespace());
+        return url.len();
+    }
+
+    // The credentials of a URL can contain commas.
+    let host = if list.contains("://") { list.rfind('@').unwrap_or(0) } else { 0 };
+    list[host..].find(',').map_or(list.len(), |comma| host + comma)
 }
 
 /// Returns the byte offset of the next URL in a comma-separated list, ignoring the first entry.
@@ -90,14 +107,16 @@ fn next_url(list: &str) -> usize {
         true => is_url_separator(character),
         false => character == ',',
     });
-    let mut entry_starts = separators.map(|(at, separator)| at + separator.len());
-    entry_starts
-        .find(|&start| {
-            // Whitespace is itself a separator in a list of URLs, so it need not be skipped again.
-            let is_padding = is_url_list && list[start..].starts_with(char::is_whitespace);
-            start > list_start && !is_padding && starts_with_url(&list[start..])
-        })
-        .unwrap_or(list.len())
+
+    for (at, separator) in separators {
+        let start = at + separator.len();
+        // Whitespace is itself a separator in a list of URLs, so it need not be skipped again.
+        let is_padding = is_url_list && list[start..].starts_with(char::is_whitespace);
+        if start > list_start && !is_padding && starts_with_url(&list[start..]) {
+            return start;
+        }
+    }
+    list.len()
 }
 
 fn is_url_separator(character: char) -> bool {
@@ -122,6 +141,7 @@ pub fn read_file(path: &Path, most: u64) -> Result<String, String> {
             "the file is longer than {most} bytes; check that the path is correct"
         ));
     }
+
     let text = String::from_utf8(bytes)
         .map_err(|_| "the file is not valid UTF-8; save it as UTF-8".to_owned())?;
     Ok(text.strip_prefix(BYTE_ORDER_MARK).map(str::to_owned).unwrap_or(text))
@@ -133,6 +153,7 @@ pub fn visible(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| (b' '..0x7f).contains(&byte)) {
         return Cow::Borrowed(text);
     }
+
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
@@ -168,14 +189,13 @@ pub fn without_credentials(text: &str) -> Cow<'_, str> {
 /// user sees.
 #[doc(hidden)]
 pub fn shell_quote(word: &str) -> Cow<'_, str> {
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character);
-    if !word.is_empty() && word.chars().all(is_plain) {
+    if !word.is_empty() && word.chars().all(is_shell_safe) {
         return word.into();
     }
     if visible(word) == word {
         return format!("'{}'", word.replace('\'', r"'\''")).into();
     }
+
     let mut quoted = "$'".to_owned();
     for character in word.chars() {
         let single = character.to_string();
@@ -188,6 +208,10 @@ pub fn shell_quote(word: &str) -> Cow<'_, str> {
     }
     quoted.push('\'');
     quoted.into()
+}
+
+fn is_shell_safe(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character)
 }
 
 #[cfg(test)]

@@ -40,30 +40,39 @@ const NOT_TLS: &str = "the peer does not use TLS";
 
 /// Replaces the rustls identifiers in an error message with descriptions.
 pub fn describe(error: &str) -> String {
-    let next_prefix = |text: &str| {
-        PREFIXES.into_iter().filter_map(|prefix| Some((text.find(prefix)?, prefix))).min()
-    };
-    let (mut described, mut rest) = (String::new(), error);
+    let mut described = String::new();
+    let mut rest = error;
+
     while let Some((start, prefix)) = next_prefix(rest) {
         described.push_str(&rest[..start]);
         rest = &rest[start + prefix.len()..];
+
         if rest.starts_with(|first: char| first.is_ascii_uppercase()) {
-            let end = rest
-                .find(|c: char| !c.is_ascii_alphanumeric() && !"()".contains(c))
-                .unwrap_or(rest.len());
-            // A closing parenthesis can also belong to the surrounding text.
-            let name = rest[..end].trim_end_matches(')');
-            let end = end.min(name.len() + name.matches('(').count());
-            described.push_str(&describe_identifier(
-                prefix,
-                name.trim_start_matches("Other(OtherError("),
-            ));
-            rest = &rest[end..];
+            let (identifier, after) = split_identifier(rest);
+            described.push_str(&describe_identifier(prefix, identifier));
+            rest = after;
         } else {
             described.push_str(prefix);
         }
     }
+
     without_name_types(described + rest)
+}
+
+/// Returns the earliest of the [`PREFIXES`] in `text`, with its byte offset.
+fn next_prefix(text: &str) -> Option<(usize, &'static str)> {
+    PREFIXES.into_iter().filter_map(|prefix| Some((text.find(prefix)?, prefix))).min()
+}
+
+/// Returns the rustls identifier at the start of `text`, and the text after it.
+fn split_identifier(text: &str) -> (&str, &str) {
+    let end =
+        text.find(|c: char| !c.is_ascii_alphanumeric() && !"()".contains(c)).unwrap_or(text.len());
+
+    // A closing parenthesis can also belong to the surrounding text.
+    let name = text[..end].trim_end_matches(')');
+    let end = end.min(name.len() + name.matches('(').count());
+    (name.trim_start_matches("Other(OtherError("), &text[end..])
 }
 
 fn describe_identifier(prefix: &str, identifier: &str) -> String {
@@ -90,7 +99,9 @@ fn describe_identifier(prefix: &str, identifier: &str) -> String {
 
 /// Converts an identifier such as `HandshakeFailure` to lowercase words.
 fn words(identifier: &str) -> String {
-    let (mut words, mut previous) = (String::new(), ' ');
+    let mut words = String::new();
+    let mut previous = ' ';
+
     for character in identifier.chars().filter(char::is_ascii_alphanumeric) {
         if character.is_ascii_uppercase()
             && (previous.is_ascii_lowercase() || previous.is_ascii_digit())
@@ -106,9 +117,8 @@ fn words(identifier: &str) -> String {
 /// Replaces `DnsName("a")` with `"a"` in the list of names for which a certificate is valid.
 fn without_name_types(mut text: String) -> String {
     for wrapper in ["DnsName(", "IpAddress(", "UniformResourceIdentifier("] {
-        while let Some((before, (name, after))) = text
-            .split_once(wrapper)
-            .and_then(|(before, rest)| Some((before, rest.split_once(')')?)))
+        while let Some((before, rest)) = text.split_once(wrapper)
+            && let Some((name, after)) = rest.split_once(')')
         {
             text = [before, name, after].concat();
         }
@@ -120,25 +130,25 @@ fn without_name_types(mut text: String) -> String {
 /// Returns `None` if it contains no TLS error.
 pub fn remedy(described: &str, options: &TlsOptionNames) -> Option<String> {
     let TlsOptionNames { ca, identity, server_name, plaintext_scheme } = options;
-    let has = |text| described.contains(text);
-    Some(if has(UNTRUSTED) {
+
+    Some(if described.contains(UNTRUSTED) {
         format!("set {ca} to the CA certificate that signed the server's certificate")
-    } else if has(IS_CA) {
+    } else if described.contains(IS_CA) {
         "give the server a certificate with basicConstraints=CA:FALSE, which `openssl req -x509` does not set by default"
             .to_owned()
-    } else if has(OLD_VERSION) {
+    } else if described.contains(OLD_VERSION) {
         "reissue the certificate with a subjectAltName extension".to_owned()
-    } else if has("certificate not valid for name") {
+    } else if described.contains("certificate not valid for name") {
         format!(
             "add the name to the certificate's subjectAltName, or set {server_name} to a name that it lists"
         )
-    } else if has(CERTIFICATE_REQUIRED) || has(REJECTED) {
+    } else if described.contains(CERTIFICATE_REQUIRED) || described.contains(REJECTED) {
         format!("set {identity} to a valid certificate that the server trusts, and its key")
-    } else if has(NOT_TLS) || has("tls handshake eof") {
+    } else if described.contains(NOT_TLS) || described.contains("tls handshake eof") {
         format!("if the server does not use TLS, use a {plaintext_scheme} address")
-    } else if has(INVALID_CERTIFICATE) {
+    } else if described.contains(INVALID_CERTIFICATE) {
         "renew or replace the server's certificate, and check this machine's clock".to_owned()
-    } else if PREFIXES.into_iter().any(has) {
+    } else if PREFIXES.into_iter().any(|prefix| described.contains(prefix)) {
         "check the TLS settings of both sides".to_owned()
     } else {
         return None;

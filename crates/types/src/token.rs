@@ -18,7 +18,10 @@ impl Token {
 
     /// Creates a token. Returns `None` if `number` is zero or not below [`Token::LIMIT`].
     pub fn new(number: u64) -> Option<Self> {
-        NonZeroU64::new(number).filter(|_| number < Self::LIMIT).map(Self)
+        if number >= Self::LIMIT {
+            return None;
+        }
+        NonZeroU64::new(number).map(Self)
     }
 
     /// Returns the token as an integer.
