@@ -1,6 +1,5 @@
 //! The `redlockd acquire` command, which acquires a lock and prints its lock ID.
 
-use std::cell::Cell;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,6 +8,7 @@ use redlock_proto::granted::Fencing;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{self as proto, proto_duration};
 use redlock_types::{clock, text};
+use tokio::time::Instant;
 
 use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
 use crate::json::{JsonObject, millis};
@@ -53,12 +53,29 @@ pub struct AcquireArgs {
 /// Acquires the lock and prints its lock ID and fencing token. If another client holds the lock,
 /// prints that holder instead.
 pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
-    let name = args.names.join(", ");
+    match send_acquire(&args.client, build_request(&args), args.wait).await? {
+        Outcome::Granted(granted) => print_or_release(&args, granted).await,
+        Outcome::Contended(_) if args.quiet => Ok(ExitCode::CONFLICT),
+        Outcome::Contended(contended) => {
+            Ok(print_contended(&args.client, &args.names, &contended).await)
+        }
+    }
+}
+
+fn build_request(args: &AcquireArgs) -> proto::AcquireRequest {
     let token = match args.lock.best_effort_token {
         true => proto::TokenRequirement::BestEffort,
         false => proto::TokenRequirement::Required,
     };
-    let request = proto::AcquireRequest {
+    let mode = if args.lock.shared {
+        proto::LockMode::Shared
+    } else if args.lock.subtree || args.names.len() > 1 {
+        proto::LockMode::All
+    } else {
+        proto::LockMode::Unspecified
+    };
+
+    proto::AcquireRequest {
         name: args.names.first().cloned().unwrap_or_default(),
         more_names: args.names.iter().skip(1).cloned().collect(),
         subtree: args.lock.subtree,
@@ -66,48 +83,40 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
         owner: args.lock.owner(),
         token: token.into(),
         slots: args.lock.slots.unwrap_or_default(),
-        reason: args.lock.reason,
+        reason: args.lock.reason.clone(),
         take_over: args.lock.take_over,
-        mode: match (args.lock.shared, args.lock.subtree || args.names.len() > 1) {
-            (true, _) => proto::LockMode::Shared,
-            (false, true) => proto::LockMode::All,
-            (false, false) => proto::LockMode::Unspecified,
-        }
-        .into(),
+        mode: mode.into(),
         ..Default::default()
-    };
-    match send_acquire(&args.client, request, args.wait).await? {
-        Outcome::Granted(granted) => {
-            let written = match args.quiet {
-                true => output::lines(&granted.lock_id).map_err(CliError::output),
-                false => {
-                    let slot = args.lock.slots.map(|_| granted.slot);
-                    args.client.try_print(granted_json(&args.names, slot, &granted), || {
-                        granted_text(&name, slot, &granted)
-                    })
-                }
-            };
-            if written.as_ref().is_ok_and(|written| *written == WriteOutcome::Yes) {
-                return Ok(ExitCode::DONE);
-            }
-            // Without the lock ID the caller could never release the lock, so release it here.
-            let release = proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() };
-            args.client
-                .call(async |calls| LockServiceClient::new(calls).release(release.clone()).await)
-                .await?;
-            Err(written.err().unwrap_or_else(|| {
-                CliError::output(
-                    "standard output was closed before the lock ID could be printed; the lock was \
-                     released"
-                        .to_owned(),
-                )
-            }))
-        }
-        Outcome::Contended(_) if args.quiet => Ok(ExitCode::CONFLICT),
-        Outcome::Contended(contended) => {
-            Ok(print_contended(&args.client, &args.names, &contended).await)
-        }
     }
+}
+
+/// Prints a grant. Releases the lock and fails if the output cannot be written.
+async fn print_or_release(
+    args: &AcquireArgs,
+    granted: proto::Granted,
+) -> Result<ExitCode, CliError> {
+    let written = if args.quiet {
+        output::lines(&granted.lock_id).map_err(CliError::output)
+    } else {
+        let slot = args.lock.slots.map(|_| granted.slot);
+        let json = granted_json(&args.names, slot, &granted);
+        args.client.try_print(json, || granted_text(&args.names.join(", "), slot, &granted))
+    };
+    let error = match written {
+        Ok(WriteOutcome::Yes) => return Ok(ExitCode::DONE),
+        Ok(WriteOutcome::Unread) => CliError::output(
+            "standard output was closed before the lock ID could be printed; the lock was released"
+                .to_owned(),
+        ),
+        Err(error) => error,
+    };
+
+    // Without the lock ID the caller could never release the lock, so release it here.
+    let release = proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() };
+    args.client
+        .call(async |calls| LockServiceClient::new(calls).release(release.clone()).await)
+        .await?;
+    Err(error)
 }
 
 /// Sends an acquire request, and waits up to `wait` for the lock.
@@ -119,43 +128,73 @@ pub(crate) async fn send_acquire(
     request: proto::AcquireRequest,
     wait: Duration,
 ) -> Result<Outcome, CliError> {
-    let (began, mut proxy, mut attempt) = (clock::now(), 0, 0);
-    let left = || wait.saturating_sub(clock::now() - began);
-    let request = proto::AcquireRequest { request_id: request_id().to_vec().into(), ..request };
-    let slice = Cell::new(if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE });
-    let mut send = async |calls| {
-        attempt += 1;
-        // A takeover needs a wait, even at the last proxy.
-        let wait =
-            Some(proto_duration(left().min(slice.get()).max(wait.min(Duration::from_millis(1)))));
-        let further_wait = Some(left().saturating_sub(slice.get()).min(proto::UNLIMITED_WAIT))
-            .filter(|further| !further.is_zero())
-            .map(proto_duration);
-        let waited = (attempt > 1).then(|| proto_duration(clock::now() - began));
-        LockServiceClient::new(calls)
-            .acquire(proto::AcquireRequest {
-                attempt,
-                wait,
-                waited,
-                further_wait,
-                ..request.clone()
-            })
-            .await
+    let mut acquire = SlicedAcquire {
+        started: clock::now(),
+        request: proto::AcquireRequest { request_id: request_id().to_vec().into(), ..request },
+        wait,
+        slice: if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE },
+        attempts: 0,
     };
+    let mut proxy = 0;
+
     loop {
-        let (sent, is_last) = (clock::now(), left() <= slice.get());
-        let outcome =
-            client.call_from(proxy, left(), WAIT_SLICE + REQUEST_TIMEOUT, &mut send).await;
+        let sent_at = clock::now();
+        let is_last = acquire.time_left() <= acquire.slice;
+        let outcome = client
+            .call_from(proxy, acquire.time_left(), WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
+                LockServiceClient::new(calls).acquire(acquire.next_attempt()).await
+            })
+            .await;
+
+        let has_time = !is_last && !acquire.time_left().is_zero();
         // A proxy ends a wait early if it has become pointless.
-        let goes_on = !is_last && !left().is_zero() && clock::now() - sent >= slice.get() / 2;
+        let should_retry = has_time && clock::now() - sent_at >= acquire.slice / 2;
         match outcome.map(|(index, response)| (index, response.outcome)) {
-            Ok((index, Some(Outcome::Contended(_)))) if goes_on => {
+            Ok((index, Some(Outcome::Contended(_)))) if should_retry => {
                 proxy = index;
-                slice.set(WAIT_SLICE);
+                acquire.slice = WAIT_SLICE;
             }
-            Err(error) if goes_on && error.code == ExitCode::UNAVAILABLE => {}
-            outcome => return outcome?.1.ok_or_else(unexpected_response),
+            Ok((_, outcome)) => return outcome.ok_or_else(unexpected_response),
+            Err(error) if should_retry && error.code == ExitCode::UNAVAILABLE => {}
+            Err(error) => return Err(error),
         }
+    }
+}
+
+/// An acquire whose wait is split into several attempts with one request ID.
+struct SlicedAcquire {
+    started: Instant,
+    request: proto::AcquireRequest,
+    /// The limit for the wait of all attempts together.
+    wait: Duration,
+    /// The limit for the wait of the next attempt.
+    slice: Duration,
+    attempts: u32,
+}
+
+impl SlicedAcquire {
+    fn time_left(&self) -> Duration {
+        self.wait.saturating_sub(clock::now() - self.started)
+    }
+
+    fn next_attempt(&mut self) -> proto::AcquireRequest {
+        self.attempts += 1;
+        let mut request = self.request.clone();
+        request.attempt = self.attempts;
+
+        // A takeover needs a wait, even at the last proxy.
+        let min_wait = self.wait.min(Duration::from_millis(1));
+        let wait = self.time_left().min(self.slice).max(min_wait);
+        request.wait = Some(proto_duration(wait));
+
+        let further_wait = self.time_left().saturating_sub(self.slice).min(proto::UNLIMITED_WAIT);
+        if !further_wait.is_zero() {
+            request.further_wait = Some(proto_duration(further_wait));
+        }
+        if self.attempts > 1 {
+            request.waited = Some(proto_duration(clock::now() - self.started));
+        }
+        request
     }
 }
 
@@ -172,34 +211,41 @@ pub(crate) async fn print_contended(
 ) -> ExitCode {
     let mut hold_left = from_proto(contended.hold_left);
     if hold_left.is_some() && client.output == OutputFormat::Text {
-        let hold = hold_lookup::find(
-            &client.servers,
-            if contended.name.is_empty() { &names[0] } else { &contended.name },
-        )
-        .await;
-        hold_left =
-            hold.filter(|hold| hold.owner == contended.owner).map(|hold| hold.left).or(hold_left);
+        let name = if contended.name.is_empty() { &names[0] } else { &contended.name };
+        if let Some(hold) = hold_lookup::find(&client.servers, name).await
+            && hold.owner == contended.owner
+        {
+            hold_left = Some(hold.left);
+        }
     }
-    client.print(contended_json(&names[0], contended), || {
-        let (name, owner) = (names.join(", "), owner_label(&contended.owner));
-        let name = text::name(if contended.name.is_empty() { &name } else { &contended.name });
-        let terms = match hold_left {
-            Some(left) => format!(" {}", hold_terms(left, &contended.reason)),
-            None => format!(
-                "; expires in {} unless renewed",
-                format_proto_duration(contended.retry_after)
-            ),
-        };
-        let line = match contended.place_in_line {
-            0 => String::new(),
-            before => format!("; waiters ahead of you in the queue: {before}"),
-        };
-        format!(
-            "contended: {name} is held by {owner}{}{terms}{line}",
-            other_holders(contended.holders as usize)
-        )
-    });
+
+    let json = contended_json(&names[0], contended);
+    client.print(json, || contended_text(names, contended, hold_left));
     ExitCode::CONFLICT
+}
+
+fn contended_text(
+    names: &[String],
+    contended: &proto::Contended,
+    hold_left: Option<Duration>,
+) -> String {
+    let requested = names.join(", ");
+    let name = text::name(if contended.name.is_empty() { &requested } else { &contended.name });
+    let owner = owner_label(&contended.owner);
+    let others = other_holders(contended.holders as usize);
+
+    let terms = match hold_left {
+        Some(left) => format!(" {}", hold_terms(left, &contended.reason)),
+        None => {
+            format!("; expires in {} unless renewed", format_proto_duration(contended.retry_after))
+        }
+    };
+    let position = match contended.place_in_line {
+        0 => String::new(),
+        before => format!("; waiters ahead of you in the queue: {before}"),
+    };
+
+    format!("contended: {name} is held by {owner}{others}{terms}{position}")
 }
 
 /// Builds the JSON output for an acquire that failed because another client holds the lock.
@@ -220,13 +266,16 @@ fn contended_json(first_name: &str, contended: &proto::Contended) -> JsonObject 
 }
 
 fn granted_json(names: &[String], slot: Option<u32>, granted: &proto::Granted) -> JsonObject {
-    let object = JsonObject::new()
+    let mut object = JsonObject::new()
         .text("outcome", "granted")
         .text("name", &names[0])
-        .text("lock_id", &granted.lock_id)
-        .optional("names", (names.len() > 1).then_some(names))
-        .optional("slot", slot);
-    let object = match &granted.fencing {
+        .text("lock_id", &granted.lock_id);
+    if names.len() > 1 {
+        object = object.field("names", names);
+    }
+    object = object.optional("slot", slot);
+
+    object = match &granted.fencing {
         Some(Fencing::FencingToken(token)) => object.field("fencing_token", *token),
         Some(Fencing::NoToken(why)) => {
             object.field("no_token", JsonObject::new().text("reason", &why.reason))

@@ -33,7 +33,11 @@ pub(crate) struct Calendar {
 impl Calendar {
     /// Creates a calendar in `zone`, or else in this machine's time zone.
     pub(crate) fn new(unit: CalendarUnit, zone: Option<TimeZone>) -> Result<Self, CliError> {
-        Ok(Self { unit, zone: zone.map_or_else(local_time_zone, Ok).map_err(CliError::usage)? })
+        let zone = match zone {
+            Some(zone) => zone,
+            None => local_time_zone().map_err(CliError::usage)?,
+        };
+        Ok(Self { unit, zone })
     }
 
     pub(crate) fn period_at(&self, instant: Timestamp) -> Result<Period, CliError> {
@@ -41,9 +45,8 @@ impl Calendar {
     }
 
     pub(crate) fn previous(&self, period: &Period) -> Result<Period, CliError> {
-        self.period_at(
-            period.start.checked_sub(SignedDuration::from_secs(1)).map_err(out_of_range)?,
-        )
+        let last_second = period.start.checked_sub(SignedDuration::from_secs(1));
+        self.period_at(last_second.map_err(out_of_range)?)
     }
 
     pub(crate) fn next(&self, period: &Period) -> Result<Period, CliError> {
@@ -65,6 +68,7 @@ impl Calendar {
                 "{flag} is a time of day, so it needs --once-per day, week or month"
             )));
         }
+
         let day = self.zone.to_datetime(period.start).date();
         self.zone.to_timestamp(day.to_datetime(time)).map_err(out_of_range)
     }
@@ -102,29 +106,32 @@ impl Period {
         zone: &TimeZone,
     ) -> Result<Self, Error> {
         let today = zone.to_datetime(now).date();
-        // If a clock change skips or repeats midnight, this is still the first instant of the day.
-        let start_of = |day: Date| zone.to_timestamp(day.into());
-        let days =
-            |first, next, label| Ok(Self { label, start: start_of(first)?, end: start_of(next)? });
+
         match unit {
             CalendarUnit::Minute => Self::of_seconds(60, now, zone),
             CalendarUnit::Hour => Self::of_seconds(3_600, now, zone),
-            CalendarUnit::Day => days(today, today.tomorrow()?, today.to_string()),
+            CalendarUnit::Day => Self::of_days(today, today.tomorrow()?, today.to_string(), zone),
             CalendarUnit::Week => {
                 let week = today.iso_week_date();
                 let next = today.nth_weekday(1, Weekday::Monday)?;
-                days(
-                    next.checked_sub(7.days())?,
-                    next,
-                    format!("{}-W{:02}", week.year(), week.week()),
-                )
+                let first = next.checked_sub(7.days())?;
+                let label = format!("{}-W{:02}", week.year(), week.week());
+                Self::of_days(first, next, label, zone)
             }
-            CalendarUnit::Month => days(
-                today.first_of_month(),
-                today.last_of_month().tomorrow()?,
-                format!("{}-{:02}", today.year(), today.month()),
-            ),
+            CalendarUnit::Month => {
+                let next = today.last_of_month().tomorrow()?;
+                let label = format!("{}-{:02}", today.year(), today.month());
+                Self::of_days(today.first_of_month(), next, label, zone)
+            }
         }
+    }
+
+    /// Returns the period from the start of the day `first` to the start of the day `next`.
+    fn of_days(first: Date, next: Date, label: String, zone: &TimeZone) -> Result<Self, Error> {
+        // If a clock change skips or repeats midnight, this is still the first instant of the day.
+        let start = zone.to_timestamp(first.into())?;
+        let end = zone.to_timestamp(next.into())?;
+        Ok(Self { label, start, end })
     }
 
     /// Returns the minute or hour of local time that contains `now`. `length` is in seconds.
@@ -132,11 +139,13 @@ impl Period {
     /// The period is named after its start time in UTC, because local times repeat when daylight
     /// saving time ends.
     fn of_seconds(length: i64, now: Timestamp, zone: &TimeZone) -> Result<Self, Error> {
-        let elapsed =
-            (now.as_second() + i64::from(zone.to_offset(now).seconds())).rem_euclid(length);
+        let local_seconds = now.as_second() + i64::from(zone.to_offset(now).seconds());
+        let elapsed = local_seconds.rem_euclid(length);
+
         let start = Timestamp::from_second(now.as_second() - elapsed)?;
         let label = start.strftime("%Y-%m-%dT%H:%MZ").to_string();
-        Ok(Self { label, start, end: start.checked_add(SignedDuration::from_secs(length))? })
+        let end = start.checked_add(SignedDuration::from_secs(length))?;
+        Ok(Self { label, start, end })
     }
 
     /// Returns the time from the start of the period to `now`, or zero if it has not started.

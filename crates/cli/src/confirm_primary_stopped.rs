@@ -42,20 +42,15 @@ pub(crate) async fn run(
     let result = RecoveryServiceClient::new(channel)
         .confirm_stopped(ConfirmStoppedRequest { node, group, reason })
         .await;
-    let explain = |status: Status| match status.code() {
-        Code::Unimplemented => Status::failed_precondition(
-            "this proxy is too old for the command; use an upgraded proxy",
-        ),
-        _ => status,
-    };
-    let response = result.map_err(explain)?.into_inner();
+    let response = result.map_err(explain_unimplemented)?.into_inner();
+
     let left = from_proto(response.quarantine_left);
     let written = if client.output == OutputFormat::Json {
         let left_ms = left.map(|left| left.as_millis() as u64);
-        output::objects([JsonObject::new()
+        let json = JsonObject::new()
             .field("was_waiting", response.was_waiting)
-            .field("quarantine_left_ms", left_ms)
-            .into()])
+            .field("quarantine_left_ms", left_ms);
+        output::objects([json.into()])
     } else {
         let result = if response.was_waiting {
             "confirmed"
@@ -65,5 +60,15 @@ pub(crate) async fn run(
         let votes = left.map(|left| format!("; the node votes again in {}", format_duration(left)));
         output::lines(&format!("{result}{}", votes.unwrap_or_default()))
     };
-    written.map(|_| ExitCode::DONE).map_err(CliError::output)
+    written.map_err(CliError::output)?;
+    Ok(ExitCode::DONE)
+}
+
+fn explain_unimplemented(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::failed_precondition(
+            "this proxy is too old for the command; use an upgraded proxy",
+        ),
+        _ => status,
+    }
 }

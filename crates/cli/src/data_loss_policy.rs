@@ -6,9 +6,8 @@ use clap::Args;
 use redlock_proto::SetNodesRequest;
 use redlock_proto::settings_service_client::SettingsServiceClient;
 
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
+use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT};
 use crate::json::JsonObject;
-use crate::output;
 
 /// Arguments of `redlockd nodes on-data-loss`.
 #[derive(Args, Debug)]
@@ -39,11 +38,10 @@ pub(crate) async fn run(args: OnDataLossArgs) -> Result<ExitCode, CliError> {
     let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let json = JsonObject::new().text("group", &group).text("on_data_loss", &policy);
     let text = format!("on_data_loss in effect: {policy}");
+
     let request = SetNodesRequest { on_data_loss: policy, group, reason, ..Default::default() };
     SettingsServiceClient::new(channel).set_nodes(request).await?;
-    let written = match client.output {
-        OutputFormat::Json => output::objects([json.into()]),
-        _ => output::lines(&text),
-    };
-    written.map(|_| ExitCode::DONE).map_err(CliError::output)
+
+    client.try_print(json, || text)?;
+    Ok(ExitCode::DONE)
 }

@@ -9,7 +9,9 @@ use crate::output;
 /// Parses a duration such as `1m30s`. Prints a warning if it uses the unit `M`, which means months.
 pub fn parse(value: &str) -> Result<Duration, humantime::DurationError> {
     let duration = humantime::parse_duration(value)?;
-    text::month_unit_warning(value).into_iter().for_each(output::note);
+    if let Some(warning) = text::month_unit_warning(value) {
+        output::note(warning);
+    }
     Ok(duration)
 }
 
@@ -19,7 +21,10 @@ pub fn parse(value: &str) -> Result<Duration, humantime::DurationError> {
 /// block the lock for a month.
 pub(crate) fn parse_hold(value: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(value).map_err(|error| error.to_string())?;
-    text::month_unit_warning(value).map_or(Ok(duration), Err)
+    match text::month_unit_warning(value) {
+        Some(warning) => Err(warning),
+        None => Ok(duration),
+    }
 }
 
 #[cfg(test)]

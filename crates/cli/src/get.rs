@@ -36,35 +36,37 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
         .client
         .call(async |calls| LockServiceClient::new(calls).get(request.clone()).await)
         .await?;
-    if let Some(slots) = args.slots.filter(|slots| *slots > 1) {
+    if let Some(slots @ 2..) = args.slots {
         return print_semaphore(&args, slots, response);
     }
+
     let fields = lock_json(&args.name, &response);
-    let waiters = response.total_waiters.max(response.waiters);
-    let GetResponse { state, votes, line, holders, leases_below, tree, .. } = response;
-    let state = state.ok_or_else(unexpected_response)?;
-    args.client.try_print(fields, || {
-        let name = text::name(&args.name);
-        let mut lines = match &state {
-            State::Free(_) => vec![format!("free: {name}")],
-            State::Held(_) if !holders.is_empty() => {
-                let head = format!("held: {name}, shared by {}", holders.len());
-                std::iter::once(head)
-                    .chain(
-                        holders
-                            .iter()
-                            .flat_map(|holder| holder_rows(SHARED_HOLDERS, &[""], holder)),
-                    )
-                    .collect()
-            }
-            State::Held(holder) => exclusive_holder_lines(&name, holder, &votes),
-        };
-        lines.extend(subtree_lines(leases_below, tree.as_ref()));
-        lines.extend(wait_queue_lines(waiters, &line));
-        lines.extend(votes.iter().map(vote_text));
-        lines.join("\n")
-    })?;
+    let state = response.state.as_ref().ok_or_else(unexpected_response)?;
+    args.client.try_print(fields, || lock_text(&args.name, state, &response))?;
     Ok(ExitCode::DONE)
+}
+
+fn lock_text(name: &str, state: &State, response: &GetResponse) -> String {
+    let GetResponse { votes, line: queue, holders, leases_below, tree, .. } = response;
+    let name = text::name(name);
+    let waiters = response.total_waiters.max(response.waiters);
+
+    let mut lines = Vec::new();
+    match state {
+        State::Free(_) => lines.push(format!("free: {name}")),
+        State::Held(_) if !holders.is_empty() => {
+            lines.push(format!("held: {name}, shared by {}", holders.len()));
+            for holder in holders {
+                lines.extend(holder_rows(SHARED_HOLDERS, &[""], holder));
+            }
+        }
+        State::Held(holder) => lines.extend(exclusive_holder_lines(&name, holder, votes)),
+    }
+
+    lines.extend(subtree_lines(*leases_below, tree.as_ref()));
+    lines.extend(wait_queue_lines(waiters, queue));
+    lines.extend(votes.iter().map(vote_text));
+    lines.join("\n")
 }
 
 /// Prints the holder of each occupied semaphore slot.
@@ -75,7 +77,8 @@ fn print_semaphore(
 ) -> Result<ExitCode, CliError> {
     let fields = semaphore_json(&args.name, slots, &response);
     let waiters = response.total_waiters.max(response.waiters);
-    let GetResponse { state, holders, line, votes, .. } = response;
+    let GetResponse { state, holders, line: queue, votes, .. } = response;
+
     // Only an older proxy that ignored `slots` returns per-node votes here.
     if !votes.is_empty() {
         let text =
@@ -83,6 +86,7 @@ fn print_semaphore(
                 .to_owned();
         return Err(CliError { text, code: ExitCode::UNAVAILABLE });
     }
+
     let outcome = outcome_name(state.as_ref());
     args.client.try_print(fields, || {
         let head = format!(
@@ -90,14 +94,13 @@ fn print_semaphore(
             text::name(&args.name),
             holders.len()
         );
-        let holders = holders
-            .iter()
-            .flat_map(|holder| holder_rows(SLOTS, &[&format!("  slot {}", holder.slot)], holder));
-        std::iter::once(head)
-            .chain(holders)
-            .chain(wait_queue_lines(waiters, &line))
-            .collect::<Vec<_>>()
-            .join("\n")
+        let mut lines = vec![head];
+        for holder in &holders {
+            let slot = format!("  slot {}", holder.slot);
+            lines.extend(holder_rows(SLOTS, &[&slot], holder));
+        }
+        lines.extend(wait_queue_lines(waiters, &queue));
+        lines.join("\n")
     })?;
     Ok(ExitCode::DONE)
 }
@@ -117,14 +120,20 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
     let hold_left = hold_lookup::time_left(holder, votes);
     let left = hold_left.map_or_else(|| format_proto_duration(holder.time_left), format_duration);
     let head = format!("held: {name} by {owner} for another {left}");
-    let token = holder.fencing_token.map(|token| format!("token {token}"));
-    // Older proxies do not return a lease ID.
-    let lease = (!holder.lease.is_empty()).then(|| format!("lease {}", holder.lease));
-    let known: Vec<String> = token.into_iter().chain(lease).collect();
     let mut lines = vec![wrapped(&head, 0)];
-    if !known.is_empty() {
-        lines.push(below(&known.join(", ")));
+
+    let mut identifiers = Vec::new();
+    if let Some(token) = holder.fencing_token {
+        identifiers.push(format!("token {token}"));
     }
+    // Older proxies do not return a lease ID.
+    if !holder.lease.is_empty() {
+        identifiers.push(format!("lease {}", holder.lease));
+    }
+    if !identifiers.is_empty() {
+        lines.push(below(&identifiers.join(", ")));
+    }
+
     if holder.revoked {
         lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
     }
@@ -136,8 +145,11 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
         };
         lines.push(below(&format!("hold: unavailable until {}{by}", end_time(left))));
         // Older proxies do not report whether the lease was released.
-        lines.extend(holder.hold_ends_in.map(|_| below(lease_state(holder))));
+        if holder.hold_ends_in.is_some() {
+            lines.push(below(lease_state(holder)));
+        }
     }
+
     lines.extend(lease_metadata_lines(2, holder));
     lines
 }
@@ -151,9 +163,11 @@ const VOTES: Table =
 ///
 /// `before` holds the cells to the left of the owner label.
 fn holder_rows(table: Table, before: &[&str], holder: &Holder) -> Vec<String> {
-    let (left, lease) = (format_proto_duration(holder.time_left), &holder.lease);
+    let left = format_proto_duration(holder.time_left);
+    let lease = &holder.lease;
     let revoked = if holder.revoked { ", revoked" } else { "" };
     let terms = format!("for another {left}, lease {lease}{revoked}");
+
     let mut lines = vec![table.row(&[before, &[&holder.owner, &terms]].concat())];
     lines.extend(lease_metadata_lines(4, holder));
     lines
@@ -167,26 +181,22 @@ fn lease_metadata_lines(indent: usize, holder: &Holder) -> Vec<String> {
     if holder.held_for.is_none() {
         return Vec::new();
     }
+
     let from = if holder.peer.is_empty() {
         String::new()
     } else {
         format!(", requested from {}", holder.peer)
     };
-    let since = format!(
-        "held for {}, via proxy {}{from}",
-        format_proto_duration(holder.held_for),
-        holder.proxy
-    );
-    let renewed = holder
-        .renewed_ago
-        .map(|ago| format!("last renewed {} ago", format_proto_duration(Some(ago))));
-    let reason =
-        (!holder.reason.is_empty()).then(|| format!("reason: {}", text::visible(&holder.reason)));
-    std::iter::once(since)
-        .chain(renewed)
-        .chain(reason)
-        .map(|line| indented(indent, &line))
-        .collect()
+    let held_for = format_proto_duration(holder.held_for);
+    let mut lines = vec![format!("held for {held_for}, via proxy {}{from}", holder.proxy)];
+
+    if holder.renewed_ago.is_some() {
+        lines.push(format!("last renewed {} ago", format_proto_duration(holder.renewed_ago)));
+    }
+    if !holder.reason.is_empty() {
+        lines.push(format!("reason: {}", text::visible(&holder.reason)));
+    }
+    lines.iter().map(|line| indented(indent, line)).collect()
 }
 
 /// Formats the locks held on the ancestors and descendants of a path such as `//a/b`.
@@ -194,18 +204,17 @@ fn lease_metadata_lines(indent: usize, holder: &Holder) -> Vec<String> {
 /// The lines give the number of locks held on names below it, and the holder of any subtree lock on
 /// a name above it.
 fn subtree_lines(leases_below: u32, tree: Option<&TreeHolder>) -> Vec<String> {
-    let below = match leases_below {
-        0 => None,
-        1 => Some("1 lock is held on a name nested under this lock's name".to_owned()),
-        more => Some(format!("{more} locks are held on names nested under this lock's name")),
+    let mut lines = match leases_below {
+        0 => Vec::new(),
+        1 => vec!["1 lock is held on a name nested under this lock's name".to_owned()],
+        more => vec![format!("{more} locks are held on names nested under this lock's name")],
     };
-    let above = tree.into_iter().flat_map(|TreeHolder { name, holder }| {
-        let lines = holder.iter().flat_map(|holder| {
-            exclusive_holder_lines(&format!("{} and its subtree", text::name(name)), holder, &[])
-        });
-        lines.collect::<Vec<_>>()
-    });
-    below.into_iter().chain(above).map(|line| self::below(&line)).collect()
+
+    if let Some(TreeHolder { name, holder: Some(holder) }) = tree {
+        let subtree = format!("{} and its subtree", text::name(name));
+        lines.extend(exclusive_holder_lines(&subtree, holder, &[]));
+    }
+    lines.iter().map(|line| below(line)).collect()
 }
 
 fn outcome_name(state: Option<&State>) -> &'static str {
@@ -214,16 +223,16 @@ fn outcome_name(state: Option<&State>) -> &'static str {
 
 fn lock_json(name: &str, response: &GetResponse) -> JsonObject {
     let GetResponse { state, votes, waiters, line, holders, leases_below, tree, .. } = response;
-    let holder = if let Some(State::Held(holder)) = state { Some(holder) } else { None };
-    JsonObject::new()
+
+    let mut json = JsonObject::new()
         .text("outcome", outcome_name(state.as_ref()))
         .text("name", name)
-        .merge(holder.map(holder_json))
-        .optional(
-            "shared_by",
-            (!holders.is_empty()).then(|| Vec::from_iter(holders.iter().map(holder_json))),
-        )
-        .unless_default("leases_below", *leases_below)
+        .merge(hold_lookup::holder(response).map(holder_json));
+    if !holders.is_empty() {
+        json = json.list("shared_by", holders.iter().map(holder_json));
+    }
+
+    json.unless_default("leases_below", *leases_below)
         .optional("tree", tree.as_ref().map(tree_json))
         .field("waiters", *waiters)
         .list("line", line.iter().map(waiter_json))
@@ -251,14 +260,20 @@ fn tree_json(TreeHolder { name, holder }: &TreeHolder) -> JsonObject {
 /// first of them.
 fn wait_queue_lines(waiters: u32, queue: &[Waiter]) -> Vec<String> {
     let waiters = queue.len().max(waiters as usize);
-    let head = (waiters > 0).then(|| format!("clients waiting: {waiters}"));
+    if waiters == 0 {
+        return Vec::new();
+    }
+
+    let mut lines = vec![format!("clients waiting: {waiters}")];
+    for waiter in queue.iter().take(MAX_WAITERS_SHOWN) {
+        lines.push(format!("waits: {}", waiter_text(waiter)));
+    }
+
     let more = waiters - queue.len().min(MAX_WAITERS_SHOWN);
-    let more = (more > 0).then(|| format!("and {more} more"));
-    let shown = queue
-        .iter()
-        .take(MAX_WAITERS_SHOWN)
-        .map(|waiter| format!("waits: {}", waiter_text(waiter)));
-    head.into_iter().chain(shown).chain(more).map(|line| below(&line)).collect()
+    if more > 0 {
+        lines.push(format!("and {more} more"));
+    }
+    lines.iter().map(|line| below(line)).collect()
 }
 
 fn holder_json(holder: &Holder) -> JsonObject {
@@ -275,6 +290,7 @@ fn holder_json(holder: &Holder) -> JsonObject {
             .text("peer", &holder.peer)
             .text("reason", &holder.reason)
     });
+
     JsonObject::new()
         .text("owner", &holder.owner)
         .millis("time_left_ms", holder.time_left)

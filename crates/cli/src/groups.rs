@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use redlock_client::address::Calls;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{
     GroupStatus, ListNodesRequest, ListNodesResponse, MoveNamesRequest, PendingChange, Route,
@@ -76,33 +77,28 @@ pub async fn run(args: GroupsArgs) -> Result<ExitCode, CliError> {
     if let Some(GroupsSubcommand::Move(args)) = args.action {
         return move_names(args).await;
     }
+
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let response =
         OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
-    if args.client.output == OutputFormat::Json {
+
+    let written = if args.client.output == OutputFormat::Json {
         let lines = response.groups.iter().map(|group| group_json(group, &response.routes).into());
-        return output::objects(lines).map(|_| ExitCode::DONE).map_err(CliError::output);
-    }
-    output::lines(&groups_text(&response)).map(|_| ExitCode::DONE).map_err(CliError::output)
+        output::objects(lines)
+    } else {
+        output::lines(&groups_text(&response))
+    };
+    written.map_err(CliError::output)?;
+    Ok(ExitCode::DONE)
 }
 
 async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let mut client = OperatorServiceClient::new(channel);
+
     let MoveArgs { prefix, group, reason, force, .. } = args;
     let request = MoveNamesRequest { prefix: prefix.clone(), group: group.clone(), reason, force };
-    let mut route = loop {
-        match client.move_names(request.clone()).await {
-            Ok(answer) => break answer.into_inner().route.unwrap_or_default(),
-            Err(status) => {
-                let Some(pause) = retry_delay(&status).filter(|_| !args.no_wait) else {
-                    return Err(status.into());
-                };
-                output::note(format_args!("waiting: {}", status.message()));
-                tokio::time::sleep(pause + POLL_INTERVAL).await;
-            }
-        }
-    };
+    let mut route = start_migration(&mut client, request, args.no_wait).await?;
     if force && !route.moves_to.is_empty() {
         output::note(format_args!(
             "--force: unless group {} has a quorum, the running leases of locks with prefix \
@@ -110,22 +106,16 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
             route.group
         ));
     }
+
     if !args.no_wait && !route.moves_to.is_empty() {
         output::note(format_args!(
             "locks with prefix {prefix:?} are migrating from group {} to group {group}; the \
              migration continues if this command is interrupted",
             route.group
         ));
-        while !route.moves_to.is_empty() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let response = client.list_nodes(ListNodesRequest {}).await?.into_inner();
-            route = response
-                .routes
-                .into_iter()
-                .find(|route| route.prefix == prefix)
-                .unwrap_or_default();
-        }
+        route = wait_for_migration(&mut client, &prefix).await?;
     }
+
     let destination = if route.moves_to.is_empty() { &route.group } else { &route.moves_to };
     if *destination != group {
         return Err(Status::unavailable(format!(
@@ -136,11 +126,7 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
         ))
         .into());
     }
-    if args.client.output == OutputFormat::Json {
-        return output::objects([route_json(&route).into()])
-            .map(|_| ExitCode::DONE)
-            .map_err(CliError::output);
-    }
+
     let message = match &*route.moves_to {
         "" => format!("locks with prefix {prefix:?} are in group {group}"),
         to => format!(
@@ -148,16 +134,52 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
             route.group
         ),
     };
-    output::lines(&message).map(|_| ExitCode::DONE).map_err(CliError::output)
+    args.client.try_print(route_json(&route), || message)?;
+    Ok(ExitCode::DONE)
+}
+
+/// Starts a migration. Unless `no_wait` is set, retries while it cannot start yet.
+async fn start_migration(
+    client: &mut OperatorServiceClient<Calls>,
+    request: MoveNamesRequest,
+    no_wait: bool,
+) -> Result<Route, Status> {
+    loop {
+        let status = match client.move_names(request.clone()).await {
+            Ok(response) => return Ok(response.into_inner().route.unwrap_or_default()),
+            Err(status) if no_wait => return Err(status),
+            Err(status) => status,
+        };
+        let Some(delay) = retry_delay(&status) else { return Err(status) };
+
+        output::note(format_args!("waiting: {}", status.message()));
+        tokio::time::sleep(delay + POLL_INTERVAL).await;
+    }
+}
+
+/// Polls until the migration of `prefix` is complete or aborted, and returns the resulting route.
+async fn wait_for_migration(
+    client: &mut OperatorServiceClient<Calls>,
+    prefix: &str,
+) -> Result<Route, Status> {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+
+        let routes = client.list_nodes(ListNodesRequest {}).await?.into_inner().routes;
+        let route = routes.into_iter().find(|route| route.prefix == prefix).unwrap_or_default();
+        if route.moves_to.is_empty() {
+            return Ok(route);
+        }
+    }
 }
 
 /// Extracts the suggested retry delay if `status` reports that a lock migration cannot start yet.
 /// Returns `None` for any other error.
 fn retry_delay(status: &Status) -> Option<Duration> {
-    status
-        .get_details_retry_info()?
-        .retry_delay
-        .filter(|_| status.code() == Code::FailedPrecondition)
+    if status.code() != Code::FailedPrecondition {
+        return None;
+    }
+    status.get_details_retry_info()?.retry_delay
 }
 
 const TABLE: Table =
@@ -167,20 +189,18 @@ fn groups_text(response: &ListNodesResponse) -> String {
     let mut lines = vec![TABLE.row(&["GROUP", "VOTING", "LOCKS"])];
     for group in &response.groups {
         let state = if group.not_ready.is_empty() { "granted" } else { "not granted" };
-        lines.push(TABLE.row(&[
-            &group.name,
-            &format!("{} of {}", group.voting, group.nodes),
-            state,
-        ]));
+        let voting = format!("{} of {}", group.voting, group.nodes);
+        lines.push(TABLE.row(&[&group.name, &voting, state]));
         lines.extend(group.not_ready.iter().map(|why| format!("  {}", wrapped(why, 2))));
     }
+
     lines.push("PREFIXES".to_owned());
-    lines.extend(response.routes.iter().map(
-        |Route { prefix, group, moves_to }| match &**moves_to {
+    for Route { prefix, group, moves_to } in &response.routes {
+        lines.push(match moves_to.as_str() {
             "" => format!("{prefix} in {group}"),
             to => format!("{prefix} migrating from {group} to {to}"),
-        },
-    ));
+        });
+    }
     lines.push("locks that match none of these prefixes belong to the default group".to_owned());
     lines.join("\n")
 }
@@ -197,11 +217,6 @@ fn group_json(group: &GroupStatus, routes: &[Route]) -> JsonObject {
 }
 
 fn settings_json(settings: &StoredSettings) -> JsonObject {
-    let change_json = |change: &PendingChange| {
-        JsonObject::new()
-            .text("waiting_for", &change.waiting_for)
-            .optional("left_ms", change.left.map(millis))
-    };
     JsonObject::new()
         .field("nodes", settings.nodes.as_slice())
         .field("pinned_nodes", settings.pinned_nodes.as_slice())
@@ -213,6 +228,12 @@ fn settings_json(settings: &StoredSettings) -> JsonObject {
         .field("differences", settings.differences.as_slice())
         .unless_default("cluster_id", settings.cluster_id.clone())
         .unless_default("on_data_loss", settings.on_data_loss.clone())
+}
+
+fn change_json(change: &PendingChange) -> JsonObject {
+    JsonObject::new()
+        .text("waiting_for", &change.waiting_for)
+        .optional("left_ms", change.left.map(millis))
 }
 
 fn route_json(route: &Route) -> JsonObject {

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use redlock_client::address::Calls;
 use redlock_proto::history_request::Scope;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::{HistoryEvent, HistoryEventKind, HistoryRequest, HistoryResponse, duration};
@@ -53,8 +54,8 @@ fn parse_since(text: &str, now: SystemTime) -> Result<SystemTime, String> {
     if let Ok(ago) = crate::duration_flag::parse(text) {
         return Ok(now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
     }
-    let in_utc = |_| Ok(text.parse::<DateTime>()?.to_zoned_datetime(TimeZone::UTC)?.timestamp());
-    let time: Result<Timestamp, jiff::Error> = text.parse().or_else(in_utc);
+
+    let time = parse_timestamp(text);
     match time.and_then(SystemTime::try_from) {
         Ok(time) if time > now => Err(format!(
             "the time is in the future; it is now {}",
@@ -66,6 +67,15 @@ fn parse_since(text: &str, now: SystemTime) -> Result<SystemTime, String> {
                 .to_owned())
         }
     }
+}
+
+/// Parses a date or a time. Without an offset, it is in UTC.
+fn parse_timestamp(text: &str) -> Result<Timestamp, jiff::Error> {
+    if let Ok(timestamp) = text.parse() {
+        return Ok(timestamp);
+    }
+    let civil: DateTime = text.parse()?;
+    Ok(civil.to_zoned_datetime(TimeZone::UTC)?.timestamp())
 }
 
 /// The recent lock events that one proxy returned.
@@ -93,30 +103,20 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
         scope,
         limit: args.limit.unwrap_or(if args.since.is_some() { 1_000 } else { 100 }),
     };
+
     let proxies = args.client.connect_all(REQUEST_TIMEOUT).await?;
-    let answers = join_all(proxies.into_iter().map(|(proxy, calls)| {
-        let request = request.clone();
-        async move {
-            let calls = calls.map_err(|why| {
-                (proxy.clone(), CliError { text: why, code: ExitCode::UNAVAILABLE })
-            })?;
-            let sent_at = clock::now();
-            let answer = OperatorServiceClient::new(calls).history(request).await;
-            // Assume that the proxy responded halfway through the round trip.
-            let at = wall_clock() - (clock::now() - sent_at) / 2;
-            answer
-                .map(|answer| known(answer.into_inner(), at))
-                .map_err(|status| (proxy, status.into()))
-        }
-    }))
-    .await;
-    let (mut all, mut failures) = (Vec::new(), Vec::new());
-    for answer in answers {
-        match answer {
-            Ok(known) => all.push(known),
-            Err(failure) => failures.push(failure),
+    let queries = proxies
+        .into_iter()
+        .map(async |(proxy, calls)| (proxy, fetch_history(calls, request.clone()).await));
+    let mut all = Vec::new();
+    let mut failures = Vec::new();
+    for (proxy, result) in join_all(queries).await {
+        match result {
+            Ok(history) => all.push(history),
+            Err(failure) => failures.push((proxy, failure)),
         }
     }
+
     if all.is_empty() {
         let code = failures.first().map_or(ExitCode::UNAVAILABLE, |(_, failure)| failure.code);
         let text = failures
@@ -126,55 +126,77 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
             .join("; ");
         return Err(CliError { text, code });
     }
-    let is_in_range = |at: SystemTime| args.since.is_none_or(|since| at >= since);
+
     // Filter after merging, because earlier events can refute an expiry.
     let mut events = merge_events(&all);
-    events.retain(|happened| is_in_range(happened.at));
+    if let Some(since) = args.since {
+        events.retain(|event| event.at >= since);
+    }
+
     match args.client.output {
-        OutputFormat::Json => {
-            output::objects(events.iter().map(|happened| event_json(happened).into()))
-        }
+        OutputFormat::Json => output::objects(events.iter().map(|timed| event_json(timed).into())),
         OutputFormat::Text if events.is_empty() && args.since.is_some() => {
             output::lines("no lock events have been recorded since that time")
         }
         OutputFormat::Text => output::lines(&history_text(&events, args.name.is_some())),
     }
     .map_err(CliError::output)?;
+
+    report_gaps(&all, &failures, args.since);
+    Ok(ExitCode::DONE)
+}
+
+async fn fetch_history(
+    calls: Result<Calls, String>,
+    request: HistoryRequest,
+) -> Result<ProxyHistory, CliError> {
+    let calls = calls.map_err(|text| CliError { text, code: ExitCode::UNAVAILABLE })?;
+    let sent_at = clock::now();
+    let response = OperatorServiceClient::new(calls).history(request).await?;
+
+    // Assume that the proxy responded halfway through the round trip.
+    let at = wall_clock() - (clock::now() - sent_at) / 2;
+    Ok(ProxyHistory::new(response.into_inner(), at))
+}
+
+/// Prints each reason why events after `since` may be missing.
+fn report_gaps(all: &[ProxyHistory], failures: &[(String, CliError)], since: Option<SystemTime>) {
     for (proxy, failure) in failures {
         output::note(format_args!(
             "events from proxy {proxy} are missing because it could not be queried: {failure}"
         ));
     }
-    if all.iter().any(|known| known.is_restricted) {
+
+    if all.iter().any(|history| history.is_restricted) {
         output::note(
             "results may be incomplete: only locks that you have permission to see are included",
         );
     }
-    if let Some(known) =
-        all.iter().max_by_key(|known| known.since).filter(|known| is_in_range(known.since))
+
+    if let Some(shortest) = all.iter().max_by_key(|history| history.since)
+        && since.is_none_or(|since| shortest.since >= since)
     {
-        let (day, time) = (day(known.since), time_of_day(known.since));
+        let day = day(shortest.since);
+        let time = time_of_day(shortest.since);
         let to_the_second = time.split('.').next().unwrap_or_default();
         output::note(format_args!(
             "the history of proxy {} may be incomplete before {day} {to_the_second} UTC",
-            known.proxy
+            shortest.proxy
         ));
-    }
-    Ok(ExitCode::DONE)
-}
-
-fn known(answer: HistoryResponse, at: SystemTime) -> ProxyHistory {
-    let since = at - duration(answer.reaches_back);
-    ProxyHistory {
-        proxy: answer.proxy,
-        at,
-        since,
-        is_restricted: answer.restricted,
-        events: answer.events,
     }
 }
 
 impl ProxyHistory {
+    fn new(response: HistoryResponse, at: SystemTime) -> Self {
+        Self {
+            proxy: response.proxy,
+            at,
+            since: at - duration(response.reaches_back),
+            is_restricted: response.restricted,
+            events: response.events,
+        }
+    }
+
     fn events(&self) -> impl Iterator<Item = TimedEvent<'_>> {
         self.events.iter().map(|event| TimedEvent {
             at: self.at - duration(event.ago),
@@ -192,7 +214,7 @@ fn merge_events(all: &[ProxyHistory]) -> Vec<TimedEvent<'_>> {
     let events: Vec<TimedEvent<'_>> = all.iter().flat_map(ProxyHistory::events).collect();
     let mut merged: Vec<TimedEvent<'_>> =
         events.iter().filter(|event| !is_unconfirmed_expiry(event, &events)).copied().collect();
-    merged.sort_by_key(|happened| happened.at);
+    merged.sort_by_key(|timed| timed.at);
     merged
 }
 
@@ -206,23 +228,33 @@ fn is_unconfirmed_expiry(expired: &TimedEvent<'_>, all: &[TimedEvent<'_>]) -> bo
     if expired.event.kind() != Expired {
         return false;
     }
-    let of_lease = || all.iter().filter(|other| other.event.lease == *lease);
-    let through = |kinds: &[HistoryEventKind]| -> BTreeSet<&str> {
-        of_lease()
-            .filter(|other| kinds.contains(&other.event.kind()))
-            .map(|other| other.proxy)
-            .collect()
-    };
+
     let was_adopted =
         all.iter().any(|other| other.event.kind() == Adopted && other.event.detail == *lease);
-    let is_later = |other: &TimedEvent<'_>| other.event.kind() == Expired && other.at > expired.at;
-    was_adopted
-        || of_lease().any(|other| other.event.kind() == Released || is_later(other))
-        || !through(&[Granted, HandedOver, Adopted]).is_subset(&through(&[Expired]))
+    if was_adopted {
+        return true;
+    }
+
+    let mut granted_by = BTreeSet::new();
+    let mut expired_at = BTreeSet::new();
+    for other in all.iter().filter(|other| other.event.lease == *lease) {
+        match other.event.kind() {
+            Released => return true,
+            Expired if other.at > expired.at => return true,
+            Expired => {
+                expired_at.insert(other.proxy);
+            }
+            Granted | HandedOver | Adopted => {
+                granted_by.insert(other.proxy);
+            }
+            _ => {}
+        }
+    }
+    !granted_by.is_subset(&expired_at)
 }
 
-fn event_json(happened: &TimedEvent<'_>) -> JsonObject {
-    let TimedEvent { at, proxy, event } = happened;
+fn event_json(timed: &TimedEvent<'_>) -> JsonObject {
+    let TimedEvent { at, proxy, event } = timed;
     JsonObject::new()
         .field("kind", kind_name(event))
         .text("name", &event.name)
@@ -245,14 +277,15 @@ fn history_text(events: &[TimedEvent<'_>], omit_name: bool) -> String {
     if events.is_empty() {
         lines.push("no lock events have been recorded".to_owned());
     }
+
     let mut before = String::new();
-    for happened in events {
-        let day = day(happened.at);
+    for timed in events {
+        let day = day(timed.at);
         if day != before {
             lines.push(format!("{day} UTC"));
             before = day;
         }
-        lines.push(event_row(happened, omit_name));
+        lines.push(event_row(timed, omit_name));
     }
     lines.join("\n")
 }
@@ -271,11 +304,9 @@ fn event_row(TimedEvent { at, proxy, event }: &TimedEvent<'_>, omit_name: bool) 
         HistoryEventKind::Revoked => " ",
         _ => ": ",
     };
-    TABLE.row(&[
-        &time_of_day(*at),
-        &kind,
-        &format!("{name}{before_owner} {owner}{after_owner}{separator}{detail}"),
-    ])
+
+    let description = format!("{name}{before_owner} {owner}{after_owner}{separator}{detail}");
+    TABLE.row(&[&time_of_day(*at), &kind, &description])
 }
 
 #[cfg(test)]

@@ -64,6 +64,7 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     if args.replace && change(&args).await.map_err(with_upgrade_advice)? {
         return Ok(print_held(&args).await);
     }
+
     let request = proto::AcquireRequest {
         name: args.name.clone(),
         mode: proto::LockMode::Hold.into(),
@@ -74,17 +75,15 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
         token: proto::TokenRequirement::BestEffort.into(),
         ..Default::default()
     };
-    let granted = match send_acquire(&args.client, request, args.wait)
-        .await
-        .map_err(with_upgrade_advice)?
-    {
+    let outcome = send_acquire(&args.client, request, args.wait).await;
+    let granted = match outcome.map_err(with_upgrade_advice)? {
         Outcome::Granted(granted) => granted,
         Outcome::Contended(contended) => {
-            return Ok(
-                print_contended(&args.client, std::slice::from_ref(&args.name), &contended).await
-            );
+            let names = std::slice::from_ref(&args.name);
+            return Ok(print_contended(&args.client, names, &contended).await);
         }
     };
+
     // The hold is in force already. The release only shows others that no process holds the lease.
     let release = proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: granted.hold_for };
     let _ = args
@@ -96,22 +95,25 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
 
 /// Changes the end time of the lock's existing hold. Returns `false` if the lock has no hold.
 async fn change(args: &HoldArgs) -> Result<bool, CliError> {
-    let (name, reason) = (args.name.clone(), args.reason.clone());
-    let request =
-        proto::ChangeHoldRequest { name, hold_for: Some(proto_duration(args.duration)), reason };
-    Ok(args
+    let request = proto::ChangeHoldRequest {
+        name: args.name.clone(),
+        hold_for: Some(proto_duration(args.duration)),
+        reason: args.reason.clone(),
+    };
+    let response = args
         .client
         .call(async |calls| HoldServiceClient::new(calls).change_hold(request.clone()).await)
-        .await?
-        .changed)
+        .await?;
+    Ok(response.changed)
 }
 
 async fn print_held(args: &HoldArgs) -> ExitCode {
-    let left = hold_lookup::find(&args.client.servers, &args.name)
-        .await
-        .map_or(args.duration, |hold| hold.left);
-    let fields = JsonObject::new().text("outcome", "held").text("name", &args.name);
-    let fields = fields
+    let hold = hold_lookup::find(&args.client.servers, &args.name).await;
+    let left = hold.map_or(args.duration, |hold| hold.left);
+
+    let fields = JsonObject::new()
+        .text("outcome", "held")
+        .text("name", &args.name)
         .millis("hold_for_ms", Some(proto_duration(args.duration)))
         .text("until", &end_time(left));
     args.client.print(fields, || format!("held: {} {}", text::name(&args.name), hold_period(left)));

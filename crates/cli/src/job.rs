@@ -115,7 +115,8 @@ impl PeriodReport {
     }
 
     fn line(&self) -> String {
-        let (label, state) = (&self.label, self.state.name());
+        let label = &self.label;
+        let state = self.state.name();
         let Some(Holder { owner, reason, .. }) = &self.marker else {
             let why = match self.state {
                 PeriodState::Unknown => "its marker may have expired",
@@ -124,6 +125,7 @@ impl PeriodReport {
             };
             return format!("  {label}  {state}: {why}");
         };
+
         let owner = owner_label(owner);
         match self.state {
             PeriodState::Succeeded | PeriodState::Failed => {
@@ -140,16 +142,16 @@ impl PeriodReport {
 /// Prints the previous and the current period of a job. Returns exit code 1 unless the period that
 /// was last due is done.
 pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
-    let (calendar, now) = (Calendar::new(args.once_per, args.time_zone.clone())?, calendar::now()?);
+    let calendar = Calendar::new(args.once_per, args.time_zone.clone())?;
+    let now = calendar::now()?;
     let current = calendar.period_at(now)?;
     let previous = calendar.previous(&current)?;
     let due_at = args.due.map(|time| calendar.time_in(&current, time, "--due")).transpose()?;
     let is_due = due_at.is_some_and(|due_at| due_at <= now);
 
-    let get = async |name: &str| hold_lookup::get(&args.client.servers, name).await;
-    let lock = get(&args.name).await?;
-    let previous_marker = Marker::from_response(&get(&marker::name(&args.name, &previous)).await?);
-    let current_marker = Marker::from_response(&get(&marker::name(&args.name, &current)).await?);
+    let lock = hold_lookup::get(&args.client.servers, &args.name).await?;
+    let previous_marker = find_marker(&args, &previous).await?;
+    let current_marker = find_marker(&args, &current).await?;
 
     let next = calendar.next(&current)?;
     let is_forgotten = current_marker
@@ -163,7 +165,8 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
     let checked = if is_due { &current } else { &previous };
     let is_ok = !matches!(checked.state, PeriodState::Missed | PeriodState::Failed);
     if !(is_ok && args.quiet) {
-        let (outcome, holder) = (if is_ok { "ok" } else { "overdue" }, hold_lookup::holder(&lock));
+        let outcome = if is_ok { "ok" } else { "overdue" };
+        let holder = hold_lookup::holder(&lock);
         let fields = JsonObject::new()
             .text("outcome", outcome)
             .text("name", &args.name)
@@ -171,14 +174,23 @@ pub async fn run(args: JobArgs) -> Result<ExitCode, CliError> {
             .field("previous", previous.json())
             .field("current", current.json())
             .optional("holder", holder.map(holder_json));
+
         args.client.try_print(fields, || {
-            let (name, state) = (text::name(&args.name), checked.state.name());
+            let name = text::name(&args.name);
+            let state = checked.state.name();
             let head = format!("{outcome}: {name}, period {}: {state}", checked.label);
-            let lines = [head, previous.line(), current.line()].into_iter();
-            Vec::from_iter(lines.chain(holder.map(holder_line))).join("\n")
+            let mut lines = vec![head, previous.line(), current.line()];
+            lines.extend(holder.map(holder_line));
+            lines.join("\n")
         })?;
     }
     Ok(if is_ok { ExitCode::DONE } else { ExitCode::CONFLICT })
+}
+
+async fn find_marker(args: &JobArgs, period: &Period) -> Result<Option<Marker>, CliError> {
+    let name = marker::name(&args.name, period);
+    let response = hold_lookup::get(&args.client.servers, &name).await?;
+    Ok(Marker::from_response(&response))
 }
 
 /// Returns whether a marker of `previous` may have expired, judging by the current period's marker.

@@ -109,31 +109,10 @@ impl CliError {
 
 impl From<Status> for CliError {
     fn from(status: Status) -> Self {
-        // Tonic reports an HTML error page as a bad compression flag. Such a page means that an
-        // intermediary ended the call with an HTTP status.
-        if status.code() == Code::Internal && status.message().contains("compression flag") {
-            let text = "the response did not come from redlockd; check whether a load balancer or \
-                reverse proxy is closing long-running requests"
-                .to_owned();
+        if let Some(text) = describe_transport_failure(&status) {
             return Self { text, code: ExitCode::UNAVAILABLE };
         }
-        // A status with a source error comes from the local transport, not from the proxy.
-        // Client-side timeouts also arrive this way and are mapped below.
-        let transport_error = std::error::Error::source(&status).map(reason);
-        // With TLS 1.3, a rejected client certificate is reported only after the handshake.
-        if let Some((why, remedy)) = transport_error
-            .as_ref()
-            .and_then(|why| Some((why, tls_error::remedy(why, &TLS_FLAGS)?)))
-        {
-            return Self { text: format!("{why}; {remedy}"), code: ExitCode::UNAVAILABLE };
-        }
-        let is_lost = matches!(status.code(), Code::Unknown | Code::Cancelled);
-        if let Some(why) =
-            transport_error.filter(|why| is_lost && !why.to_lowercase().contains("timeout"))
-        {
-            let text = format!("the connection closed without a response ({why}); {CLOSED_REMEDY}");
-            return Self { text, code: ExitCode::UNAVAILABLE };
-        }
+
         let code = match status.code() {
             Code::InvalidArgument => ExitCode::USAGE,
             Code::Unavailable => ExitCode::UNAVAILABLE,
@@ -144,11 +123,36 @@ impl From<Status> for CliError {
             Code::FailedPrecondition => ExitCode::CONFLICT,
             _ => ExitCode::SOFTWARE,
         };
-        Self {
-            text: format!("{}: {}", code_name(status.code()), with_flag_names(status.message())),
-            code,
-        }
+        let text = format!("{}: {}", code_name(status.code()), with_flag_names(status.message()));
+        Self { text, code }
     }
+}
+
+/// Describes a call that failed between this client and the proxy. Returns `None` for a timeout,
+/// and for a status that the proxy sent.
+fn describe_transport_failure(status: &Status) -> Option<String> {
+    // Tonic reports an HTML error page as a bad compression flag, without a typed error. Such a
+    // page means that an intermediary ended the call with an HTTP status.
+    if status.code() == Code::Internal && status.message().contains("compression flag") {
+        let text = "the response did not come from redlockd; check whether a load balancer or \
+            reverse proxy is closing long-running requests";
+        return Some(text.to_owned());
+    }
+
+    // A status with a source error comes from the local transport, not from the proxy.
+    let source = std::error::Error::source(status)?;
+    let why = reason(source);
+
+    // With TLS 1.3, a rejected client certificate is reported only after the handshake.
+    if let Some(remedy) = tls_error::remedy(&why, &TLS_FLAGS) {
+        return Some(format!("{why}; {remedy}"));
+    }
+
+    let is_timeout = why.to_lowercase().contains("timeout");
+    if matches!(status.code(), Code::Unknown | Code::Cancelled) && !is_timeout {
+        return Some(format!("the connection closed without a response ({why}); {CLOSED_REMEDY}"));
+    }
+    None
 }
 
 /// Replaces the API constant `TOKEN_REQUIREMENT_BEST_EFFORT` in a proxy's error message with the
@@ -159,14 +163,14 @@ fn with_flag_names(message: &str) -> String {
 }
 
 fn code_name(code: Code) -> String {
-    let debug = format!("{code:?}");
-    debug.chars().enumerate().fold(String::new(), |mut name, (index, character)| {
-        if index > 0 && character.is_uppercase() {
+    let mut name = String::new();
+    for character in format!("{code:?}").chars() {
+        if !name.is_empty() && character.is_uppercase() {
             name.push('_');
         }
         name.extend(character.to_uppercase());
-        name
-    })
+    }
+    name
 }
 
 /// The size limit for a lock ID on standard input. The ID of a multi-name lease is the longest.
@@ -267,7 +271,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 impl ClientArgs {
     fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
-        let (servers, credentials) = (self.servers.list(), Arc::new(self.servers.credentials()));
+        let servers = self.servers.list();
+        let credentials = Arc::new(self.servers.credentials());
         let proxies = servers.iter().map(|url| Proxy::parse(url, &credentials));
         proxies.collect::<Result<Vec<_>, _>>().map_err(connect_error)
     }
@@ -278,10 +283,9 @@ impl ClientArgs {
         timeout: Duration,
     ) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
         let proxies = self.proxies()?;
-        Ok(join_all(
-            proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, timeout).await)),
-        )
-        .await)
+        let connections =
+            proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, timeout).await));
+        Ok(join_all(connections).await)
     }
 
     /// Connects to the first reachable proxy, retrying for up to `wait`. `timeout` applies to every
@@ -289,6 +293,7 @@ impl ClientArgs {
     async fn connect(&self, wait: Duration, timeout: Duration) -> Result<Calls, CliError> {
         let proxies = self.proxies()?;
         let ends = clock::now().checked_add(wait);
+
         loop {
             let mut failures = Vec::new();
             for proxy in &proxies {
@@ -297,6 +302,7 @@ impl ClientArgs {
                     Err(why) => failures.push(format!("{proxy}: {why}")),
                 }
             }
+
             if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
                 return Err(connect_error(ConnectError::Unreachable(failures.join("; "))));
             }
@@ -310,7 +316,8 @@ impl ClientArgs {
         &self,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<T, CliError> {
-        Ok(self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?.1)
+        let (_, response) = self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?;
+        Ok(response)
     }
 
     /// Sends a unary call like [`Self::call`], but starts at the proxy with index `first`.
@@ -324,28 +331,36 @@ impl ClientArgs {
         timeout: Duration,
         mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
     ) -> Result<(usize, T), CliError> {
-        let (proxies, ends) = (self.proxies()?, clock::now().checked_add(wait));
+        let proxies = self.proxies()?;
+        let ends = clock::now().checked_add(wait);
+
         loop {
-            let (mut failures, mut refusal) = (Vec::new(), None);
-            for (index, proxy) in proxies.iter().enumerate().cycle().skip(first).take(proxies.len())
-            {
-                match calls(proxy, timeout).await {
-                    Err(why) => failures.push(format!("{proxy}: {why}")),
-                    Ok(calls) => match call(calls).await.map_err(CliError::from) {
-                        Ok(response) => return Ok((index, response.into_inner())),
-                        Err(error) if error.code == ExitCode::UNAVAILABLE => {
-                            refusal = refusal.or(Some(error))
-                        }
-                        Err(error) => return Err(error),
-                    },
+            let mut failures = Vec::new();
+            let mut first_refusal = None;
+            let rotated = proxies.iter().enumerate().cycle().skip(first).take(proxies.len());
+            for (index, proxy) in rotated {
+                let calls = match calls(proxy, timeout).await {
+                    Ok(calls) => calls,
+                    Err(why) => {
+                        failures.push(format!("{proxy}: {why}"));
+                        continue;
+                    }
+                };
+
+                match call(calls).await.map_err(CliError::from) {
+                    Ok(response) => return Ok((index, response.into_inner())),
+                    Err(error) if error.code == ExitCode::UNAVAILABLE => {
+                        first_refusal.get_or_insert(error);
+                    }
+                    Err(error) => return Err(error),
                 }
             }
-            if refusal.is_some()
-                || ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends)
-            {
-                return Err(refusal.unwrap_or_else(|| {
-                    connect_error(ConnectError::Unreachable(failures.join("; ")))
-                }));
+
+            if let Some(refusal) = first_refusal {
+                return Err(refusal);
+            }
+            if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
+                return Err(connect_error(ConnectError::Unreachable(failures.join("; "))));
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
@@ -376,7 +391,8 @@ impl ClientArgs {
 
 async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
     let endpoint = proxy.endpoint()?.connect_timeout(Duration::from_secs(5)).timeout(timeout);
-    proxy.calls(endpoint.connect().await.map_err(|error| reason(&error))?)
+    let channel = endpoint.connect().await.map_err(|error| reason(&error))?;
+    proxy.calls(channel)
 }
 
 /// The advice in the error message for a server that accepts a connection and then closes it.
@@ -435,28 +451,28 @@ impl LockIdArg {
                 "no lock id given: pass it as an argument, set REDLOCK_LOCK_ID, or pass `-` to \
                  read it from standard input",
             )),
-            Some("-") => {
-                if std::io::stdin().is_terminal() {
-                    output::note("type or paste the lock ID, then press Ctrl-D");
-                }
-                let mut text = String::new();
-                std::io::stdin().take(MAX_STDIN_BYTES + 1).read_to_string(&mut text).map_err(
-                    |error| {
-                        CliError::usage(format!(
-                            "cannot read the lock ID from standard input: {error}"
-                        ))
-                    },
-                )?;
-                if text.len() as u64 > MAX_STDIN_BYTES {
-                    return Err(CliError::usage(format!(
-                        "standard input has more than {MAX_STDIN_BYTES} bytes; pass only the lock ID"
-                    )));
-                }
-                Ok(text.trim().to_owned())
-            }
+            Some("-") => read_lock_id_from_stdin(),
             Some(lock_id) => Ok(lock_id.to_owned()),
         }
     }
+}
+
+fn read_lock_id_from_stdin() -> Result<String, CliError> {
+    if std::io::stdin().is_terminal() {
+        output::note("type or paste the lock ID, then press Ctrl-D");
+    }
+
+    let mut text = String::new();
+    std::io::stdin().take(MAX_STDIN_BYTES + 1).read_to_string(&mut text).map_err(|error| {
+        CliError::usage(format!("cannot read the lock ID from standard input: {error}"))
+    })?;
+    if text.len() as u64 > MAX_STDIN_BYTES {
+        return Err(CliError::usage(format!(
+            "standard input has more than {MAX_STDIN_BYTES} bytes; pass only the lock ID"
+        )));
+    }
+
+    Ok(text.trim().to_owned())
 }
 
 #[expect(clippy::disallowed_methods, reason = "used only for calendar periods and displayed times")]

@@ -65,12 +65,14 @@ impl Listing {
     /// Adds the locks of one page, and keeps only the first `limit` in name order. Duplicates,
     /// which an unordered listing can return, are merged.
     fn add(&mut self, locks: Vec<HeldLock>, request: &ListRequest, limit: usize) {
-        // Older proxies ignore the owner and host filters.
-        let matches = |lock: &HeldLock| {
-            (request.owner.is_empty() || lock.owner == request.owner)
-                && (request.host.is_empty() || is_on_host(&lock.owner, &request.host))
-        };
-        for lock in locks.into_iter().filter(matches) {
+        for lock in locks {
+            // Older proxies ignore the owner and host filters.
+            let matches_owner = request.owner.is_empty() || lock.owner == request.owner;
+            let matches_host = request.host.is_empty() || is_on_host(&lock.owner, &request.host);
+            if !matches_owner || !matches_host {
+                continue;
+            }
+
             self.locks.insert(lock.name.clone(), lock);
             if self.locks.len() > limit {
                 self.locks.pop_last();
@@ -83,6 +85,7 @@ impl Listing {
 pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
     let calls = args.client.connect(Duration::ZERO, PAGE_TIMEOUT).await?;
     let mut client = LockServiceClient::new(calls.clone());
+
     let limit = args.limit.unwrap_or(u32::MAX);
     let request = ListRequest {
         prefix: args.prefix.clone(),
@@ -93,29 +96,33 @@ pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
         unordered: limit > MAX_SORTED_PAGES * args.page_size,
     };
     let Listing { mut locks, is_restricted } = fetch(&mut client, request, limit as usize).await?;
+
     match args.client.output {
         OutputFormat::Json => output::objects(locks.values().map(|lock| lock_json(lock).into())),
         OutputFormat::Text => {
             count_waiters_at_all_proxies(calls, args.prefix, &mut locks).await;
-            let noun = if locks.len() == 1 { "lock" } else { "locks" };
-            let more = if locks.len() == limit as usize {
-                "; stopped at --limit, so more locks may exist"
-            } else {
-                ""
-            };
-            let total = format!("{} {noun}{more}", locks.len());
-            let lines: Vec<String> =
-                [header_row()].into_iter().chain(locks.values().map(row)).chain([total]).collect();
-            output::lines(&lines.join("\n"))
+            output::lines(&locks_text(&locks, limit as usize))
         }
     }
     .map_err(CliError::output)?;
+
     if is_restricted {
         output::note(
             "results may be incomplete: only locks that you have permission to see are included",
         );
     }
     Ok(ExitCode::DONE)
+}
+
+fn locks_text(locks: &BTreeMap<String, HeldLock>, limit: usize) -> String {
+    let mut lines = vec![header_row()];
+    lines.extend(locks.values().map(row));
+
+    let noun = if locks.len() == 1 { "lock" } else { "locks" };
+    let more =
+        if locks.len() == limit { "; stopped at --limit, so more locks may exist" } else { "" };
+    lines.push(format!("{} {noun}{more}", locks.len()));
+    lines.join("\n")
 }
 
 /// Returns all held locks whose names start with `prefix`, sorted by name.
@@ -143,15 +150,19 @@ async fn fetch(
                     && request.unordered
                     && !request.page_token.is_empty() =>
             {
-                (request.unordered, request.page_token, listing) =
-                    (false, String::new(), Listing::default());
+                request.unordered = false;
+                request.page_token.clear();
+                listing = Listing::default();
                 continue;
             }
             page => page?.into_inner(),
         };
+
         listing.add(page.locks, &request, limit);
         listing.is_restricted |= page.restricted;
-        if page.next_page_token.is_empty() || (!request.unordered && listing.locks.len() == limit) {
+
+        let has_enough = !request.unordered && listing.locks.len() == limit;
+        if page.next_page_token.is_empty() || has_enough {
             return Ok(listing);
         }
         request.page_token = page.next_page_token;
@@ -165,6 +176,7 @@ fn lock_json(lock: &HeldLock) -> JsonObject {
             .text("until", &end_time(ends_in));
         times.text("reason", &lock.reason).text("identity", &lock.identity)
     });
+
     JsonObject::new()
         .text("name", &lock.name)
         .text("owner", &lock.owner)
@@ -207,15 +219,15 @@ fn header_row() -> String {
 }
 
 fn row(lock: &HeldLock) -> String {
-    let (left, nodes, waiters) = (
-        format_proto_duration(lock.hold_ends_in.or(lock.time_left)),
-        lock.nodes.to_string(),
-        lock.waiters.to_string(),
-    );
+    let left = format_proto_duration(lock.hold_ends_in.or(lock.time_left));
+    let nodes = lock.nodes.to_string();
+    let waiters = lock.waiters.to_string();
     let row = TABLE.row(&[&text::name(&lock.name), &holders_cell(lock), &left, &nodes, &waiters]);
-    row + &listed_hold_terms(lock)
-        .map(|terms| format!("\n  {}", wrapped(&terms, 2)))
-        .unwrap_or_default()
+
+    match listed_hold_terms(lock) {
+        Some(terms) => format!("{row}\n  {}", wrapped(&terms, 2)),
+        None => row,
+    }
 }
 
 #[cfg(test)]

@@ -45,18 +45,13 @@ pub(crate) fn default_owner() -> String {
     let user =
         nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
     let host = nix::unistd::gethostname().ok().and_then(|host| host.into_string().ok());
-    let label = format!(
-        "{}@{}:{}",
-        user.unwrap_or_else(|| "unknown".to_owned()),
-        host.unwrap_or_else(|| "unknown".to_owned()),
-        std::process::id()
-    );
+    let user = user.as_deref().unwrap_or("unknown");
+    let host = host.as_deref().unwrap_or("unknown");
+
+    let mut label = format!("{user}@{host}:{}", std::process::id());
+    label.retain(|character| !character.is_control() && character != ';');
+    while label.len() > 128 {
+        label.pop();
+    }
     label
-        .chars()
-        .filter(|c| !c.is_control() && *c != ';')
-        .scan(0, |bytes, c| {
-            *bytes += c.len_utf8();
-            (*bytes <= 128).then_some(c)
-        })
-        .collect()
 }

@@ -99,9 +99,12 @@ impl Marker {
     /// `run` takes one to check the lock.
     pub(crate) fn from_response(response: &GetResponse) -> Option<Self> {
         let holder = hold_lookup::holder(response)?;
-        // A marker within `limits.max_ttl` becomes a hold only when it is released.
-        let unreleased = || RunResult::parse(&holder.reason).and(from_proto(holder.time_left));
-        let left = hold_lookup::time_left(holder, &response.votes).or_else(unreleased)?;
+        let left = match hold_lookup::time_left(holder, &response.votes) {
+            Some(left) => left,
+            // A marker within `limits.max_ttl` becomes a hold only when it is released.
+            None if RunResult::parse(&holder.reason).is_some() => from_proto(holder.time_left)?,
+            None => return None,
+        };
         Some(Self { holder: holder.clone(), left })
     }
 }

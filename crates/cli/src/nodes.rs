@@ -52,29 +52,34 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
         Some(NodesSubcommand::OnDataLoss(args)) => return data_loss_policy::run(args).await,
         None => {}
     }
+
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let response =
         OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
+
+    let written = if args.client.output == OutputFormat::Json {
+        output::objects(
+            response.nodes.iter().map(|node| node_with_settings(node, &response).into()),
+        )
+    } else {
+        let mut lines = vec![nodes_text(&response)];
+        lines.extend(settings::rejected_config(&response));
+        output::lines(&lines.join("\n"))
+    };
+    written.map_err(CliError::output)?;
+
     let has_quorum = response.voting >= response.quorum
         && response.groups.iter().all(|group| group.voting >= group.quorum);
-    let code =
-        if args.require_quorum && !has_quorum { ExitCode::UNAVAILABLE } else { ExitCode::DONE };
-    if args.client.output == OutputFormat::Json {
-        let with_settings = |node: &NodeStatus| {
-            let group = response.groups.iter().find(|group| group.name == node.group);
-            let settings = group.and_then(|group| group.settings.as_ref()).map(settings_json);
-            node_json(node)
-                .optional("settings", settings)
-                .unless_default("rejected_config", response.rejected_config.clone())
-                .into()
-        };
-        let written = output::objects(response.nodes.iter().map(with_settings));
-        return written.map(|_| code).map_err(CliError::output);
-    }
-    let lines = Vec::from_iter(
-        [nodes_text(&response)].into_iter().chain(settings::rejected_config(&response)),
-    );
-    output::lines(&lines.join("\n")).map(|_| code).map_err(CliError::output)
+    Ok(if args.require_quorum && !has_quorum { ExitCode::UNAVAILABLE } else { ExitCode::DONE })
+}
+
+/// Converts a node to JSON, with the settings of its group and the proxy's configuration error.
+fn node_with_settings(node: &NodeStatus, response: &ListNodesResponse) -> JsonObject {
+    let group = response.groups.iter().find(|group| group.name == node.group);
+    let settings = group.and_then(|group| group.settings.as_ref());
+    node_json(node)
+        .optional("settings", settings.map(settings_json))
+        .unless_default("rejected_config", response.rejected_config.clone())
 }
 
 const TABLE: Table = Table::wrapping(&[
@@ -95,6 +100,7 @@ fn nodes_text(response: &ListNodesResponse) -> String {
             response.groups.first(),
         );
     }
+
     let tables = response.groups.iter().map(|group| {
         let servers = response.nodes.iter().filter(|node| node.group == group.name);
         format!("GROUP {}\n{}", group.name, table(servers, group.voting, group.quorum, Some(group)))
@@ -122,9 +128,11 @@ fn table<'a>(
         lines.push("FENCING COUNTER".to_owned());
         lines.extend(counter.iter().map(|node| rows(node)));
     }
-    lines.extend(
-        group.and_then(|group| group.settings.as_ref()).into_iter().flat_map(settings::lines),
-    );
+
+    if let Some(stored) = group.and_then(|group| group.settings.as_ref()) {
+        lines.extend(settings::lines(stored));
+    }
+
     let listed = group.map_or(nodes.len(), |group| group.nodes as usize);
     let noun = if listed == 1 { "node" } else { "nodes" };
     lines.push(format!("{voting} of {listed} {noun} can vote (quorum: {quorum})"));
@@ -173,6 +181,7 @@ fn node_json(node: &NodeStatus) -> JsonObject {
         .field("clock_drift_ratio", node.clock_drift_ratio)
         .field("votes_lost", node.votes_lost)
         .text("group", &node.group);
+
     json.unless_default("primary", node.primary.clone())
         .unless_default("name", node.name.clone())
         .unless_default("standby", node.standby)
@@ -205,18 +214,42 @@ fn rows(node: &NodeStatus) -> String {
     let clock = clock_ms(node).map(|ms| format!("{ms:+.1} ms")).unwrap_or_default();
     let round_trip = micros(node.round_trip).map(|us| format!("{us} us")).unwrap_or_default();
     let uptime = format_proto_duration(node.uptime);
-    let row =
+    let mut text =
         TABLE.row(&[&node.node, state_name(node), &round_trip, &clock, &uptime, &node.version]);
-    let restarted = if node.primary.is_empty() { "restarted" } else { "restarted or moved" };
-    let seen = [(node.restarts, restarted, "time"), (node.votes_lost, "lost", "vote")];
-    let seen = seen.into_iter().filter(|(count, ..)| *count > 0).map(|(count, did, what)| {
-        format!("{did} {count} {what}{}", if count == 1 { "" } else { "s" })
-    });
-    let primary = (!node.primary.is_empty()).then(|| format!("primary {}", node.primary));
-    let detail = Some(detail(node)).filter(|detail| !detail.is_empty());
-    let name = (!["", &node.node].contains(&&*node.name)).then(|| format!("name: {}", node.name));
-    let more = name.into_iter().chain(primary).chain(detail).chain(seen).chain(loss_history(node));
-    more.fold(row, |row, more| row + "\n  " + &wrapped(&more, 2))
+
+    for note in notes(node) {
+        text += "\n  ";
+        text += &wrapped(&note, 2);
+    }
+    text
+}
+
+/// Returns the lines to print below a node's row.
+fn notes(node: &NodeStatus) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !node.name.is_empty() && node.name != node.node {
+        notes.push(format!("name: {}", node.name));
+    }
+    if !node.primary.is_empty() {
+        notes.push(format!("primary {}", node.primary));
+    }
+
+    let detail = detail(node);
+    if !detail.is_empty() {
+        notes.push(detail);
+    }
+
+    if node.restarts > 0 {
+        let verb = if node.primary.is_empty() { "restarted" } else { "restarted or moved" };
+        let noun = if node.restarts == 1 { "time" } else { "times" };
+        notes.push(format!("{verb} {} {noun}", node.restarts));
+    }
+    if node.votes_lost > 0 {
+        let noun = if node.votes_lost == 1 { "vote" } else { "votes" };
+        notes.push(format!("lost {} {noun}", node.votes_lost));
+    }
+    notes.extend(loss_history(node));
+    notes
 }
 
 #[cfg(test)]

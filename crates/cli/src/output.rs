@@ -22,9 +22,17 @@ pub enum WriteOutcome {
 /// Writes human-readable lines to stdout, escaping unprintable characters. `Err` describes the
 /// write failure.
 pub fn lines(text: &str) -> Result<WriteOutcome, String> {
-    let mut shown = String::with_capacity(text.len() + 1);
-    text.lines().for_each(|line| shown.extend([&*text::visible(line), "\n"]));
-    written(&shown)
+    written(&escape_lines(text))
+}
+
+/// Escapes unprintable characters, and ends each line with a line feed.
+fn escape_lines(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len() + 1);
+    for line in text.lines() {
+        escaped.push_str(&text::visible(line));
+        escaped.push('\n');
+    }
+    escaped
 }
 
 /// Writes one JSON value per line to stdout. Unprintable characters become `\uXXXX` escapes, which
@@ -35,12 +43,13 @@ pub fn objects(objects: impl IntoIterator<Item = Value>) -> Result<WriteOutcome,
         for character in object.to_string().chars() {
             let is_printable = character.is_ascii()
                 || text::visible(character.encode_utf8(&mut [0; 4])).len() == character.len_utf8();
-            match is_printable && character != '\x7f' {
-                true => shown.push(character),
-                false => character
-                    .encode_utf16(&mut [0; 2])
-                    .iter()
-                    .for_each(|unit| shown.push_str(&format!("\\u{unit:04x}"))),
+            if is_printable && character != '\x7f' {
+                shown.push(character);
+                continue;
+            }
+
+            for unit in character.encode_utf16(&mut [0; 2]) {
+                shown.push_str(&format!("\\u{unit:04x}"));
             }
         }
         shown.push('\n');
@@ -60,9 +69,7 @@ pub fn written(text: &str) -> Result<WriteOutcome, String> {
 
 /// Writes a diagnostic to stderr with the prefix `redlockd:`. Write errors are ignored.
 pub fn note(text: impl Display) {
-    let text = format!("redlockd: {text}");
-    let mut shown = String::new();
-    text.lines().for_each(|line| shown.extend([&*text::visible(line), "\n"]));
+    let shown = escape_lines(&format!("redlockd: {text}"));
     // Use a single write, so that output from concurrent commands does not interleave.
     let _: io::Result<()> = stderr().lock().write_all(shown.as_bytes());
 }

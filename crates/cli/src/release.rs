@@ -32,6 +32,7 @@ pub async fn run(args: ReleaseArgs) -> Result<ExitCode, CliError> {
         .client
         .call(async |calls| LockServiceClient::new(calls).release(request.clone()).await)
         .await?;
+
     let (word, text, code) = match response.outcome() {
         ReleaseOutcome::Released => ("released", "released", ExitCode::DONE),
         ReleaseOutcome::NotHeld => (

@@ -38,6 +38,7 @@ pub async fn run(args: RenewArgs) -> Result<ExitCode, CliError> {
         .client
         .call(async |calls| LockServiceClient::new(calls).renew(request.clone()).await)
         .await?;
+
     let (word, validity, served_for, revoked, code) =
         match response.outcome.ok_or_else(unexpected_response)? {
             Outcome::Renewed(renewed) => {
@@ -47,6 +48,7 @@ pub async fn run(args: RenewArgs) -> Result<ExitCode, CliError> {
                 ("lost", lost.validity, lost.served_for, lost.revoked, ExitCode::CONFLICT)
             }
         };
+
     let left = format_duration(duration(validity));
     args.client.print(renewal_json(word, validity, served_for, revoked), || {
         match duration(validity).as_millis() {

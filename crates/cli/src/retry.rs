@@ -14,8 +14,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for one attempt, after which the next proxy is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The first and the longest delay between attempts.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// The delay after the first attempt, which doubles up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Sends a call that is safe to repeat. After a transient error, retries it at the next proxy.
 pub(crate) async fn call<T>(
@@ -23,21 +24,26 @@ pub(crate) async fn call<T>(
     mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
 ) -> Result<T, CliError> {
     let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
-    let (deadline, mut delay, mut proxy) = (clock::now() + RETRY_TIMEOUT, BACKOFF.0, 0);
+    let deadline = clock::now() + RETRY_TIMEOUT;
+    let mut delay = MIN_BACKOFF;
+    let mut proxy = 0;
+
     loop {
         let error = match client.call_from(proxy, Duration::ZERO, ATTEMPT_TIMEOUT, &mut call).await
         {
             Ok((_, response)) => return Ok(response),
             Err(error) => error,
         };
+
         let retry_at = clock::now() + with_jitter(delay);
-        if !matches!(error.code, ExitCode::UNAVAILABLE | ExitCode::TEMPORARY)
-            || retry_at >= deadline
-        {
+        let is_transient = matches!(error.code, ExitCode::UNAVAILABLE | ExitCode::TEMPORARY);
+        if !is_transient || retry_at >= deadline {
             return Err(error);
         }
+
         clock::sleep_until(retry_at).await;
-        (delay, proxy) = (BACKOFF.1.min(2 * delay), proxy + 1);
+        delay = MAX_BACKOFF.min(2 * delay);
+        proxy += 1;
     }
 }
 

@@ -46,6 +46,7 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
         .client
         .call(async |calls| OperatorServiceClient::new(calls).revoke(request.clone()).await)
         .await?;
+
     let name = text::name(&args.name);
     let outcome = response.outcome.ok_or_else(unexpected_response)?;
     let summary = match &outcome {
@@ -85,18 +86,19 @@ fn holder_json(holder: &RevokedHolder) -> JsonObject {
 }
 
 fn outcome_json(outcome: &Outcome) -> JsonObject {
-    let revoked = |outcome, owner, lease| {
-        JsonObject::new().text("outcome", outcome).text("owner", owner).text("lease", lease)
-    };
     match outcome {
         Outcome::Free(_) => JsonObject::new().text("outcome", "free"),
         Outcome::Ending(Ending { owner, free_in, lease }) => {
-            revoked("ending", owner, lease).millis("free_in_ms", *free_in)
+            revoked_json("ending", owner, lease).millis("free_in_ms", *free_in)
         }
         Outcome::Deleted(Deleted { owner, works_for, lease }) => {
-            revoked("deleted", owner, lease).millis("works_for_ms", *works_for)
+            revoked_json("deleted", owner, lease).millis("works_for_ms", *works_for)
         }
     }
+}
+
+fn revoked_json(outcome: &str, owner: &str, lease: &str) -> JsonObject {
+    JsonObject::new().text("outcome", outcome).text("owner", owner).text("lease", lease)
 }
 
 #[cfg(test)]

@@ -102,24 +102,38 @@ pub(crate) async fn set_nodes(
         .await
         .map_err(explain_unimplemented)?
         .into_inner();
+
     let target = plan.steps.last().map_or(&plan.stored, |step| &step.nodes);
-    let is_target = |list: &[String]| {
-        list.len() == target.len() && list.iter().all(|name| target.contains(name))
-    };
-    let progress = |settings: &StoredSettings| match &settings.list_change {
-        _ if !is_target(&settings.pinned_nodes) => SettingsChangeProgress::Replaced,
-        Some(change) => SettingsChangeProgress::Pending(
-            format!("{:?} {}", settings.nodes, change.waiting_for),
-            describe::node_list(settings),
-        ),
-        None => SettingsChangeProgress::Done(describe::node_list(settings)),
-    };
     let steps: Vec<_> = plan.steps.iter().map(|step| step.nodes.clone()).collect();
     let json = JsonObject::new()
         .text("group", &group)
         .field("stored", plan.stored.clone())
         .field("steps", steps);
-    change.follow(&plan_text(&plan), json, |status| status.name == group, progress).await
+    change
+        .follow(
+            &plan_text(&plan),
+            json,
+            |status| status.name == group,
+            |settings| node_list_progress(settings, target),
+        )
+        .await
+}
+
+fn node_list_progress(settings: &StoredSettings, target: &[String]) -> SettingsChangeProgress {
+    let pinned = &settings.pinned_nodes;
+    let is_target = pinned.len() == target.len() && pinned.iter().all(|name| target.contains(name));
+    if !is_target {
+        return SettingsChangeProgress::Replaced;
+    }
+
+    let text = describe::node_list(settings);
+    match &settings.list_change {
+        Some(change) => {
+            let stage = format!("{:?} {}", settings.nodes, change.waiting_for);
+            SettingsChangeProgress::Pending(stage, text)
+        }
+        None => SettingsChangeProgress::Done(text),
+    }
 }
 
 /// Runs `redlockd limits`.
@@ -136,8 +150,10 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
         .await
         .map_err(explain_unimplemented)?
         .into_inner();
+
     let stored = from_proto(response.stored_max_ttl).unwrap_or_default();
-    let [before, after] = [stored, max_ttl].map(format_duration);
+    let before = format_duration(stored);
+    let after = format_duration(max_ttl);
     let plan = match max_ttl.cmp(&stored) {
         std::cmp::Ordering::Less => format!(
             "step 1: limit leases to {after}\nstep 2, {before} later: lower max_ttl \
@@ -148,21 +164,24 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
             format!("step 1: raise max_ttl from {before} to {after} on every node")
         }
     };
-    let progress = |settings: &StoredSettings| match &settings.max_ttl_change {
-        _ if from_proto(settings.pinned_max_ttl).map(|pinned| pinned.as_millis())
-            != Some(max_ttl.as_millis()) =>
-        {
-            SettingsChangeProgress::Replaced
-        }
-        Some(change) => {
-            SettingsChangeProgress::Pending(change.waiting_for.clone(), describe::max_ttl(settings))
-        }
-        None => SettingsChangeProgress::Done(describe::max_ttl(settings)),
-    };
+
     let json = JsonObject::new()
         .field("stored_max_ttl_ms", stored.as_millis() as u64)
         .field("max_ttl_ms", max_ttl.as_millis() as u64);
-    change.follow(&plan, json, |_| true, progress).await
+    change.follow(&plan, json, |_| true, |settings| max_ttl_progress(settings, max_ttl)).await
+}
+
+fn max_ttl_progress(settings: &StoredSettings, target: Duration) -> SettingsChangeProgress {
+    let pinned = from_proto(settings.pinned_max_ttl);
+    if pinned.is_none_or(|pinned| pinned.as_millis() != target.as_millis()) {
+        return SettingsChangeProgress::Replaced;
+    }
+
+    let text = describe::max_ttl(settings);
+    match &settings.max_ttl_change {
+        Some(change) => SettingsChangeProgress::Pending(change.waiting_for.clone(), text),
+        None => SettingsChangeProgress::Done(text),
+    }
 }
 
 /// The progress of a settings change in one node group.
@@ -189,28 +208,35 @@ impl SettingsChangeArgs {
         is_affected: impl Fn(&GroupStatus) -> bool,
         progress: impl Fn(&StoredSettings) -> SettingsChangeProgress,
     ) -> Result<ExitCode, CliError> {
-        let is_json = self.client.output == OutputFormat::Json;
-        let print = |text: &str| {
-            if is_json { Ok(()) } else { output::lines(text).map(drop).map_err(CliError::output) }
-        };
-        print(plan)?;
+        self.print_text(plan)?;
+
         let state = if self.dry_run {
-            print("dry run: nothing was changed")?;
+            self.print_text("dry run: nothing was changed")?;
             "planned"
         } else if self.no_wait {
-            print(
+            self.print_text(
                 "the proxies make the change in the background; `redlockd nodes` shows its \
                  progress",
             )?;
             "started"
         } else {
-            print(&self.wait(is_affected, progress).await?)?;
+            let new_setting = self.wait(is_affected, progress).await?;
+            self.print_text(&new_setting)?;
             "done"
         };
-        if is_json {
+
+        if self.client.output == OutputFormat::Json {
             output::objects([json.text("state", state).into()]).map_err(CliError::output)?;
         }
         Ok(ExitCode::DONE)
+    }
+
+    /// Prints `text`, unless the output format is JSON.
+    fn print_text(&self, text: &str) -> Result<(), CliError> {
+        if self.client.output == OutputFormat::Text {
+            output::lines(text).map_err(CliError::output)?;
+        }
+        Ok(())
     }
 
     /// Polls until the settings change is complete, and prints each stage to stderr. Returns a
@@ -229,10 +255,13 @@ impl SettingsChangeArgs {
                 .await?
                 .into_inner()
                 .groups;
+
             let settings = groups
                 .iter()
                 .filter(|group| is_affected(group))
                 .filter_map(|group| group.settings.as_ref());
+
+            // `false` sorts first, so the result is `Done` only if every group is done.
             match settings
                 .map(&progress)
                 .min_by_key(|progress| matches!(progress, SettingsChangeProgress::Done(_)))
@@ -251,6 +280,7 @@ impl SettingsChangeArgs {
                 }
                 _ => {}
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -260,23 +290,26 @@ fn plan_text(plan: &SetNodesResponse) -> String {
     if plan.steps.is_empty() {
         return format!("the node list in effect is already {}", plan.stored.join(","));
     }
-    let lists = std::iter::once(&plan.stored).chain(plan.steps.iter().map(|step| &step.nodes));
-    let steps = lists.zip(&plan.steps).enumerate().map(|(index, (before, step))| {
-        let only_in = |one: &[String], other: &[String]| {
-            one.iter().find(|name| !other.contains(name)).cloned()
-        };
-        let action = match only_in(&step.nodes, before) {
+
+    let mut lines = Vec::new();
+    let mut before = &plan.stored;
+    for (index, step) in plan.steps.iter().enumerate() {
+        let added = step.nodes.iter().find(|name| !before.contains(name));
+        let removed = before.iter().find(|name| !step.nodes.contains(name));
+        let action = match added {
             Some(name) => format!("add {name}"),
-            None => format!("remove {}", only_in(before, &step.nodes).unwrap_or_default()),
+            None => format!("remove {}", removed.map_or("", String::as_str)),
         };
         let delay = if index == 0 {
             String::new()
         } else {
             format!(", {} later", format_proto_duration(plan.step_interval))
         };
-        format!("step {}{delay}: {action}", index + 1)
-    });
-    steps.collect::<Vec<_>>().join("\n")
+
+        lines.push(format!("step {}{delay}: {action}", index + 1));
+        before = &step.nodes;
+    }
+    lines.join("\n")
 }
 
 fn explain_unimplemented(status: Status) -> Status {

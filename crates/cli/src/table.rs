@@ -47,38 +47,44 @@ impl<'a> Table<'a> {
 
     /// Formats a row and escapes its unprintable characters.
     pub(crate) fn row(self, cells: &[&str]) -> String {
-        let (mut lines, mut line, mut used, mut start) = (Vec::new(), String::new(), 0, 0);
+        let mut lines = Vec::new();
+        let mut line = String::new();
+        let mut used = 0;
+        let mut start = 0;
+
         for (number, cell) in cells.iter().enumerate() {
-            let (width, side) = self
-                .columns
-                .get(number)
-                .copied()
-                .unwrap_or((WIDTH.saturating_sub(start), Alignment::Left));
+            let (width, alignment) = match self.columns.get(number) {
+                Some(column) => *column,
+                None => (WIDTH.saturating_sub(start), Alignment::Left),
+            };
             let cell = match self.overflow {
                 CellOverflow::Wrap => text::visible(cell).into_owned(),
                 CellOverflow::Truncate => truncate(cell, width),
             };
             let length = display_width(&cell);
+
             if !cell.is_empty() {
-                let begin = if side == Alignment::Right {
-                    start + width.saturating_sub(length)
-                } else {
-                    start
-                };
                 let is_last = number >= self.columns.len();
-                let is_in_place = is_last || self.overflow == CellOverflow::Truncate;
-                let begin =
-                    if is_in_place { begin } else { fit_start_column(begin, length, WIDTH) };
+                let mut begin = match alignment {
+                    Alignment::Left => start,
+                    Alignment::Right => start + width.saturating_sub(length),
+                };
+                if !is_last && self.overflow == CellOverflow::Wrap {
+                    begin = fit_start_column(begin, length, WIDTH);
+                }
+
                 if used > 0 && used >= begin {
                     lines.push(std::mem::take(&mut line));
                     used = 0;
                 }
+
                 line.extend(std::iter::repeat_n(' ', begin - used));
                 line += &if is_last { wrapped(&cell, begin) } else { cell };
                 used = begin + length;
             }
             start += width + 1;
         }
+
         lines.push(line);
         lines.iter().flat_map(|line| line.lines()).map(str::trim_end).collect::<Vec<_>>().join("\n")
     }
@@ -98,9 +104,12 @@ pub(crate) fn wrapped(text: &str, begin: usize) -> String {
 
 /// Word-wraps text like [`wrapped`], for lines of `width` columns.
 pub(crate) fn wrapped_to(text: &str, begin: usize, width: usize) -> String {
-    let (mut shown, mut used) = (String::new(), begin);
+    let mut shown = String::new();
+    let mut used = begin;
+
     for (number, word) in text.split(' ').enumerate() {
-        let (length, blank) = (display_width(word), usize::from(number > 0));
+        let length = display_width(word);
+        let blank = usize::from(number > 0);
         if used > 0 && used + blank + length > width {
             let begin = fit_start_column(begin, length, width);
             shown.push('\n');
@@ -110,6 +119,7 @@ pub(crate) fn wrapped_to(text: &str, begin: usize, width: usize) -> String {
             shown.extend(std::iter::repeat_n(' ', blank));
             used += blank;
         }
+
         shown += word;
         used += length;
     }

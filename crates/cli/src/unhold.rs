@@ -46,11 +46,13 @@ pub struct UnholdArgs {
 pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
     let mut slots = Vec::new();
     if let Some(count @ 2..) = args.slots {
-        slots.extend(get(&args, &args.name, count).await?.holders.iter().map(|holder| holder.slot));
+        let semaphore = get(&args, &args.name, count).await?;
+        slots.extend(semaphore.holders.iter().map(|holder| holder.slot));
     }
     if slots.is_empty() {
         slots.push(0);
     }
+
     let mut code = ExitCode::DONE;
     for slot in slots {
         let name = if slot == 0 { args.name.clone() } else { format!("{}#{slot}", args.name) };
@@ -68,19 +70,24 @@ async fn get(args: &UnholdArgs, name: &str, slots: u32) -> Result<GetResponse, C
 
 /// Ends the hold on one lock, prints the result, and returns whether it is a success.
 async fn unhold(args: &UnholdArgs, lock: &str) -> Result<bool, CliError> {
-    let (name, state) = (text::name(lock), get(args, lock, 0).await?);
-    let fields = |outcome| JsonObject::new().text("outcome", outcome).text("name", lock);
+    let name = text::name(lock);
+    let state = get(args, lock, 0).await?;
+
     let Some(holder) = hold_lookup::holder(&state) else {
         let others = other_markers(&args.client, lock).await;
-        args.client.print(fields("free").unless_default("markers", others.clone()), || {
-            let separator = if others.is_empty() { "" } else { "; the job's markers are " };
-            format!("free: {name} has no hold{separator}{}", others.join(", "))
-        });
+        args.client.print(
+            outcome_json("free", lock).unless_default("markers", others.clone()),
+            || {
+                let separator = if others.is_empty() { "" } else { "; the job's markers are " };
+                format!("free: {name} has no hold{separator}{}", others.join(", "))
+            },
+        );
         return Ok(others.is_empty());
     };
+
     let owner = owner_label(&holder.owner);
     if !holder.released {
-        args.client.print(fields("contended").text("owner", &holder.owner), || {
+        args.client.print(outcome_json("contended", lock).text("owner", &holder.owner), || {
             format!(
                 "contended: {owner} has not released {name}, so a job may still be running. \
                  `redlockd revoke` stops the job; after a crash, use `redlockd revoke --now`"
@@ -88,11 +95,16 @@ async fn unhold(args: &UnholdArgs, lock: &str) -> Result<bool, CliError> {
         });
         return Ok(false);
     }
+
     lift(&args.client.servers, lock, holder, &args.reason).await?;
-    args.client.print(fields("lifted").text("owner", &holder.owner), || {
+    args.client.print(outcome_json("lifted", lock).text("owner", &holder.owner), || {
         format!("free: {name}; lifted the hold of {owner}")
     });
     Ok(true)
+}
+
+fn outcome_json(outcome: &str, name: &str) -> JsonObject {
+    JsonObject::new().text("outcome", outcome).text("name", name)
 }
 
 /// Returns the markers of a job if `name` has the form `JOB@PERIOD`, to reveal a mistyped period.
@@ -111,9 +123,14 @@ pub(crate) async fn lift(
     holder: &Holder,
     reason: &str,
 ) -> Result<(), CliError> {
-    // The lease ID protects a job that acquires the lock in the meantime.
-    let (name, reason, if_lease) = (name.to_owned(), reason.to_owned(), holder.lease.clone());
-    let revoke = RevokeRequest { name, reason, if_lease, now: true };
+    let revoke = RevokeRequest {
+        name: name.to_owned(),
+        reason: reason.to_owned(),
+        // The lease ID protects a job that acquires the lock in the meantime.
+        if_lease: holder.lease.clone(),
+        now: true,
+    };
+
     retry::call(servers, async |calls| {
         OperatorServiceClient::new(calls).revoke(revoke.clone()).await
     })

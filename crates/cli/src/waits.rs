@@ -39,34 +39,34 @@ pub async fn run(args: WaitsArgs) -> Result<ExitCode, CliError> {
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let request = ListWaitsRequest { prefix: args.prefix, limit: args.limit };
     let response = OperatorServiceClient::new(channel).list_waits(request).await?.into_inner();
+
     if args.client.output == OutputFormat::Json {
-        let queues = response
-            .lines
-            .iter()
-            .map(queue_json)
-            .chain(response.deadlocks.iter().map(deadlock_json));
-        return output::objects(queues.map(Into::into))
-            .map(|_| ExitCode::DONE)
-            .map_err(CliError::output);
+        let queues = response.lines.iter().map(queue_json);
+        let deadlocks = response.deadlocks.iter().map(deadlock_json);
+        output::objects(queues.chain(deadlocks).map(Into::into)).map_err(CliError::output)?;
+        return Ok(ExitCode::DONE);
     }
+
     let mut text: Vec<String> = response.deadlocks.iter().map(deadlock_text).collect();
     text.extend(response.lines.iter().map(queue_text));
-    let (waiters, queues) = (response.waiters, response.lines.len());
-    text.push(match waiters {
-        0 => "nobody is waiting".to_owned(),
-        _ => format!(
-            "{waiters} {} for {queues} {}",
-            if waiters == 1 { "client is waiting" } else { "clients are waiting" },
-            if queues == 1 { "lock" } else { "locks" }
-        ),
-    });
+    text.push(summary(response.waiters, response.lines.len()));
     output::lines(&text.join("\n")).map_err(CliError::output)?;
+
     if response.restricted {
         output::note(
             "results may be incomplete: only locks that you have permission to see are included",
         );
     }
     Ok(ExitCode::DONE)
+}
+
+fn summary(waiters: u32, queues: usize) -> String {
+    let noun = if queues == 1 { "lock" } else { "locks" };
+    match waiters {
+        0 => "nobody is waiting".to_owned(),
+        1 => format!("1 client is waiting for {queues} {noun}"),
+        _ => format!("{waiters} clients are waiting for {queues} {noun}"),
+    }
 }
 
 /// Formats a waiter's owner label, wait time and proxy for text output.
@@ -86,11 +86,14 @@ pub(super) fn waiter_json(waiter: &Waiter) -> JsonObject {
 }
 
 fn queue_text(queue: &WaitingLine) -> String {
-    let head = format!("{}: {} waiting", text::name(&queue.name), queue.waiters);
+    let mut lines = vec![format!("{}: {} waiting", text::name(&queue.name), queue.waiters)];
+    lines.extend(queue.first.iter().take(MAX_WAITERS_SHOWN).map(waiter_text));
+
     let more = (queue.waiters as usize).saturating_sub(MAX_WAITERS_SHOWN);
-    let shown = queue.first.iter().take(MAX_WAITERS_SHOWN).map(waiter_text);
-    let more = (more > 0).then(|| format!("and {more} more"));
-    shown.chain(more).fold(head, |text, line| text + "\n  " + &line)
+    if more > 0 {
+        lines.push(format!("and {more} more"));
+    }
+    lines.join("\n  ")
 }
 
 fn queue_json(queue: &WaitingLine) -> JsonObject {
@@ -103,30 +106,34 @@ fn queue_json(queue: &WaitingLine) -> JsonObject {
 fn deadlock_text(deadlock: &Deadlock) -> String {
     let head =
         "DEADLOCK: each of these clients waits for a lock that another of them holds".to_owned();
-    deadlock.members.iter().fold(head, |text, member| {
+
+    let mut lines = vec![head];
+    for member in &deadlock.members {
         let who = member.waiter.as_ref().map(waiter_text).unwrap_or_default();
-        match contested_subtree(member) {
+        lines.push(match contested_subtree(member) {
             Some(path) => format!(
-                "{text}\n  holds part of the subtree {}, waits for another part: {who}",
+                "holds part of the subtree {}, waits for another part: {who}",
                 text::name(path)
             ),
             None => format!(
-                "{text}\n  holds {}, waits for {}: {who}",
+                "holds {}, waits for {}: {who}",
                 text::name(&member.holds),
                 text::name(&member.wants)
             ),
-        }
-    })
+        });
+    }
+    lines.join("\n  ")
 }
 
 fn deadlock_json(deadlock: &Deadlock) -> JsonObject {
-    let member = |DeadlockMember { waiter, holds, wants }: &DeadlockMember| {
-        JsonObject::new()
-            .text("holds", holds)
-            .text("wants", wants)
-            .optional("waiter", waiter.as_ref().map(waiter_json))
-    };
-    JsonObject::new().list("deadlock", deadlock.members.iter().map(member))
+    JsonObject::new().list("deadlock", deadlock.members.iter().map(member_json))
+}
+
+fn member_json(DeadlockMember { waiter, holds, wants }: &DeadlockMember) -> JsonObject {
+    JsonObject::new()
+        .text("holds", holds)
+        .text("wants", wants)
+        .optional("waiter", waiter.as_ref().map(waiter_json))
 }
 
 #[cfg(test)]

@@ -37,8 +37,10 @@ pub async fn run(args: WatchArgs) -> Result<ExitCode, CliError> {
     let mut client =
         LockServiceClient::new(args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?);
     let mut events = client.watch(WatchRequest { scope }).await?.into_inner();
+
     while let Some(event) = events.message().await? {
-        let (fields, text) = (event_json(&event)?, sentence(&event)?);
+        let fields = event_json(&event)?;
+        let text = sentence(&event)?;
         if args.client.try_print(fields, || text)? == WriteOutcome::Unread {
             break;
         }
@@ -72,7 +74,9 @@ fn event_json(event: &WatchResponse) -> Result<JsonObject, CliError> {
 }
 
 fn sentence(event: &WatchResponse) -> Result<String, CliError> {
-    let (word, name) = (kind_name(event)?.replace('_', " "), text::name(&event.name));
+    let word = kind_name(event)?.replace('_', " ");
+    let name = text::name(&event.name);
+
     Ok(match event.kind() {
         WatchEventKind::Complete => format!("{word}: all lock events are reported from now on"),
         WatchEventKind::Gap => {

@@ -38,17 +38,22 @@ fn identity_text(me: &WhoAmIResponse) -> String {
     if !me.unknown.is_empty() {
         return format!("unknown: {}", me.unknown);
     }
+
     let who = if me.identity.is_empty() {
         "anonymous (this proxy does not authenticate clients)"
     } else {
         &me.identity
     };
-    let list =
-        |names: &[String]| if names.is_empty() { "nothing".to_owned() } else { names.join(", ") };
     let operate = if me.operate { "yes" } else { "no" };
-    let (lock, see, force) =
-        (list(&me.lock), list(&[&me.see[..], &me.lock].concat()), list(&me.force));
+    let lock = patterns_text(&me.lock);
+    let see = patterns_text(&[&me.see[..], &me.lock].concat());
+    let force = patterns_text(&me.force);
+
     format!("{who}\nlock     {lock}\nsee      {see}\nforce    {force}\noperate  {operate}")
+}
+
+fn patterns_text(patterns: &[String]) -> String {
+    if patterns.is_empty() { "nothing".to_owned() } else { patterns.join(", ") }
 }
 
 #[cfg(test)]

@@ -216,7 +216,10 @@ impl RunArgs {
     /// Another machine may have run the same firing of an `--at-most-every` job. A grant after the
     /// end of its hold would repeat that firing. Half of the period is left for clock differences.
     fn start_timeout(&self) -> Option<Duration> {
-        let period = self.at_most_every.filter(|_| self.lock_wait().is_zero())?;
+        let period = self.at_most_every?;
+        if !self.lock_wait().is_zero() {
+            return None;
+        }
         Some(MIN_START_TIMEOUT.max(period / 2))
     }
 }
@@ -246,8 +249,11 @@ impl TerminationPolicy {
         // A lease that is renewed on schedule always has more than half of its TTL left.
         let most = (args.ttl / 2).saturating_sub(margin);
         let grace = args.grace.unwrap_or_else(|| (args.ttl / 4).min(MAX_DEFAULT_GRACE).min(most));
+
         if grace > most {
-            let (grace, most, ttl) = [grace, most, args.ttl].map(humantime::format_duration).into();
+            let grace = humantime::format_duration(grace);
+            let most = humantime::format_duration(most);
+            let ttl = humantime::format_duration(args.ttl);
             return Err(CliError::usage(format!(
                 "--grace {grace} is too long: the maximum is {most} with --ttl {ttl}"
             )));
@@ -258,13 +264,14 @@ impl TerminationPolicy {
                 humantime::format_duration(grace)
             )));
         }
+
         Ok(Self { signal: args.on_lost, grace, margin })
     }
 }
 
 /// Acquires the lock, runs the command under it, and returns the exit code for `redlockd`.
 pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
-    let ending = TerminationPolicy::from_args(&args)?;
+    let termination = TerminationPolicy::from_args(&args)?;
     let periodic = PeriodicJob::from_args(&args)?;
     if periodic.as_ref().is_some_and(PeriodicJob::is_too_early) {
         return Ok(ExitCode(args.conflict_exit_code));
@@ -272,6 +279,7 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
     if nested_invocation::is_held(&args) {
         return Ok(exec_wrapper::exec_command(&args.command));
     }
+
     let mut signals = Signals::listen()
         .map_err(|error| internal_error("cannot install signal handlers", &error))?;
     if let Some(job) = &periodic
@@ -291,15 +299,18 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
         Ok(client) => client.map_err(connect_error)?,
         Err(signal) => return Ok(killed_by(signal)),
     };
+
     let periodic = periodic.as_ref();
-    let code = match signals.interrupt(acquire(&client, &args, periodic, ending, started)).await {
-        Ok(Ok(Some(lease))) => {
-            run_under(lease, &client, &args, periodic, ending, &mut signals).await
-        }
-        Ok(Ok(None)) => Ok(ExitCode(args.conflict_exit_code)),
-        Ok(Err(error)) => Err(error),
-        Err(signal) => Ok(killed_by(signal)),
-    };
+    let code =
+        match signals.interrupt(acquire(&client, &args, periodic, termination, started)).await {
+            Ok(Ok(Some(lease))) => {
+                run_under(lease, &client, &args, periodic, termination, &mut signals).await
+            }
+            Ok(Ok(None)) => Ok(ExitCode(args.conflict_exit_code)),
+            Ok(Err(error)) => Err(error),
+            Err(signal) => Ok(killed_by(signal)),
+        };
+
     signals.clean_up(client.shutdown()).await;
     code
 }
@@ -309,10 +320,10 @@ async fn acquire(
     client: &Client,
     args: &RunArgs,
     periodic: Option<&PeriodicJob<'_>>,
-    ending: TerminationPolicy,
+    termination: TerminationPolicy,
     started: Instant,
 ) -> Result<Option<Lease>, CliError> {
-    let mut request = request(client, args, ending);
+    let mut request = request(client, args, termination);
     if let Some(job) = periodic {
         if job.is_done().await {
             return Ok(None);
@@ -321,13 +332,14 @@ async fn acquire(
             request = request.reason(marker::run_reason(&job.period));
         }
     }
-    let (timeout, mut grants) = (args.start_timeout(), 0);
+
+    let timeout = args.start_timeout();
+    let deadline = timeout.and_then(|timeout| started.checked_add(timeout));
+    let mut grants = 0;
     loop {
         let outcome = tokio::select! {
             biased;
-            () = until(timeout.and_then(|timeout| started.checked_add(timeout))) => {
-                return Err(too_late(args, timeout.unwrap_or_default()));
-            }
+            () = until(deadline) => return Err(too_late(args, timeout.unwrap_or_default())),
             outcome = request.clone().acquire() => outcome,
             pause = once_per::detect_pause(args) => {
                 output::note(pause);
@@ -335,6 +347,7 @@ async fn acquire(
             }
             never = wait_notice::print_holder(args) => match never {},
         };
+
         let lease = match outcome {
             Ok(lease) => lease,
             Err(AcquireError::Contended(by)) => {
@@ -346,12 +359,14 @@ async fn acquire(
             }
             Err(error) => return Err(failure(&error)),
         };
+
         let Some(job) = periodic else { return Ok(Some(lease)) };
         let is_due = job.is_due(client, &lease).await;
         grants += 1;
         if lease.is_valid() || matches!(is_due, Ok(false)) || grants == MAX_GRANTS {
-            return Ok(is_due?.then_some(lease));
+            return if is_due? { Ok(Some(lease)) } else { Ok(None) };
         }
+
         // The lost lease has turned the other machines away, so this one must start over. The keys
         // of that lease can remain for one TTL.
         request = request.wait(args.lock_wait().max(args.ttl));
@@ -364,7 +379,7 @@ async fn run_under(
     client: &Client,
     args: &RunArgs,
     periodic: Option<&PeriodicJob<'_>>,
-    ending: TerminationPolicy,
+    termination: TerminationPolicy,
     signals: &mut Signals,
 ) -> Result<ExitCode, CliError> {
     // The process may have been suspended since the grant.
@@ -377,18 +392,22 @@ async fn run_under(
             code: ExitCode::TEMPORARY,
         });
     }
-    let mut command =
-        SupervisedCommand::start(args, &lease, periodic.map(|job| &*job.period.label))?;
-    let exit = command.supervise(&lease, ending, signals).await?;
+
+    let period = periodic.map(|job| job.period.label.as_str());
+    let mut command = SupervisedCommand::start(args, &lease, period)?;
+    let exit = command.supervise(&lease, termination, signals).await?;
     let has_failed = exit.code != ExitCode::DONE && !args.also_after_failure;
+
     // The next holder of the lock must find the marker, so store it before the release.
-    if let Some(job) = periodic.filter(|_| !has_failed) {
+    if !has_failed && let Some(job) = periodic {
         job.record(client, &lease, exit, signals).await;
     }
+
     // A lease that was lost while the marker was stored did cover the command.
     let was_valid = lease.is_valid();
     // A command that a shutdown interrupts often exits with 0, although its work is unfinished.
     let ends_period = has_failed || (exit.interrupted_by.is_some() && !args.also_after_failure);
+
     // Release only now, when no process of the command can still rely on the lock.
     let release =
         async { if ends_period { lease.release_at_once().await } else { lease.release().await } };
@@ -405,7 +424,7 @@ async fn run_under(
     Ok(exit.code)
 }
 
-fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRequest {
+fn request(client: &Client, args: &RunArgs, termination: TerminationPolicy) -> LockRequest {
     let mut request = client
         .lock(&args.name)
         .slots(args.slots())
@@ -413,11 +432,15 @@ fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRe
         .wait(args.lock_wait())
         .owner(args.lock.owner())
         .reason(&args.lock.reason)
-        .notice(ending.grace + ending.margin);
-    request = args.and.iter().fold(request, LockRequest::and);
-    request = nested_invocation::enclosing_lock_ids()
-        .into_iter()
-        .fold(request, LockRequest::while_holding);
+        .notice(termination.grace + termination.margin);
+
+    for name in &args.and {
+        request = request.and(name);
+    }
+    for lock_id in nested_invocation::enclosing_lock_ids() {
+        request = request.while_holding(lock_id);
+    }
+
     if args.lock.take_over {
         request = request.take_over();
     }
@@ -430,11 +453,16 @@ fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRe
     if let Some(period) = args.at_most_every {
         request = request.at_most_every(period);
     }
-    let not_renewed = args.no_renew.then_some(args.ttl);
-    if let Some(max_hold) = [args.max_hold, not_renewed].into_iter().flatten().min() {
-        request = request.max_hold(max_hold);
+    if args.lock.best_effort_token {
+        request = request.best_effort_token();
     }
-    if args.lock.best_effort_token { request.best_effort_token() } else { request }
+
+    match args.max_hold {
+        Some(max_hold) if args.no_renew => request.max_hold(max_hold.min(args.ttl)),
+        Some(max_hold) => request.max_hold(max_hold),
+        None if args.no_renew => request.max_hold(args.ttl),
+        None => request,
+    }
 }
 
 /// Waits until `instant`, or forever if it is `None`.
@@ -446,15 +474,17 @@ async fn until(instant: Option<Instant>) {
 }
 
 async fn report_holder(args: &RunArgs, by: &Contended) {
-    if !args.quiet {
-        let (name, owner) =
-            (text::name(&args.name), owner_label(by.owner.as_deref().unwrap_or_default()));
-        let hold = hold_lookup::find(&args.server, &args.name).await;
-        let terms = hold
-            .map(|hold| format!(" {}", hold_terms(hold.left, &hold.reason)))
-            .unwrap_or_default();
-        output::note(format_args!("{name} is held by {owner}{terms}"));
+    if args.quiet {
+        return;
     }
+
+    let name = text::name(&args.name);
+    let owner = owner_label(by.owner.as_deref().unwrap_or_default());
+    let terms = match hold_lookup::find(&args.server, &args.name).await {
+        Some(hold) => format!(" {}", hold_terms(hold.left, &hold.reason)),
+        None => String::new(),
+    };
+    output::note(format_args!("{name} is held by {owner}{terms}"));
 }
 
 fn too_late(args: &RunArgs, timeout: Duration) -> CliError {
@@ -477,10 +507,8 @@ fn failure(error: &AcquireError) -> CliError {
         AcquireError::NotAllowed(_) => ExitCode::NOT_ALLOWED,
         _ => ExitCode::SOFTWARE,
     };
-    CliError {
-        text: with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:"),
-        code,
-    }
+    let text = with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:");
+    CliError { text, code }
 }
 
 fn internal_error(what: &str, error: &dyn std::error::Error) -> CliError {

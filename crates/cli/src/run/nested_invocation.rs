@@ -27,8 +27,10 @@ pub(super) fn mode(args: &RunArgs) -> &'static str {
 /// Returns whether an outer `redlockd run` process already holds the requested lock, according to
 /// the environment variables that it set.
 pub(super) fn is_held(args: &RunArgs) -> bool {
-    let [names, mode, run] = ["REDLOCK_NAME", "REDLOCK_MODE", "REDLOCK_RUN"]
-        .map(|name| std::env::var(name).unwrap_or_default());
+    let names = std::env::var("REDLOCK_NAME").unwrap_or_default();
+    let mode = std::env::var("REDLOCK_MODE").unwrap_or_default();
+    let run = std::env::var("REDLOCK_RUN").unwrap_or_default();
+
     is_covered_by(args, &names, &mode)
         && run.parse().is_ok_and(|run| is_ancestor(Pid::from_raw(run)))
 }

@@ -83,7 +83,9 @@ impl<'a> PeriodicJob<'a> {
     pub(super) fn from_args(args: &'a RunArgs) -> Result<Option<Self>, CliError> {
         let OncePerArgs { once_per, time_zone, not_before, force } = &args.calendar;
         let Some(unit) = *once_per else { return Ok(None) };
-        let (calendar, now) = (Calendar::new(unit, time_zone.clone())?, now()?);
+
+        let calendar = Calendar::new(unit, time_zone.clone())?;
+        let now = now()?;
         let current = calendar.period_at(now)?;
         let period = match force {
             Some(Some(label)) => forced_period(&calendar, current, label)?,
@@ -95,6 +97,7 @@ impl<'a> PeriodicJob<'a> {
             }
             _ => current,
         };
+
         let opens_at =
             not_before.map(|time| calendar.time_in(&period, time, "--not-before")).transpose()?;
         let start_delay = match opens_at {
@@ -112,7 +115,9 @@ impl<'a> PeriodicJob<'a> {
 
         let next = calendar.next(&period)?;
         let job = Self { args, unit, period, next, too_early_for, start_delay };
-        let (length, marker) = (args.name.len(), job.marker_name());
+
+        let length = args.name.len();
+        let marker = job.marker_name();
         if marker.len() > MAX_NAME_LENGTH {
             let most = MAX_NAME_LENGTH - (marker.len() - length);
             return Err(CliError::usage(format!(
@@ -129,11 +134,13 @@ impl<'a> PeriodicJob<'a> {
 
     /// Returns whether the attempt started before `--not-before`, and prints a message if so.
     pub(super) fn is_too_early(&self) -> bool {
-        if let Some(time) = self.too_early_for.filter(|_| !self.args.quiet) {
-            let (name, label) = (text::name(&self.args.name), &self.period.label);
+        let Some(time) = self.too_early_for else { return false };
+        if !self.args.quiet {
+            let name = text::name(&self.args.name);
+            let label = &self.period.label;
             output::note(format_args!("{name} does not run for {label} before {time}"));
         }
-        self.too_early_for.is_some()
+        true
     }
 
     /// Waits until `--not-before` has passed.
@@ -157,8 +164,12 @@ impl<'a> PeriodicJob<'a> {
         if self.is_forced() {
             return false;
         }
-        let hold = hold_lookup::find(&self.args.server, &self.marker_name()).await;
-        hold.inspect(|hold| self.report_done(&hold.owner, &hold.reason)).is_some()
+        let Some(hold) = hold_lookup::find(&self.args.server, &self.marker_name()).await else {
+            return false;
+        };
+
+        self.report_done(&hold.owner, &hold.reason);
+        true
     }
 
     /// Fails if the holder that has refused this attempt is a run from an earlier period.
@@ -174,6 +185,7 @@ impl<'a> PeriodicJob<'a> {
             if !marker::is_earlier_run(holder, &self.period, now()?) {
                 break;
             }
+
             let text = format!(
                 "{} cannot run for {}: {} is held by {}{}, since an earlier period; if that run \
                  hangs, stop it with `redlockd revoke`, and limit later runs with --max-hold",
@@ -196,6 +208,7 @@ impl<'a> PeriodicJob<'a> {
                 self.report_done(&holder.owner, &holder.reason);
                 return Ok(false);
             }
+
             let margin = marker::clock_margin(self.unit);
             if self.next.elapsed(now()?) >= margin {
                 let text = format!(
@@ -208,6 +221,7 @@ impl<'a> PeriodicJob<'a> {
                 return Err(CliError { text, code: ExitCode::TEMPORARY });
             }
         }
+
         self.store_trial_marker(client, lease).await.map_err(|error| self.marker_error(&error))?;
         Ok(true)
     }
@@ -228,6 +242,7 @@ impl<'a> PeriodicJob<'a> {
             let request = self.request(client, lease, self.marker_name());
             probe = request.wait(self.args.ttl).acquire().await;
         }
+
         // If the release fails, the probe expires within one TTL.
         let _ = probe.map_err(|error| self.marker_error(&error))?.release().await;
         Ok(None)
@@ -257,12 +272,14 @@ impl<'a> PeriodicJob<'a> {
         exit: CommandExit,
         signals: &mut Signals,
     ) {
-        let (name, label) = (text::name(&self.args.name), &self.period.label);
+        let name = text::name(&self.args.name);
+        let label = &self.period.label;
         if let Some(signal) = exit.interrupted_by {
             return output::note(format_args!(
                 "{name}: {label} is not marked as done, because {signal} interrupted the command"
             ));
         }
+
         let reason = RunResult::reason(exit.code);
         let stored = signals.clean_up(self.mark_done(client, lease, exit.code, &reason)).await;
         if let Err(why) = stored.unwrap_or_else(|| Err("interrupted by a signal".to_owned())) {
@@ -289,6 +306,7 @@ impl<'a> PeriodicJob<'a> {
         {
             return Ok(());
         }
+
         match self.store_marker(client, lease, reason).await {
             Err(_) if hold_lookup::find(&self.args.server, &self.marker_name()).await.is_some() => {
                 Ok(())
@@ -299,8 +317,10 @@ impl<'a> PeriodicJob<'a> {
 
     /// Deletes the marker of an earlier run. Returns `false` if it remains, and prints why.
     async fn delete_marker(&self, earlier: Marker) -> bool {
-        let (name, reason) = (self.marker_name(), "replaced after `redlockd run --force`");
+        let name = self.marker_name();
+        let reason = "replaced after `redlockd run --force`";
         let deleted = unhold::lift(&self.args.server, &name, &earlier.holder, reason).await;
+
         // After any other error, the marker may be gone.
         let Some(denial) = deleted.err().filter(|error| error.code == ExitCode::NOT_ALLOWED) else {
             return true;
@@ -320,6 +340,7 @@ impl<'a> PeriodicJob<'a> {
         // The margin of a minute already covers the next one.
         let is_minute = self.unit == CalendarUnit::Minute;
         let mut length = if is_minute { shortest } else { self.marker_length(&self.next) };
+
         loop {
             let request = self.request(client, lease, self.marker_name()).reason(reason);
             match request.at_most_every(length).wait(STORE_TIMEOUT).acquire().await {
@@ -340,6 +361,7 @@ impl<'a> PeriodicJob<'a> {
         // Nothing is written under a marker, so it needs no fencing token.
         let request =
             client.lock(name).ttl(self.args.ttl).owner(self.args.lock.owner()).best_effort_token();
+
         // Without these, a waiting subtree request would block the marker while it waits for the
         // job.
         let held = std::iter::once(lease.lock_id().as_str().to_owned())
@@ -354,12 +376,13 @@ impl<'a> PeriodicJob<'a> {
     /// Returns the length of a marker that outlasts `last`: the rest of that period in whole
     /// seconds, plus a margin for clock differences.
     fn marker_length(&self, last: &Period) -> Duration {
-        Duration::from_secs(now().map(|now| last.time_left(now).as_secs()).unwrap_or_default())
-            + marker::clock_margin(self.unit)
+        let left = now().map(|now| last.time_left(now)).unwrap_or_default();
+        Duration::from_secs(left.as_secs()) + marker::clock_margin(self.unit)
     }
 
     async fn find_marker(&self) -> Result<Option<Marker>, CliError> {
-        Ok(Marker::from_response(&hold_lookup::get(&self.args.server, &self.marker_name()).await?))
+        let response = hold_lookup::get(&self.args.server, &self.marker_name()).await?;
+        Ok(Marker::from_response(&response))
     }
 
     fn report_done(&self, owner: &str, reason: &str) {
@@ -383,13 +406,12 @@ impl<'a> PeriodicJob<'a> {
             }
             _ => String::new(),
         };
-        CliError {
-            text: format!(
-                "--once-per cannot record runs in its marker lock {}: {text}{remedy}",
-                text::name(&self.marker_name())
-            ),
-            code,
-        }
+
+        let text = format!(
+            "--once-per cannot record runs in its marker lock {}: {text}{remedy}",
+            text::name(&self.marker_name())
+        );
+        CliError { text, code }
     }
 }
 
@@ -418,21 +440,29 @@ pub(super) async fn detect_pause(args: &RunArgs) -> String {
 
 /// Returns whether `name` differs from the label of `period` only in its digits.
 fn looks_like_period(name: &str, period: &Period) -> bool {
-    let shape = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "0");
-    shape(name) == shape(&period.label)
+    mask_digits(name) == mask_digits(&period.label)
+}
+
+fn mask_digits(text: &str) -> String {
+    text.replace(|character: char| character.is_ascii_digit(), "0")
 }
 
 /// Returns the period that `--force=LABEL` names, which is `current` or the one before.
 fn forced_period(calendar: &Calendar, current: Period, label: &str) -> Result<Period, CliError> {
-    let periods = [calendar.previous(&current)?, current];
-    periods.iter().find(|period| period.label == label).cloned().ok_or_else(|| {
-        CliError::usage(format!(
-            "--force={} is neither the previous period, {}, nor the current one, {}",
-            text::visible(label),
-            periods[0].label,
-            periods[1].label
-        ))
-    })
+    let previous = calendar.previous(&current)?;
+    if label == previous.label {
+        return Ok(previous);
+    }
+    if label == current.label {
+        return Ok(current);
+    }
+
+    Err(CliError::usage(format!(
+        "--force={} is neither the previous period, {}, nor the current one, {}",
+        text::visible(label),
+        previous.label,
+        current.label
+    )))
 }
 
 /// Returns the longest allowed hold, from the error with which a proxy rejects a longer one.

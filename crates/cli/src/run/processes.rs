@@ -29,48 +29,54 @@ impl ProcessInfo {
     fn parse_stat(stat: &str) -> Option<(Self, bool)> {
         let (pid, rest) = stat.split_once(" (")?;
         let (program, rest) = rest.rsplit_once(") ")?;
+
         let mut fields = rest.split(' ');
         let has_ended = matches!(fields.next()?, "Z" | "X");
-        let mut next = || Some(Pid::from_raw(fields.next()?.parse().ok()?));
-        let (parent, group) = (next()?, next()?);
-        Some((
-            Self {
-                pid: Pid::from_raw(pid.parse().ok()?),
-                parent,
-                group,
-                program: program.to_owned(),
-            },
-            has_ended,
-        ))
+        let parent = Pid::from_raw(fields.next()?.parse().ok()?);
+        let group = Pid::from_raw(fields.next()?.parse().ok()?);
+        let pid = Pid::from_raw(pid.parse().ok()?);
+
+        Some((Self { pid, parent, group, program: program.to_owned() }, has_ended))
     }
 }
 
 /// Returns the running descendants of `ancestor`, except those in `excluded` and their descendants.
 pub(super) fn descendants(ancestor: Pid, excluded: &[Pid]) -> Vec<ProcessInfo> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let read = entries
-        .filter(|entry| entry.file_name().as_encoded_bytes()[0].is_ascii_digit())
-        .filter_map(|entry| {
-            // Skip processes that have exited since the directory was read.
-            ProcessInfo::parse_stat(&String::from_utf8_lossy(
-                &fs::read(entry.path().join("stat")).ok()?,
-            ))
-        });
-    let mut left: Vec<(ProcessInfo, bool)> =
-        read.filter(|(process, _)| !excluded.contains(&process.pid)).collect();
-    let (mut known, mut found) = (HashSet::from([ancestor]), Vec::new());
+    let mut remaining = all_processes();
+    remaining.retain(|(process, _)| !excluded.contains(&process.pid));
+
+    let mut parents = HashSet::from([ancestor]);
+    let mut running = Vec::new();
     loop {
-        let (ours, rest): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|(process, _)| known.contains(&process.parent));
-        if ours.is_empty() {
-            return found;
+        let (children, others): (Vec<_>, Vec<_>) =
+            remaining.into_iter().partition(|(process, _)| parents.contains(&process.parent));
+        if children.is_empty() {
+            return running;
         }
-        known.extend(ours.iter().map(|(process, _)| process.pid));
-        found.extend(
-            ours.into_iter().filter(|(_, has_ended)| !has_ended).map(|(process, _)| process),
-        );
-        left = rest;
+
+        for (process, has_ended) in children {
+            parents.insert(process.pid);
+            if !has_ended {
+                running.push(process);
+            }
+        }
+        remaining = others;
     }
+}
+
+/// Returns each process in `/proc`, and whether it has exited.
+fn all_processes() -> Vec<(ProcessInfo, bool)> {
+    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
+
+    let mut processes = Vec::new();
+    for entry in entries.flatten() {
+        let is_process = entry.file_name().as_encoded_bytes()[0].is_ascii_digit();
+        // Skip processes that have exited since the directory was read.
+        if is_process && let Ok(stat) = fs::read(entry.path().join("stat")) {
+            processes.extend(ProcessInfo::parse_stat(&String::from_utf8_lossy(&stat)));
+        }
+    }
+    processes
 }
 
 #[cfg(test)]

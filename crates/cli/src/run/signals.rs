@@ -31,22 +31,26 @@ impl Signals {
     /// that `nohup` works.
     pub(super) fn listen() -> io::Result<Self> {
         let ignored = ignored_signals();
-        let streams = TERMINATION_SIGNALS
-            .into_iter()
-            .chain(OTHER_SIGNALS)
-            .filter(|kind| ignored & (1 << (*kind as u32 - 1)) == 0)
-            .map(|kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?)))
-            .collect::<io::Result<_>>()?;
+
+        let mut streams = Vec::new();
+        for kind in TERMINATION_SIGNALS.into_iter().chain(OTHER_SIGNALS) {
+            let bit = 1 << (kind as u32 - 1);
+            if ignored & bit == 0 {
+                streams.push((kind, signal(SignalKind::from_raw(kind as i32))?));
+            }
+        }
         Ok(Self { streams, is_terminating: false })
     }
 
     /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
-            let received = self.streams.iter_mut().find_map(|(kind, stream)| {
-                (stream.poll_recv(context) == Poll::Ready(Some(()))).then_some(*kind)
-            });
-            received.map_or(Poll::Pending, Poll::Ready)
+            for (kind, stream) in &mut self.streams {
+                if stream.poll_recv(context) == Poll::Ready(Some(())) {
+                    return Poll::Ready(*kind);
+                }
+            }
+            Poll::Pending
         })
         .await
     }

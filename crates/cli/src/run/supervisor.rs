@@ -74,35 +74,17 @@ impl SupervisedCommand {
         // If this fails, only processes that leave the process group can escape.
         let _ = prctl::set_child_subreaper(true);
         let others = descendants(getpid(), &[]).into_iter().map(|process| process.pid).collect();
+
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0("redlockd")
             .args(["run-child", &getpid().to_string(), "--"])
             .args(&args.command);
-        // Do not leak the Redis passwords of a co-located proxy to the command.
-        let secrets = std::env::vars_os().map(|(name, _)| name).filter(|name| {
-            let name = name.to_string_lossy();
-            name.starts_with("REDLOCKD_") && name.ends_with("_PASSWORD")
-        });
-        for name in secrets {
-            command.env_remove(name);
-        }
-        let names: Vec<&str> = args.names().map(String::as_str).collect();
-        command
-            .env("REDLOCK_NAME", names.join("\n"))
-            .env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
-        command.env("REDLOCK_SLOT", lease.slot().to_string()).env("REDLOCK_MODE", mode(args));
-        command.env("REDLOCK_RUN", getpid().to_string());
-        command.envs(period.map(|period| ("REDLOCK_PERIOD", period)));
-        let ids = enclosing_lock_ids().into_iter().chain([lease.lock_id().as_str().to_owned()]);
-        command.env("REDLOCK_LOCK_IDS", ids.collect::<Vec<_>>().join("\n"));
-        match lease.token() {
-            Some(token) => command.env("REDLOCK_FENCING_TOKEN", token.to_string()),
-            None => command.env_remove("REDLOCK_FENCING_TOKEN"),
-        };
+        set_environment(&mut command, args, lease, period);
         let child = command.process_group(0).spawn().map_err(|error| {
             internal_error("failed to spawn a child process for the command", &error)
         })?;
+
         // The conversion cannot fail: the value came from a `pid_t`.
         let leader = Pid::from_raw(i32::try_from(child.id()).unwrap_or_default());
         let name = lease.name().to_owned();
@@ -114,6 +96,7 @@ impl SupervisedCommand {
             terminal: ForegroundTerminal::detect(),
             has_warned: false,
         };
+
         if let Some(terminal) = &job.terminal {
             terminal.set_foreground(leader);
             // The command may have been stopped for using the terminal before it was in the
@@ -136,16 +119,16 @@ impl SupervisedCommand {
     /// be signalled.
     fn forward_received_signal(&self, signal: Signal) {
         self.forward_signal(signal);
+
         // `killpg` succeeds if it reaches any process of the group, so check each one.
-        let is_unreachable = |process: &ProcessInfo| {
-            process.group == self.leader && kill(process.pid, None) == Err(Errno::EPERM)
-        };
         let unreachable: Vec<String> = self
             .members()
             .into_iter()
-            .filter(is_unreachable)
+            .filter(|process| process.group == self.leader)
+            .filter(|process| kill(process.pid, None) == Err(Errno::EPERM))
             .map(|process| process.to_string())
             .collect();
+
         if !unreachable.is_empty() {
             let text = format!(
                 "{}: cannot forward {signal}, because the current user has no permission to signal \
@@ -186,14 +169,16 @@ impl SupervisedCommand {
     }
 
     fn signal(&mut self, processes: Vec<ProcessInfo>, signals: &[Signal]) {
-        let refuses = |process: &ProcessInfo| {
-            signals.iter().any(|signal| kill(process.pid, *signal) == Err(Errno::EPERM))
-        };
-        let refusing: Vec<String> = processes
-            .iter()
-            .filter(|process| refuses(process))
-            .map(ProcessInfo::to_string)
-            .collect();
+        let mut refusing = Vec::new();
+        for process in processes {
+            for signal in signals {
+                if kill(process.pid, *signal) == Err(Errno::EPERM) {
+                    refusing.push(process.to_string());
+                    break;
+                }
+            }
+        }
+
         if !refusing.is_empty() && !self.has_warned {
             self.has_warned = true;
             let text = format!(
@@ -221,8 +206,11 @@ impl SupervisedCommand {
         let mut changes = signal(SignalKind::child())
             .map_err(|error| internal_error("cannot install the SIGCHLD handler", &error))?;
         let mut lost = std::pin::pin!(lease.lost());
-        let (mut kill_at, mut why, mut pause) = (None, None, POLL_BACKOFF.0);
+        let mut kill_at = None;
+        let mut why = None;
+        let mut pause = POLL_BACKOFF.0;
         let mut interrupted_by = None;
+
         self.reap(lease)?;
         while self.code.is_none() {
             tokio::select! {
@@ -249,8 +237,10 @@ impl SupervisedCommand {
                 _ = changes.recv() => drop(self.reap(lease)?),
             }
         }
+
         let leftovers = if self.reap(lease)? { self.members() } else { Vec::new() };
         let left = self.terminate_remaining(lease, policy, kill_at, &mut changes).await?;
+
         // Report only now: a blocked stderr could otherwise let the command outlive its lease.
         if let Some(lost) = why {
             let end = if left {
@@ -262,6 +252,7 @@ impl SupervisedCommand {
         } else if !leftovers.is_empty() {
             self.report_leftovers(&leftovers, left);
         }
+
         let own = self.code.unwrap_or(ExitCode::SOFTWARE);
         let code = if kill_at.is_some() { ExitCode::TEMPORARY } else { own };
         Ok(CommandExit { code, interrupted_by })
@@ -274,6 +265,7 @@ impl SupervisedCommand {
         if leftovers.len() > shown.len() {
             shown.push(format!("{} more", leftovers.len() - shown.len()));
         }
+
         output::note(format_args!(
             "{}: {} the processes that the command left running: {}; make the command wait for its \
              background work",
@@ -295,6 +287,7 @@ impl SupervisedCommand {
             self.kill();
             return now;
         }
+
         self.request_exit(policy.signal);
         last.min(now + policy.grace)
     }
@@ -311,6 +304,7 @@ impl SupervisedCommand {
         if !self.reap(lease)? {
             return Ok(false);
         }
+
         let kill_at = kill_at.unwrap_or_else(|| self.begin_termination(lease, policy));
         let mut give_up_at = None;
         while self.reap(lease)? {
@@ -322,6 +316,7 @@ impl SupervisedCommand {
                     return Ok(true);
                 }
             }
+
             let next = if now < kill_at {
                 kill_at.min(now + POLL_BACKOFF.1)
             } else {
@@ -370,6 +365,7 @@ impl SupervisedCommand {
                 }
             }
         };
+
         if let Some(terminal) = self.terminal.take_if(|_| self.code.is_some()) {
             terminal.set_foreground(getpgrp());
         }
@@ -393,10 +389,12 @@ impl SupervisedCommand {
                 ));
                 return self.kill();
             }
+
             self.forward_signal(Signal::SIGSTOP);
             // Signalling our own process group cannot fail.
             let _ = killpg(getpgrp(), why);
         }
+
         if ForegroundTerminal::is_foreground() {
             self.terminal.insert(ForegroundTerminal).set_foreground(self.leader);
         }
@@ -413,9 +411,11 @@ impl SupervisedCommand {
         if let Some(terminal) = &self.terminal {
             terminal.set_foreground(getpgrp());
         }
+
         suspend_ourselves();
-        if let Some(terminal) =
-            self.terminal.as_ref().filter(|_| tcgetpgrp(std::io::stdin()) == Ok(getpgrp()))
+
+        if let Some(terminal) = &self.terminal
+            && tcgetpgrp(std::io::stdin()) == Ok(getpgrp())
         {
             terminal.set_foreground(self.leader);
         }
@@ -425,6 +425,36 @@ impl SupervisedCommand {
             self.forward_signal(Signal::SIGCONT);
         }
     }
+}
+
+/// Sets the environment variables that describe the lease to the command.
+fn set_environment(command: &mut Command, args: &RunArgs, lease: &Lease, period: Option<&str>) {
+    // Do not leak the Redis passwords of a co-located proxy to the command.
+    for (variable, _) in std::env::vars_os() {
+        let name = variable.to_string_lossy();
+        if name.starts_with("REDLOCKD_") && name.ends_with("_PASSWORD") {
+            command.env_remove(&variable);
+        }
+    }
+
+    let names: Vec<&str> = args.names().map(String::as_str).collect();
+    command.env("REDLOCK_NAME", names.join("\n"));
+    command.env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
+    command.env("REDLOCK_SLOT", lease.slot().to_string());
+    command.env("REDLOCK_MODE", mode(args));
+    command.env("REDLOCK_RUN", getpid().to_string());
+    if let Some(period) = period {
+        command.env("REDLOCK_PERIOD", period);
+    }
+
+    let mut lock_ids = enclosing_lock_ids();
+    lock_ids.push(lease.lock_id().as_str().to_owned());
+    command.env("REDLOCK_LOCK_IDS", lock_ids.join("\n"));
+
+    match lease.token() {
+        Some(token) => command.env("REDLOCK_FENCING_TOKEN", token.to_string()),
+        None => command.env_remove("REDLOCK_FENCING_TOKEN"),
+    };
 }
 
 impl Drop for SupervisedCommand {

@@ -17,7 +17,7 @@ pub(super) struct ForegroundTerminal;
 
 impl ForegroundTerminal {
     pub(super) fn detect() -> Option<Self> {
-        (stdout().is_terminal() && Self::is_foreground()).then_some(Self)
+        if stdout().is_terminal() && Self::is_foreground() { Some(Self) } else { None }
     }
 
     /// Returns whether stdin is a terminal and this process group is in its foreground.

@@ -29,6 +29,7 @@ async fn describe_wait(args: &RunArgs) -> String {
     {
         return format!("waiting for {}: {error}", text::name(&args.name));
     }
+
     if args.slots() > 1 {
         return format!(
             "waiting for one of the {} slots of {}",
@@ -36,6 +37,7 @@ async fn describe_wait(args: &RunArgs) -> String {
             text::name(&args.name)
         );
     }
+
     for name in args.names() {
         let Some((holder, votes)) = hold_lookup::find_holder(&args.server, name).await else {
             continue;
@@ -51,5 +53,6 @@ async fn describe_wait(args: &RunArgs) -> String {
             owner_label(&holder.owner)
         );
     }
+
     format!("waiting for {}", text::name(&args.name))
 }

@@ -63,63 +63,19 @@ impl Dashboard {
         width: usize,
     ) -> Self {
         let mut board = Self { lines: Vec::new(), width };
-        let verdict = summarize_health(overview, nodes.as_ref());
-        let style = match verdict.mood {
-            HealthLevel::Good => LineStyle::Good,
-            HealthLevel::Fair => LineStyle::Fair,
-            HealthLevel::Bad => LineStyle::Bad,
-        };
-        board.wrapped(style, &verdict.sentence);
-        // Older proxies do not identify themselves.
-        if let OverviewResponse { proxy, version, cluster, node_list, .. } = overview
-            && !version.is_empty()
-        {
-            let cluster = if node_list.is_empty() { cluster } else { node_list };
-            let cluster = if cluster.is_empty() {
-                String::new()
-            } else {
-                format!(" of cluster {}", cluster_label(cluster))
-            };
-            board.wrapped(LineStyle::Head, &format!("Proxy {proxy}{cluster}, version {version}"));
+        board.add_health(overview, nodes.as_ref());
+
+        for deadlock in &waits.deadlocks {
+            board.wrapped(LineStyle::Bad, &deadlock_text(deadlock));
         }
-        verdict.wrong.iter().for_each(|wrong| board.wrapped(LineStyle::Plain, wrong));
-        verdict.step.iter().for_each(|step| {
-            board.wrapped(LineStyle::Plain, &format!("Next step: {}", step.replace('`', "\"")))
-        });
-        waits
-            .deadlocks
-            .iter()
-            .for_each(|deadlock| board.wrapped(LineStyle::Bad, &self::deadlock_text(deadlock)));
-        overview
-            .at_risk
-            .iter()
-            .take(MAX_TABLE_ROWS)
-            .for_each(|lease| board.wrapped(LineStyle::Fair, &at_risk_text(lease)));
+        for lease in overview.at_risk.iter().take(MAX_TABLE_ROWS) {
+            board.wrapped(LineStyle::Fair, &at_risk_text(lease));
+        }
+
         // The last column of each table is narrow. The others share the rest of the line.
         let rest = width.max(MIN_LAYOUT_WIDTH) - NARROW_COLUMN - 1;
-        let owner_width = (rest - 1) * 3 / 7;
-        let lock_columns = [rest - 1 - owner_width, owner_width];
-        board.table(
-            &lock_columns,
-            ["WAIT QUEUE", "FIRST WAITER", "WAITED"],
-            waits.lines.iter().map(line),
-        );
-        board.gap();
-        board.wrapped(LineStyle::Plain, &lock_count_summary(overview));
-        let LockTables { leases, holds, .. } = LockTables::new(overview);
-        // Very recent leases have no recorded age yet.
-        if overview.longest_held.is_empty() {
-            board.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], leases.iter().map(held));
-        } else {
-            let longest = overview.longest_held.iter().map(long_held);
-            board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest);
-        }
-        board.table(
-            &[owner_width, rest - 1 - owner_width],
-            ["HOLD", "SET BY", "ENDS IN"],
-            holds.iter().map(hold),
-        );
-        board.table(&[rest], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
+        board.add_lock_tables(overview, waits, rest);
+
         let nodes = nodes.iter().flat_map(failing_nodes_first).map(node);
         board.table(
             &[rest - 1 - NARROW_COLUMN, NARROW_COLUMN],
@@ -127,6 +83,66 @@ impl Dashboard {
             nodes,
         );
         board
+    }
+
+    /// Appends the health summary, the proxy's identity, the problems and the next step.
+    fn add_health(&mut self, overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) {
+        let health = summarize_health(overview, nodes);
+        let style = match health.mood {
+            HealthLevel::Good => LineStyle::Good,
+            HealthLevel::Fair => LineStyle::Fair,
+            HealthLevel::Bad => LineStyle::Bad,
+        };
+        self.wrapped(style, &health.sentence);
+
+        let OverviewResponse { proxy, version, cluster, node_list, .. } = overview;
+        // Older proxies do not identify themselves.
+        if !version.is_empty() {
+            let cluster = if node_list.is_empty() { cluster } else { node_list };
+            let cluster = if cluster.is_empty() {
+                String::new()
+            } else {
+                format!(" of cluster {}", cluster_label(cluster))
+            };
+            self.wrapped(LineStyle::Head, &format!("Proxy {proxy}{cluster}, version {version}"));
+        }
+
+        for problem in &health.wrong {
+            self.wrapped(LineStyle::Plain, problem);
+        }
+        if let Some(step) = &health.step {
+            self.wrapped(LineStyle::Plain, &format!("Next step: {}", step.replace('`', "\"")));
+        }
+    }
+
+    /// Appends the wait queues, leases, holds and owners. `width` excludes the last column.
+    fn add_lock_tables(
+        &mut self,
+        overview: &OverviewResponse,
+        waits: &ListWaitsResponse,
+        width: usize,
+    ) {
+        let smaller = (width - 1) * 3 / 7;
+        let larger = width - 1 - smaller;
+        let lock_columns = [larger, smaller];
+
+        let queues = waits.lines.iter().map(wait_queue);
+        self.table(&lock_columns, ["WAIT QUEUE", "FIRST WAITER", "WAITED"], queues);
+
+        self.gap();
+        self.wrapped(LineStyle::Plain, &lock_count_summary(overview));
+
+        let LockTables { leases, holds, .. } = LockTables::new(overview);
+        // Very recent leases have no recorded age yet.
+        if overview.longest_held.is_empty() {
+            self.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], leases.iter().map(held));
+        } else {
+            let longest = overview.longest_held.iter().map(long_held);
+            self.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest);
+        }
+
+        self.table(&[smaller, larger], ["HOLD", "SET BY", "ENDS IN"], holds.iter().map(hold));
+        self.table(&[width], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
     }
 
     /// Inserts a message at the top of the dashboard.
@@ -139,11 +155,9 @@ impl Dashboard {
     }
 
     fn wrapped(&mut self, style: LineStyle, text: &str) {
-        self.lines.extend(
-            wrapped_to(&text::visible(text), 0, self.width)
-                .lines()
-                .map(|line| (style, line.to_owned())),
-        );
+        for line in wrapped_to(&text::visible(text), 0, self.width).lines() {
+            self.lines.push((style, line.to_owned()));
+        }
     }
 
     /// Appends a table unless it has no rows. `widths` has the width of each column except the
@@ -160,6 +174,7 @@ impl Dashboard {
             .chain([(NARROW_COLUMN, Alignment::Right)])
             .collect();
         let table = Table::truncating(&columns);
+
         for (index, row) in rows.take(MAX_TABLE_ROWS).enumerate() {
             if index == 0 {
                 self.gap();
@@ -209,13 +224,10 @@ fn hold(lock: &HeldLock) -> [String; 3] {
     ]
 }
 
-fn line(line: &WaitingLine) -> [String; 3] {
-    let first = line.first.first().cloned().unwrap_or_default();
-    [
-        format!("{} waiting for {}", line.waiters, text::name(&line.name)),
-        first.owner,
-        format_proto_duration(first.waited),
-    ]
+fn wait_queue(queue: &WaitingLine) -> [String; 3] {
+    let first = queue.first.first().cloned().unwrap_or_default();
+    let summary = format!("{} waiting for {}", queue.waiters, text::name(&queue.name));
+    [summary, first.owner, format_proto_duration(first.waited)]
 }
 
 fn at_risk_text(lease: &LeaseAtRisk) -> String {
@@ -229,21 +241,23 @@ fn at_risk_text(lease: &LeaseAtRisk) -> String {
 }
 
 fn deadlock_text(deadlock: &Deadlock) -> String {
-    let member = |member: &DeadlockMember| {
-        let owner = member.waiter.as_ref().map_or("", |waiter| waiter.owner.as_str());
-        match contested_subtree(member) {
-            Some(path) => format!(
-                "{owner} holds part of the subtree {} and waits for another part",
-                text::name(path)
-            ),
-            None => format!(
-                "{owner} holds {} and waits for {}",
-                text::name(&member.holds),
-                text::name(&member.wants)
-            ),
-        }
-    };
-    format!("Deadlock: {}.", deadlock.members.iter().map(member).collect::<Vec<_>>().join("; "))
+    let members: Vec<String> = deadlock.members.iter().map(deadlock_member_text).collect();
+    format!("Deadlock: {}.", members.join("; "))
+}
+
+fn deadlock_member_text(member: &DeadlockMember) -> String {
+    let owner = member.waiter.as_ref().map_or("", |waiter| waiter.owner.as_str());
+    match contested_subtree(member) {
+        Some(path) => format!(
+            "{owner} holds part of the subtree {} and waits for another part",
+            text::name(path)
+        ),
+        None => format!(
+            "{owner} holds {} and waits for {}",
+            text::name(&member.holds),
+            text::name(&member.wants)
+        ),
+    }
 }
 
 fn share(share: &OwnerShare) -> [String; 2] {
@@ -254,8 +268,12 @@ fn share(share: &OwnerShare) -> [String; 2] {
 }
 
 fn node(node: &NodeStatus) -> [String; 3] {
-    let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
-    let took = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3)).unwrap_or_default();
+    let took = match from_proto(node.round_trip) {
+        Some(took) if node.state() == NodeState::Up => {
+            format!("{:.1} ms", took.as_secs_f64() * 1e3)
+        }
+        _ => String::new(),
+    };
     let name = if node.role() == NodeRole::Fence {
         format!("{} (counter)", node.node)
     } else {

@@ -42,46 +42,76 @@ pub struct TopArgs {
 
 /// Shows the cluster's health, held locks and wait queues, refreshing them if run in a terminal.
 pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
-    let mut calls = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let calls = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let is_terminal = std::io::stdout().is_terminal();
     let in_colour = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+
     if args.times.is_some() || !is_terminal || !std::io::stdin().is_terminal() {
-        for time in 0..args.times.unwrap_or(1) {
-            if time > 0 {
-                tokio::time::sleep(args.delay).await;
-            }
-            let board = Dashboard::new(&fetch_snapshot(&calls, &args).await?, terminal::columns());
-            let written =
-                output::written(&board.text(in_colour, usize::MAX)).map_err(CliError::output)?;
-            if written == WriteOutcome::Unread {
-                break;
-            }
-        }
-        return Ok(ExitCode::DONE);
+        print_snapshots(&calls, &args, in_colour).await?;
+    } else {
+        show_until_quit(calls, &args, in_colour).await?;
     }
+    Ok(ExitCode::DONE)
+}
+
+/// Prints the dashboard `--times` times, or until stdout is closed.
+async fn print_snapshots(calls: &Calls, args: &TopArgs, in_colour: bool) -> Result<(), CliError> {
+    for time in 0..args.times.unwrap_or(1) {
+        if time > 0 {
+            tokio::time::sleep(args.delay).await;
+        }
+
+        let snapshot = fetch_snapshot(calls, args).await?;
+        let text = Dashboard::new(&snapshot, terminal::columns()).text(in_colour, usize::MAX);
+        if output::written(&text).map_err(CliError::output)? == WriteOutcome::Unread {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Refreshes the dashboard on the alternate screen until the user quits.
+async fn show_until_quit(
+    mut calls: Calls,
+    args: &TopArgs,
+    in_colour: bool,
+) -> Result<(), CliError> {
     let mut screen = AlternateScreenGuard::open().map_err(CliError::output)?;
-    let (mut snapshot, mut failure) = (fetch_snapshot(&calls, &args).await?, None);
+    let mut snapshot = fetch_snapshot(&calls, args).await?;
+    let mut failure = None;
+
     loop {
         let mut refresh = std::pin::pin!(tokio::time::sleep(args.delay));
         loop {
             let mut board = Dashboard::new(&snapshot, terminal::columns());
-            failure.iter().for_each(|error| {
-                board.add_banner(LineStyle::Bad, format!("Refresh failed: {error}"))
-            });
-            if !screen.show(&board.text(in_colour, screen.rows())) {
-                return Ok(ExitCode::DONE);
+            if let Some(error) = &failure {
+                board.add_banner(LineStyle::Bad, format!("Refresh failed: {error}"));
             }
+            if !screen.show(&board.text(in_colour, screen.rows())) {
+                return Ok(());
+            }
+
             tokio::select! {
-                event = screen.next_event() => if event == TerminalEvent::Quit { return Ok(ExitCode::DONE) },
+                event = screen.next_event() => match event {
+                    TerminalEvent::Quit => return Ok(()),
+                    TerminalEvent::Resized => {}
+                },
                 () = &mut refresh => break,
             }
         }
-        failure = fetch_snapshot(&calls, &args).await.map(|new| snapshot = new).err();
-        // Reconnect to whichever configured proxy is reachable.
-        if failure.is_some()
-            && let Ok(new) = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await
-        {
-            calls = new;
+
+        match fetch_snapshot(&calls, args).await {
+            Ok(new) => {
+                snapshot = new;
+                failure = None;
+            }
+            Err(error) => {
+                failure = Some(error);
+                // Reconnect to whichever configured proxy is reachable.
+                if let Ok(new) = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await {
+                    calls = new;
+                }
+            }
         }
     }
 }
@@ -103,6 +133,7 @@ async fn fetch_snapshot(
                 .to_owned();
         return Err(CliError { text, code: ExitCode::UNAVAILABLE });
     }
+
     // Listing nodes requires the `operate` permission, so a failure is not an error.
     let nodes = client.list_nodes(ListNodesRequest {}).await.ok().map(tonic::Response::into_inner);
     let waits = client

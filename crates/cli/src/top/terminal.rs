@@ -58,9 +58,15 @@ fn has_quit_key(input: &[u8]) -> bool {
 /// Blocks until the user presses a quit key or the input ends.
 fn wait_for_quit_key() {
     let mut input = [0; 4096];
-    while stdin().read(&mut input).is_ok_and(|length| length > 0 && !has_quit_key(&input[..length]))
-    {
+    while let Ok(length) = stdin().read(&mut input) {
+        if length == 0 || has_quit_key(&input[..length]) {
+            return;
+        }
     }
+}
+
+fn setup_error(error: impl std::fmt::Display) -> String {
+    format!("cannot set up the terminal: {error}")
 }
 
 /// A handle that keeps the terminal in raw mode on the alternate screen until it is dropped.
@@ -75,20 +81,22 @@ pub(super) struct AlternateScreenGuard {
 impl AlternateScreenGuard {
     /// Switches the terminal to raw mode and the alternate screen, and starts reading keys.
     pub(super) fn open() -> Result<Self, String> {
-        let failed = |error: &dyn std::fmt::Display| format!("cannot set up the terminal: {error}");
-        let before = tcgetattr(stdin()).map_err(|error| failed(&error))?;
-        let terminated = signal(SignalKind::terminate()).map_err(|error| failed(&error))?;
-        let resized = signal(SignalKind::window_change()).map_err(|error| failed(&error))?;
+        let before = tcgetattr(stdin()).map_err(setup_error)?;
+        let terminated = signal(SignalKind::terminate()).map_err(setup_error)?;
+        let resized = signal(SignalKind::window_change()).map_err(setup_error)?;
+
         let (reading, keys) = mpsc::channel(1);
         // This thread blocks on stdin and ends with the process.
         std::thread::spawn(move || {
             wait_for_quit_key();
             drop(reading);
         });
+
         let mut raw = before.clone();
         // Read Ctrl-C as an ordinary key, so that the terminal is restored before exit.
         raw.local_flags.remove(LocalFlags::ICANON | LocalFlags::ECHO | LocalFlags::ISIG);
-        tcsetattr(stdin(), SetArg::TCSANOW, &raw).map_err(|error| failed(&error))?;
+        tcsetattr(stdin(), SetArg::TCSANOW, &raw).map_err(setup_error)?;
+
         let screen = Self { saved_settings: before, keys, terminated, resized };
         output::written(ENTER_ALTERNATE_SCREEN)?;
         Ok(screen)
