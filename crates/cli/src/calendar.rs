@@ -81,7 +81,7 @@ pub(crate) fn now() -> Result<Timestamp, CliError> {
 
 fn out_of_range(error: Error) -> CliError {
     let text = format!("the system clock's date is out of range: {error}");
-    CliError { text, code: ExitCode::SOFTWARE }
+    CliError::new(ExitCode::SOFTWARE, text)
 }
 
 /// One minute, hour, day, week or month.

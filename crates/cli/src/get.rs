@@ -84,7 +84,7 @@ fn print_semaphore(
         let text =
             "this proxy version does not support semaphores; use a newer proxy or omit --slots"
                 .to_owned();
-        return Err(CliError { text, code: ExitCode::UNAVAILABLE });
+        return Err(CliError::new(ExitCode::UNAVAILABLE, text));
     }
 
     let outcome = outcome_name(state.as_ref());

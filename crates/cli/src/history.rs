@@ -124,7 +124,7 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
             .map(|(proxy, failure)| format!("{proxy}: {failure}"))
             .collect::<Vec<_>>()
             .join("; ");
-        return Err(CliError { text, code });
+        return Err(CliError::new(code, text));
     }
 
     // Filter after merging, because earlier events can refute an expiry.
@@ -150,7 +150,7 @@ async fn fetch_history(
     calls: Result<Calls, String>,
     request: HistoryRequest,
 ) -> Result<ProxyHistory, CliError> {
-    let calls = calls.map_err(|text| CliError { text, code: ExitCode::UNAVAILABLE })?;
+    let calls = calls.map_err(|text| CliError::new(ExitCode::UNAVAILABLE, text))?;
     let sent_at = clock::now();
     let response = OperatorServiceClient::new(calls).history(request).await?;
 

@@ -121,9 +121,32 @@ async fn print_held(args: &HoldArgs) -> ExitCode {
 }
 
 fn with_upgrade_advice(mut error: CliError) -> CliError {
-    if error.code == ExitCode::USAGE && error.text.contains("INVALID_ARGUMENT: mode") {
-        error.text =
-            "this proxy version does not support `redlockd hold`; upgrade all proxies".to_owned();
+    // A proxy without holds rejects `LOCK_MODE_HOLD` as an unknown mode.
+    error.text = match error.invalid_field.as_deref() {
+        Some("mode") => {
+            "this proxy version does not support `redlockd hold`; upgrade all proxies".to_owned()
+        }
+        _ => error.text.replace("hold_for:", "--for:"),
+    };
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::{Code, Status};
+    use tonic_types::{ErrorDetails, StatusExt};
+
+    use super::*;
+
+    fn advice(field: &str, message: &str) -> String {
+        let details = ErrorDetails::with_bad_request_violation(field, "");
+        let status = Status::with_error_details(Code::InvalidArgument, message, details);
+        with_upgrade_advice(status.into()).text
     }
-    CliError { text: error.text.replace("hold_for:", "--for:"), ..error }
+
+    #[test]
+    fn upgrade_advice_depends_on_the_rejected_field() {
+        assert!(advice("mode", "unknown value").ends_with("upgrade all proxies"));
+        assert_eq!(advice("name", "model"), "INVALID_ARGUMENT: model");
+    }
 }

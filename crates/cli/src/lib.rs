@@ -21,7 +21,8 @@ use redlock_client::address::{Calls, ConnectError, Credentials, Proxy, reason};
 use redlock_types::clock;
 use redlock_types::text;
 use redlock_types::tls_error::{self, TlsOptionNames};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Response, Status, TimeoutExpired};
+use tonic_types::StatusExt;
 
 use crate::json::JsonObject;
 use crate::output::WriteOutcome;
@@ -88,6 +89,8 @@ pub struct CliError {
     text: String,
     /// Exit code for the process.
     pub code: ExitCode,
+    /// The request field that the proxy rejected, if its status names one.
+    invalid_field: Option<String>,
 }
 
 impl fmt::Display for CliError {
@@ -97,20 +100,24 @@ impl fmt::Display for CliError {
 }
 
 impl CliError {
+    fn new(code: ExitCode, text: String) -> Self {
+        Self { text, code, invalid_field: None }
+    }
+
     fn usage(text: impl Into<String>) -> Self {
-        Self { text: text.into(), code: ExitCode::USAGE }
+        Self::new(ExitCode::USAGE, text.into())
     }
 
     /// Creates an error for output that could not be written.
     fn output(text: String) -> Self {
-        Self { text, code: ExitCode::SOFTWARE }
+        Self::new(ExitCode::SOFTWARE, text)
     }
 }
 
 impl From<Status> for CliError {
     fn from(status: Status) -> Self {
         if let Some(text) = describe_transport_failure(&status) {
-            return Self { text, code: ExitCode::UNAVAILABLE };
+            return Self::new(ExitCode::UNAVAILABLE, text);
         }
 
         let code = match status.code() {
@@ -124,8 +131,13 @@ impl From<Status> for CliError {
             _ => ExitCode::SOFTWARE,
         };
         let text = format!("{}: {}", code_name(status.code()), with_flag_names(status.message()));
-        Self { text, code }
+        Self { text, code, invalid_field: invalid_field(&status) }
     }
+}
+
+fn invalid_field(status: &Status) -> Option<String> {
+    let violations = status.get_details_bad_request()?.field_violations;
+    violations.into_iter().next().map(|violation| violation.field)
 }
 
 /// Describes a call that failed between this client and the proxy. Returns `None` for a timeout,
@@ -148,7 +160,8 @@ fn describe_transport_failure(status: &Status) -> Option<String> {
         return Some(format!("{why}; {remedy}"));
     }
 
-    let is_timeout = why.to_lowercase().contains("timeout");
+    let mut causes = std::iter::successors(Some(source), |cause| cause.source());
+    let is_timeout = causes.any(|cause| cause.is::<TimeoutExpired>());
     if matches!(status.code(), Code::Unknown | Code::Cancelled) && !is_timeout {
         return Some(format!("the connection closed without a response ({why}); {CLOSED_REMEDY}"));
     }
@@ -425,7 +438,7 @@ pub fn connect_error(error: ConnectError) -> CliError {
                      For local testing, `redlockd dev` starts one"
                 ),
             };
-            CliError { text, code: ExitCode::UNAVAILABLE }
+            CliError::new(ExitCode::UNAVAILABLE, text)
         }
     }
 }
@@ -501,17 +514,26 @@ fn time_of_day(at: SystemTime) -> String {
 }
 
 fn unexpected_response() -> CliError {
-    CliError {
-        text: "the proxy sent a response that this client does not understand; check that the \
+    CliError::new(
+        ExitCode::SOFTWARE,
+        "the proxy sent a response that this client does not understand; check that the \
             client and proxy versions match"
             .to_owned(),
-        code: ExitCode::SOFTWARE,
-    }
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timeout_is_recognized_by_its_type() {
+        let timeout = Status::from_error(Box::new(TimeoutExpired(())));
+        assert_eq!(CliError::from(timeout).code, ExitCode::TEMPORARY);
+
+        let closed = Status::from_error("closed by timeout.example".into());
+        assert_eq!(CliError::from(closed).code, ExitCode::UNAVAILABLE);
+    }
 
     #[test]
     fn help_shows_only_environment_values_that_cannot_be_secret() {

@@ -387,10 +387,10 @@ async fn run_under(
         let lost = lease.lost().await;
         // A command that has not started must not use up its period.
         let _ = signals.clean_up(lease.release_at_once()).await;
-        return Err(CliError {
-            text: format!("{}: {lost}", text::name(&args.name)),
-            code: ExitCode::TEMPORARY,
-        });
+        return Err(CliError::new(
+            ExitCode::TEMPORARY,
+            format!("{}: {lost}", text::name(&args.name)),
+        ));
     }
 
     let period = periodic.map(|job| job.period.label.as_str());
@@ -494,7 +494,7 @@ fn too_late(args: &RunArgs, timeout: Duration) -> CliError {
         text::name(&args.name),
         format_duration(timeout)
     );
-    CliError { text, code: ExitCode::UNAVAILABLE }
+    CliError::new(ExitCode::UNAVAILABLE, text)
 }
 
 fn failure(error: &AcquireError) -> CliError {
@@ -508,11 +508,11 @@ fn failure(error: &AcquireError) -> CliError {
         _ => ExitCode::SOFTWARE,
     };
     let text = with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:");
-    CliError { text, code }
+    CliError::new(code, text)
 }
 
 fn internal_error(what: &str, error: &dyn std::error::Error) -> CliError {
-    CliError { text: format!("{what}: {error}"), code: ExitCode::SOFTWARE }
+    CliError::new(ExitCode::SOFTWARE, format!("{what}: {error}"))
 }
 
 fn killed_by(signal: Signal) -> ExitCode {

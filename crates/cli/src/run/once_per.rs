@@ -195,7 +195,7 @@ impl<'a> PeriodicJob<'a> {
                 owner_label(&holder.owner),
                 held_for(holder)
             );
-            return Err(CliError { text, code: ExitCode::TEMPORARY });
+            return Err(CliError::new(ExitCode::TEMPORARY, text));
         }
         Ok(())
     }
@@ -218,7 +218,7 @@ impl<'a> PeriodicJob<'a> {
                     self.period.label,
                     format_duration(margin)
                 );
-                return Err(CliError { text, code: ExitCode::TEMPORARY });
+                return Err(CliError::new(ExitCode::TEMPORARY, text));
             }
         }
 
@@ -398,7 +398,7 @@ impl<'a> PeriodicJob<'a> {
     }
 
     fn marker_error(&self, error: &AcquireError) -> CliError {
-        let CliError { text, code } = failure(error);
+        let CliError { text, code, .. } = failure(error);
         let text = text.replace("--at-most-every: ", "");
         let remedy = match code {
             ExitCode::NOT_ALLOWED => {
@@ -411,7 +411,7 @@ impl<'a> PeriodicJob<'a> {
             "--once-per cannot record runs in its marker lock {}: {text}{remedy}",
             text::name(&self.marker_name())
         );
-        CliError { text, code }
+        CliError::new(code, text)
     }
 }
 

@@ -131,7 +131,7 @@ async fn fetch_snapshot(
         let text =
             "this proxy version cannot filter by host; use a newer proxy or `redlockd list --host`"
                 .to_owned();
-        return Err(CliError { text, code: ExitCode::UNAVAILABLE });
+        return Err(CliError::new(ExitCode::UNAVAILABLE, text));
     }
 
     // Listing nodes requires the `operate` permission, so a failure is not an error.
