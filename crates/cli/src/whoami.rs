@@ -70,6 +70,7 @@ mod tests {
             see: vec!["b".into()],
             force: vec!["c".into()],
             operate: true,
+            max_hold: None,
         };
         assert_json(
             identity_json(&me),

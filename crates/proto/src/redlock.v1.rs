@@ -3200,6 +3200,10 @@ pub struct WhoAmIResponse {
     /// Patterns of the lock names that the caller may revoke.
     #[prost(string, repeated, tag = "6")]
     pub force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Longest `hold_for` that this proxy accepts from the caller. Zero if long holds are disabled.
+    /// Unset if the caller was not authenticated, or if the proxy is older than 0.1.5.
+    #[prost(message, optional, tag = "7")]
+    pub max_hold: ::core::option::Option<::prost_types::Duration>,
 }
 /// Request to revoke the lease on a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

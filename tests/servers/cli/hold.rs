@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest};
+use redlockd::proto::operator_service_client::OperatorServiceClient;
+use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest, WhoAmIRequest};
 use tonic::Code;
 
 use super::{CONFLICT, DONE, USAGE, assert_failed};
@@ -81,6 +82,9 @@ async fn the_printed_end_of_a_hold_includes_the_drift_margin() {
 async fn an_invalid_hold_names_the_field_and_stores_nothing() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-hold", "2d"]).await;
+    let mut operator = OperatorServiceClient::connect(proxy.url()).await.unwrap();
+    let caller = operator.who_am_i(WhoAmIRequest {}).await.unwrap().into_inner();
+    assert_eq!(caller.max_hold, seconds(2 * 86_400));
     assert_failed(
         &run(&proxy, &["hold", "a", "--for", "3d"]),
         USAGE,

@@ -31,7 +31,14 @@ impl Api {
         &self,
         context: RequestContext,
     ) -> Result<proto::WhoAmIResponse, ApiError> {
-        let work = async { Ok((identity(context.authorizer.identity()), RequestOutcome::Ok)) };
+        let work = async {
+            let mut response = identity(context.authorizer.identity());
+            if response.unknown.is_empty() {
+                let own_limit = context.authorizer.max_hold().unwrap_or(Duration::MAX);
+                response.max_hold = Some(proto_duration(own_limit.min(self.max_hold)));
+            }
+            Ok((response, RequestOutcome::Ok))
+        };
         self.serve(Rpc::WhoAmI, LimitedResource::Requests, &context, pin!(work)).await
     }
 
@@ -199,6 +206,7 @@ fn identity(known: Result<Option<Arc<Identity>>, AuthenticationError>) -> proto:
             see: identity.rights.see.as_slice().to_vec(),
             operate: identity.rights.operate,
             force: identity.rights.force.as_slice().to_vec(),
+            max_hold: None,
         },
     }
 }
