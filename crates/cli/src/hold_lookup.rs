@@ -9,13 +9,17 @@ use std::time::Duration;
 
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
-use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState};
+use redlock_proto::operator_service_client::OperatorServiceClient;
+use redlock_proto::{GetRequest, GetResponse, Holder, NodeVote, NodeVoteState, WhoAmIRequest};
 
 use crate::{CliError, ClientArgs, OutputFormat, ServerOptions, retry};
 use redlockd_format::duration::from_proto;
 
 /// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for looking up the hold limit. It leaves `run` time to store a marker after a signal.
+const LIMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The details of a hold, which keeps a lock unavailable until a set time.
 ///
@@ -64,6 +68,16 @@ pub(crate) async fn get(servers: &ServerOptions, name: &str) -> Result<GetRespon
     let request = GetRequest { name: name.to_owned(), ..Default::default() };
     retry::call(servers, async |calls| LockServiceClient::new(calls).get(request.clone()).await)
         .await
+}
+
+/// Returns the longest hold that this client may request. Returns `None` if the lookup fails, or
+/// if the proxy is too old to report the limit.
+pub(crate) async fn max_hold(servers: &ServerOptions) -> Option<Duration> {
+    let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
+    let call = client
+        .call(async |calls| OperatorServiceClient::new(calls).who_am_i(WhoAmIRequest {}).await);
+    let response = tokio::time::timeout(LIMIT_TIMEOUT, call).await.ok()?.ok()?;
+    from_proto(response.max_hold)
 }
 
 /// Returns the holder in a lock's state, or `None` if the lock is free.

@@ -14,6 +14,7 @@ use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use redlock_client::{AcquireError, Client, Lease, LockRequest};
 use redlock_types::{clock, text};
+use tokio::sync::OnceCell;
 
 use super::nested_invocation::{MAX_ENCLOSING_LOCKS, enclosing_lock_ids};
 use super::signals::Signals;
@@ -341,15 +342,17 @@ impl<'a> PeriodicJob<'a> {
         let is_minute = self.unit == CalendarUnit::Minute;
         let mut length = if is_minute { shortest } else { self.marker_length(&self.next) };
 
+        let limit = OnceCell::new();
         loop {
             let request = self.request(client, lease, self.marker_name()).reason(reason);
             match request.at_most_every(length).wait(STORE_TIMEOUT).acquire().await {
                 Ok(marker) => {
                     return marker.release().await.map(drop).map_err(|error| error.to_string());
                 }
-                Err(AcquireError::Invalid(message)) if length > shortest => {
-                    let limit = parse_hold_limit(&message).filter(|limit| *limit < length);
-                    length = limit.unwrap_or_default().max(shortest);
+                Err(AcquireError::Invalid(_)) if length > shortest => {
+                    let limit =
+                        limit.get_or_init(|| hold_lookup::max_hold(&self.args.server)).await;
+                    length = shorter_hold(length, *limit).max(shortest);
                 }
                 Err(error) => return Err(error.to_string()),
             }
@@ -465,11 +468,44 @@ fn forced_period(calendar: &Calendar, current: Period, label: &str) -> Result<Pe
     )))
 }
 
-/// Returns the longest allowed hold, from the error with which a proxy rejects a longer one.
+/// Returns the next length to try after a proxy has rejected a hold of the length `rejected`.
 ///
-/// The limit depends on the proxy and on the identity, and no RPC reports it.
-fn parse_hold_limit(message: &str) -> Option<Duration> {
-    let (_, range) = message.split_once("the allowed range is ")?;
-    let (limit, _) = range.split_once(" to ")?.1.split_once(" (")?;
-    humantime::parse_duration(limit).ok()
+/// Older proxies report no `limit`, and proxies can have different ones. The lengths then descend
+/// in whole days, and from two days on in whole hours, which finds the usual limits exactly.
+fn shorter_hold(rejected: Duration, limit: Option<Duration>) -> Duration {
+    const HOUR: u64 = 3_600;
+    const DAY: u64 = 24 * HOUR;
+
+    if let Some(limit) = limit
+        && limit < rejected
+    {
+        return limit;
+    }
+
+    let seconds = rejected.as_secs();
+    let step = if seconds > 2 * DAY { DAY } else { HOUR };
+    Duration::from_secs(seconds.saturating_sub(1) / step * step)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn duration(text: &str) -> Duration {
+        humantime::parse_duration(text).unwrap()
+    }
+
+    #[test]
+    fn a_rejected_marker_is_shortened_to_the_reported_limit() {
+        assert_eq!(shorter_hold(duration("3h"), Some(duration("150m"))), duration("150m"));
+    }
+
+    #[test]
+    fn without_a_usable_limit_a_rejected_marker_is_shortened_in_steps() {
+        for (rejected, next) in [("35d 1s", "35d"), ("3d", "2d"), ("2d", "47h"), ("1h", "0s")] {
+            let rejected = duration(rejected);
+            assert_eq!(shorter_hold(rejected, None), duration(next));
+            assert_eq!(shorter_hold(rejected, Some(rejected)), duration(next));
+        }
+    }
 }
