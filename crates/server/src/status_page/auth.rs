@@ -24,22 +24,24 @@ pub fn credentials(peer: &Arc<PeerCredentials>, headers: &HeaderMap) -> Credenti
 /// Returns the password from an HTTP Basic `Authorization` header, ignoring the user name.
 fn basic_auth_password(authorization: &[u8]) -> Option<Vec<u8>> {
     let (scheme, rest) = authorization.split_at_checked("basic ".len())?;
-    let text = STANDARD
-        .decode(rest.trim_ascii())
-        .ok()
-        .filter(|_| scheme.eq_ignore_ascii_case(b"basic "))?;
+    if !scheme.eq_ignore_ascii_case(b"basic ") {
+        return None;
+    }
+
+    let text = STANDARD.decode(rest.trim_ascii()).ok()?;
     let colon = text.iter().position(|byte| *byte == b':')?;
     Some(text[colon + 1..].to_vec())
 }
 
 /// Returns whether the request asks for JSON, by a `.json` path or by its `Accept` header.
 pub fn wants_json(path: &str, headers: &HeaderMap) -> bool {
-    let accepts = |kind| {
-        headers
-            .get(header::ACCEPT)
-            .is_some_and(|accept| accept.to_str().unwrap_or_default().contains(kind))
-    };
-    path.ends_with(".json") || (accepts("application/json") && !accepts("text/html"))
+    if path.ends_with(".json") {
+        return true;
+    }
+
+    let Some(accept) = headers.get(header::ACCEPT) else { return false };
+    let accept = accept.to_str().unwrap_or_default();
+    accept.contains("application/json") && !accept.contains("text/html")
 }
 
 #[cfg(test)]

@@ -37,14 +37,13 @@ pub(super) fn lock(page: &mut HtmlBuilder, name: &str) {
 ///
 /// The link omits the process ID from the owner label.
 pub(super) fn owner(page: &mut HtmlBuilder, label: &str) {
-    match label {
-        "" => page.leaf("span", &[("class", &"soft")], "no label"),
-        _ => page.tag(
-            "a",
-            &[("href", &address("./locks", &[("owner", owner_without_pid(label))]))],
-            |link| untrusted_text(link, label),
-        ),
+    if label.is_empty() {
+        page.leaf("span", &[("class", &"soft")], "no label");
+        return;
     }
+
+    let url = address("./locks", &[("owner", owner_without_pid(label))]);
+    page.tag("a", &[("href", &url)], |link| untrusted_text(link, label));
 }
 
 /// Appends a right-aligned table cell.
@@ -53,7 +52,7 @@ pub(super) fn number_cell(row: &mut HtmlBuilder, text: impl Display) {
 }
 
 /// Appends a table header. A label that starts with `#` marks a right-aligned numeric column.
-pub(super) fn heads(table: &mut HtmlBuilder, labels: &[&str]) {
+pub(super) fn table_header(table: &mut HtmlBuilder, labels: &[&str]) {
     table.tag("thead", &[], |head| {
         head.tag("tr", &[], |row| {
             for head in labels {
@@ -66,17 +65,28 @@ pub(super) fn heads(table: &mut HtmlBuilder, labels: &[&str]) {
     });
 }
 
-/// Appends a table of held locks with their holders, ages and remaining times.
-pub(super) fn held(page: &mut HtmlBuilder, locks: &[HeldLock]) {
-    page.tag("table", &[], |table| {
-        heads(table, &["Lock", "#Held for", "#Time left"]);
-        table.tag("tbody", &[], |body| {
-            locks.iter().for_each(|lock| body.tag("tr", &[], |row| held_lock(row, lock)))
-        });
+/// Appends a table body with one row per item, whose cells `write_row` appends.
+pub(super) fn table_body<T>(
+    table: &mut HtmlBuilder,
+    items: impl IntoIterator<Item = T>,
+    write_row: impl Fn(&mut HtmlBuilder, T),
+) {
+    table.tag("tbody", &[], |body| {
+        for item in items {
+            body.tag("tr", &[], |row| write_row(row, item));
+        }
     });
 }
 
-fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
+/// Appends a table of held locks with their holders, ages and remaining times.
+pub(super) fn held(page: &mut HtmlBuilder, locks: &[HeldLock]) {
+    page.tag("table", &[], |table| {
+        table_header(table, &["Lock", "#Held for", "#Time left"]);
+        table_body(table, locks, held_lock_row);
+    });
+}
+
+fn held_lock_row(row: &mut HtmlBuilder, held: &HeldLock) {
     row.tag("td", &[], |cell| {
         lock(cell, &held.name);
         cell.tag("small", &[], |small| {
@@ -97,6 +107,7 @@ fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
             }
         });
     });
+
     // This cell is empty for a very recent lease, whose age is not recorded yet.
     number_cell(row, format_proto_duration(held.held_for));
     number_cell(row, format_proto_duration(held.hold_ends_in.or(held.time_left)));

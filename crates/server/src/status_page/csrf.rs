@@ -42,14 +42,17 @@ impl CsrfTokens {
 
     /// Issues a token that lets `identity` perform `action` once.
     pub(super) fn issue(&self, identity: &str, action: &str) -> String {
-        let (secret, now) = (format!("{:032x}", self.env.secret()), self.env.now());
+        let secret = format!("{:032x}", self.env.secret());
+        let now = self.env.now();
+
         let mut issued = self.issued.lock();
         issued.retain(|_, token| token.expires_at > now);
-        if issued.len() >= MAX_TOKENS {
-            let first =
-                issued.iter().min_by_key(|(_, token)| token.expires_at).map(|(hash, _)| *hash);
-            first.map(|hash| issued.remove(&hash));
+        if issued.len() >= MAX_TOKENS
+            && let Some((&oldest, _)) = issued.iter().min_by_key(|(_, token)| token.expires_at)
+        {
+            issued.remove(&oldest);
         }
+
         let token = IssuedCsrfToken {
             identity: identity.to_owned(),
             action: action.to_owned(),

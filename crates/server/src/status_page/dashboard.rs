@@ -6,7 +6,7 @@ use redlockd_format::health::{HealthSummary, failing_nodes_first, loss_history, 
 use redlockd_format::lock_tables::LockTables;
 use redlockd_format::settings;
 
-use super::components::{heads, held, lock, number_cell, owner};
+use super::components::{held, lock, number_cell, owner, table_body, table_header};
 use super::wait_queues::{self, SlowQueue};
 use crate::html_builder::HtmlBuilder;
 use crate::proto::{
@@ -20,13 +20,13 @@ const MAX_TABLE_ROWS: usize = 10;
 /// The data shown on the dashboard.
 pub(super) struct DashboardData<'a> {
     /// Health summary for the top of the page.
-    pub verdict: &'a HealthSummary,
+    pub health: &'a HealthSummary,
     /// The held locks, their owners, and any leases that are in danger of being lost.
     pub overview: &'a OverviewResponse,
     /// Wait queues and deadlocks.
     pub waits: &'a ListWaitsResponse,
     /// Wait queues whose first waiter has waited unusually long.
-    pub stuck: Vec<SlowQueue<'a>>,
+    pub slow_queues: Vec<SlowQueue<'a>>,
     /// Node states, or `None` if the client may not list the nodes.
     pub nodes: Option<&'a ListNodesResponse>,
 }
@@ -34,39 +34,47 @@ pub(super) struct DashboardData<'a> {
 /// Renders the dashboard.
 pub(super) fn render(
     page: &mut HtmlBuilder,
-    &DashboardData { verdict, overview, waits, ref stuck, nodes }: &DashboardData<'_>,
+    &DashboardData { health, overview, waits, ref slow_queues, nodes }: &DashboardData<'_>,
 ) {
-    page.tag(
-        "section",
-        &[("class", &format!("verdict {}", super::css_class(verdict.mood)))],
-        |section| {
-            section.leaf("h1", &[], &verdict.sentence);
-            if !verdict.wrong.is_empty() {
-                section.tag("ul", &[], |list| {
-                    for problem in &verdict.wrong {
-                        list.tag("li", &[], |item| text_with_code(item, problem));
-                    }
-                });
-            }
-            if let Some(step) = &verdict.step {
-                section.tag("p", &[], |line| {
-                    line.leaf("strong", &[], "Next step: ");
-                    text_with_code(line, step);
-                });
-            }
-        },
-    );
+    let class = format!("verdict {}", super::css_class(health.mood));
+    page.tag("section", &[("class", &class)], |section| health_summary(section, health));
+
     // The table of nodes comes first only while it explains a problem.
-    let has_failing_node = !verdict.wrong.is_empty();
-    nodes.into_iter().filter(|_| has_failing_node).for_each(|nodes| servers(page, nodes));
+    let has_failing_node = !health.wrong.is_empty();
+    if has_failing_node && let Some(nodes) = nodes {
+        node_table(page, nodes);
+    }
+
     current_problems(page, &waits.deadlocks, &overview.at_risk);
-    wait_queues::stuck(page, stuck);
+    wait_queues::slow_queues(page, slow_queues);
     page.tag("div", &[("class", &"sides")], |sides| {
         sides.tag("section", &[], |section| wait_queues::queue_table(section, waits));
         sides.tag("section", &[], |section| locks(section, overview));
         sides.tag("section", &[], |section| owners(section, &overview.owners));
     });
-    nodes.into_iter().filter(|_| !has_failing_node).for_each(|nodes| servers(page, nodes));
+
+    if !has_failing_node && let Some(nodes) = nodes {
+        node_table(page, nodes);
+    }
+}
+
+fn health_summary(section: &mut HtmlBuilder, health: &HealthSummary) {
+    section.leaf("h1", &[], &health.sentence);
+
+    if !health.wrong.is_empty() {
+        section.tag("ul", &[], |list| {
+            for problem in &health.wrong {
+                list.tag("li", &[], |item| text_with_code(item, problem));
+            }
+        });
+    }
+
+    if let Some(step) = &health.step {
+        section.tag("p", &[], |line| {
+            line.leaf("strong", &[], "Next step: ");
+            text_with_code(line, step);
+        });
+    }
 }
 
 /// Appends text, rendering the parts between backticks as `code` elements.
@@ -80,31 +88,20 @@ fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[L
     if at_risk.is_empty() && deadlocks.is_empty() {
         return;
     }
+
     page.leaf("h2", &[], "Current problems");
-    deadlocks.iter().for_each(|deadlock| wait_queues::render_deadlock(page, deadlock));
+    for deadlock in deadlocks {
+        wait_queues::render_deadlock(page, deadlock);
+    }
     if at_risk.is_empty() {
         return;
     }
+
     page.tag("table", &[], |table| {
-        heads(table, &["Leases at risk", "#Expires in"]);
-        table.tag("tbody", &[], |body| {
-            for lease in &at_risk[..at_risk.len().min(MAX_TABLE_ROWS)] {
-                body.tag("tr", &[], |row| {
-                    row.tag("td", &[], |cell| {
-                        lock(cell, &lease.name);
-                        cell.tag("small", &[], |small| {
-                            owner(small, &lease.owner);
-                            small.text(format!(
-                                ": {}",
-                                lease.detail.lines().next().unwrap_or_default()
-                            ));
-                        });
-                    });
-                    number_cell(row, format_proto_duration(lease.validity));
-                });
-            }
-        });
+        table_header(table, &["Leases at risk", "#Expires in"]);
+        table_body(table, at_risk.iter().take(MAX_TABLE_ROWS), lease_at_risk_row);
     });
+
     if at_risk.len() > MAX_TABLE_ROWS {
         page.leaf(
             "p",
@@ -112,6 +109,18 @@ fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[L
             format!("And {} more.", at_risk.len() - MAX_TABLE_ROWS),
         );
     }
+}
+
+fn lease_at_risk_row(row: &mut HtmlBuilder, lease: &LeaseAtRisk) {
+    let reason = lease.detail.lines().next().unwrap_or_default();
+    row.tag("td", &[], |cell| {
+        lock(cell, &lease.name);
+        cell.tag("small", &[], |small| {
+            owner(small, &lease.owner);
+            small.text(format!(": {reason}"));
+        });
+    });
+    number_cell(row, format_proto_duration(lease.validity));
 }
 
 fn locks(section: &mut HtmlBuilder, overview: &OverviewResponse) {
@@ -138,6 +147,7 @@ fn owners(section: &mut HtmlBuilder, shares: &[OwnerShare]) {
     if shares.is_empty() {
         return;
     }
+
     section.leaf("h2", &[], "Locks by owner");
     section.leaf(
         "p",
@@ -145,19 +155,15 @@ fn owners(section: &mut HtmlBuilder, shares: &[OwnerShare]) {
         "Locks whose owners differ only in their process ID are counted together.",
     );
     section.tag("table", &[], |table| {
-        heads(table, &["Owner", "#Locks"]);
-        table.tag("tbody", &[], |body| {
-            for share in &shares[..shares.len().min(MAX_TABLE_ROWS)] {
-                body.tag("tr", &[], |row| {
-                    row.tag("td", &[], |cell| owner(cell, &share.owner));
-                    number_cell(row, number(share.locks));
-                });
-            }
+        table_header(table, &["Owner", "#Locks"]);
+        table_body(table, shares.iter().take(MAX_TABLE_ROWS), |row, share| {
+            row.tag("td", &[], |cell| owner(cell, &share.owner));
+            number_cell(row, number(share.locks));
         });
     });
 }
 
-fn servers(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
+fn node_table(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
     page.leaf("h2", &[("id", &"nodes")], "Nodes");
     page.tag("table", &[], |table| {
         table.tag("thead", &[], |head| {
@@ -171,15 +177,17 @@ fn servers(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
                 row.leaf("th", &[("class", &"wide")], "Version");
             });
         });
-        table.tag("tbody", &[], |body| {
-            failing_nodes_first(nodes)
-                .into_iter()
-                .for_each(|node| body.tag("tr", &[], |row| server(row, node)))
-        });
+        table_body(table, failing_nodes_first(nodes), node_row);
     });
+
+    cluster_settings(page, nodes);
+}
+
+fn cluster_settings(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
     if let Some(warning) = settings::rejected_config(nodes) {
         page.tag("p", &[("class", &"fair-text")], |paragraph| text_with_code(paragraph, &warning));
     }
+
     for group in &nodes.groups {
         let label =
             if nodes.groups.len() > 1 { format!("Group {}: ", group.name) } else { String::new() };
@@ -191,7 +199,7 @@ fn servers(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
     }
 }
 
-fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
+fn node_row(row: &mut HtmlBuilder, node: &NodeStatus) {
     row.tag("td", &[], |cell| {
         cell.text(&node.node);
         if node.role() == NodeRole::Fence {
@@ -203,6 +211,7 @@ fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
             cell.leaf("small", &[], format!("primary: {}", node.primary));
         }
     });
+
     row.tag("td", &[], |cell| {
         let class = match node.state() {
             _ if node.standby => "soft",
@@ -215,16 +224,24 @@ fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
             cell.leaf("small", &[], loss);
         }
     });
-    let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
-    let micros = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3));
-    number_cell(row, micros.unwrap_or_default());
-    let tenths =
-        |ahead: prost_types::Duration| ahead.seconds * 10_000 + i64::from(ahead.nanos) / 100_000;
-    let clock = node.clock_offset.map(|ahead| format!("{:+.1} ms", tenths(ahead) as f64 / 10.0));
-    for wide in [clock.unwrap_or_default(), format_proto_duration(node.uptime)] {
-        row.leaf("td", &[("class", &"number wide")], wide);
-    }
+
+    let round_trip = match from_proto(node.round_trip) {
+        Some(time) if node.state() == NodeState::Up => {
+            format!("{:.1} ms", time.as_secs_f64() * 1e3)
+        }
+        _ => String::new(),
+    };
+    number_cell(row, round_trip);
+
+    let clock_offset = node.clock_offset.map(format_clock_offset).unwrap_or_default();
+    row.leaf("td", &[("class", &"number wide")], clock_offset);
+    row.leaf("td", &[("class", &"number wide")], format_proto_duration(node.uptime));
     row.leaf("td", &[("class", &"wide")], &node.version);
+}
+
+fn format_clock_offset(offset: prost_types::Duration) -> String {
+    let tenths_of_ms = offset.seconds * 10_000 + i64::from(offset.nanos) / 100_000;
+    format!("{:+.1} ms", tenths_of_ms as f64 / 10.0)
 }
 
 #[cfg(test)]
@@ -236,10 +253,16 @@ mod tests {
 
     fn page(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
         let mut page = HtmlBuilder::default();
-        let (verdict, waits) = (summarize_health(overview, nodes), ListWaitsResponse::default());
+        let (health, waits) = (summarize_health(overview, nodes), ListWaitsResponse::default());
         render(
             &mut page,
-            &DashboardData { verdict: &verdict, overview, waits: &waits, stuck: Vec::new(), nodes },
+            &DashboardData {
+                health: &health,
+                overview,
+                waits: &waits,
+                slow_queues: Vec::new(),
+                nodes,
+            },
         );
         page.finish()
     }

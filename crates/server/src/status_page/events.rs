@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::history::{EventText, describe_event};
 
-use super::components::{owner, untrusted_text};
+use super::components::{owner, table_body, untrusted_text};
 use super::dashboard::text_with_code;
 use crate::html_builder::HtmlBuilder;
 use crate::proto::{HistoryEvent, HistoryEventKind, HistoryResponse};
@@ -17,27 +17,20 @@ const MIN_HOLD_SAMPLES: usize = 3;
 pub(super) fn render(page: &mut HtmlBuilder, history: &HistoryResponse) {
     page.leaf("h2", &[], "Recent events");
     if history.events.is_empty() {
-        let back = format_proto_duration(history.reaches_back);
-        return page.leaf(
-            "p",
-            &[("class", &"soft")],
-            format!("No events recorded by this proxy in the last {back}."),
-        );
+        let period = format_proto_duration(history.reaches_back);
+        let text = format!("No events recorded by this proxy in the last {period}.");
+        page.leaf("p", &[("class", &"soft")], text);
+        return;
     }
+
     page.tag("table", &[], |table| {
-        table.tag("tbody", &[], |body| {
-            for event in history.events.iter().rev() {
-                body.tag("tr", &[], |row| {
-                    row.leaf(
-                        "td",
-                        &[("class", &"when")],
-                        format!("{} ago", format_proto_duration(event.ago)),
-                    );
-                    row.tag("td", &[], |cell| render_event(cell, event, &history.proxy));
-                });
-            }
+        table_body(table, history.events.iter().rev(), |row, event| {
+            let age = format!("{} ago", format_proto_duration(event.ago));
+            row.leaf("td", &[("class", &"when")], age);
+            row.tag("td", &[], |cell| render_event(cell, event, &history.proxy));
         });
     });
+
     page.tag("p", &[("class", &"soft")], |line| {
         text_with_code(
             line,
@@ -52,9 +45,11 @@ fn render_event(cell: &mut HtmlBuilder, event: &HistoryEvent, proxy: &str) {
     cell.text(format!("{kind} {before_owner} "));
     owner(cell, &event.owner);
     cell.text(after_owner);
+
     if let Some(first_line) = detail.lines().next() {
         cell.tag("small", &[], |small| untrusted_text(small, first_line));
     }
+
     // Unlike `redlockd history`, the page cannot check an expiry against other proxies' events.
     if event.kind() == HistoryEventKind::Expired {
         cell.leaf(
@@ -68,10 +63,15 @@ fn render_event(cell: &mut HtmlBuilder, event: &HistoryEvent, proxy: &str) {
 /// Returns the median time for which the lock was held, or `None` if the history has too few
 /// releases.
 pub(super) fn typical_hold_time(history: &HistoryResponse) -> Option<Duration> {
-    let ends = history.events.iter().filter(|event| event.kind() == HistoryEventKind::Released);
-    let mut lasted: Vec<Duration> = ends.filter_map(|event| from_proto(event.lasted)).collect();
-    lasted.sort_unstable();
-    (lasted.len() >= MIN_HOLD_SAMPLES).then(|| lasted[lasted.len() / 2])
+    let releases = history.events.iter().filter(|event| event.kind() == HistoryEventKind::Released);
+    let mut hold_times: Vec<Duration> =
+        releases.filter_map(|event| from_proto(event.lasted)).collect();
+    if hold_times.len() < MIN_HOLD_SAMPLES {
+        return None;
+    }
+
+    hold_times.sort_unstable();
+    Some(hold_times[hold_times.len() / 2])
 }
 
 #[cfg(test)]

@@ -30,23 +30,30 @@ impl HostAllowlist {
     pub(super) fn check(&self, request: &Parts) -> Result<(), ApiError> {
         let authority = request.uri.authority().map(|authority| authority.as_str().as_bytes());
         let headers = request.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
-        match authority.into_iter().chain(headers).find(|named| !self.is_allowed(named)) {
-            Some(named) => Err(refusal(&String::from_utf8_lossy(named))),
+        match authority.into_iter().chain(headers).find(|host| !self.is_allowed(host)) {
+            Some(host) => Err(refusal(&String::from_utf8_lossy(host))),
             None => Ok(()),
         }
     }
 
-    fn is_allowed(&self, named: &[u8]) -> bool {
-        let Ok(authority) = Authority::try_from(named) else { return named.is_empty() };
+    fn is_allowed(&self, host: &[u8]) -> bool {
+        let Ok(authority) = Authority::try_from(host) else { return host.is_empty() };
         let name = normalize(authority.host());
-        let is_local = || {
-            LOCAL_SUFFIXES
-                .iter()
-                .any(|end| name.strip_suffix(end).is_some_and(|rest| rest.ends_with('.')))
-        };
-        let is_address = || name.starts_with('[') || name.parse::<IpAddr>().is_ok();
-        !name.contains('.') || is_address() || is_local() || self.0.contains(&name)
+        !name.contains('.')
+            || is_ip_address(&name)
+            || has_local_suffix(&name)
+            || self.0.contains(&name)
     }
+}
+
+fn is_ip_address(name: &str) -> bool {
+    name.starts_with('[') || name.parse::<IpAddr>().is_ok()
+}
+
+fn has_local_suffix(name: &str) -> bool {
+    LOCAL_SUFFIXES
+        .iter()
+        .any(|suffix| name.strip_suffix(suffix).is_some_and(|rest| rest.ends_with('.')))
 }
 
 /// Lowercases a host name and strips its trailing dot, for comparison.
@@ -54,9 +61,9 @@ fn normalize(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
 }
 
-fn refusal(named: &str) -> ApiError {
+fn refusal(host: &str) -> ApiError {
     let message = format!(
-        "the host name {named:?} is not allowed for the status page\nThis check prevents DNS \
+        "the host name {host:?} is not allowed for the status page\nThis check prevents DNS \
          rebinding, in which another website reads the page through your browser.\nIf the name is \
          yours, add it to page_hosts in the proxy's configuration and restart the proxy.\nUntil \
          then, use the IP address, or localhost through `ssh -L`."

@@ -11,10 +11,14 @@ use crate::proto_descriptors::DESCRIPTOR_POOL;
 /// Converts a message to JSON. `name` is its type name in the `redlock.v1` package; an unknown name
 /// yields `null`.
 pub(super) fn object(name: &str, message: &impl Message) -> Value {
-    let descriptor = DESCRIPTOR_POOL.get_message_by_name(&format!("redlock.v1.{name}"));
-    let read = descriptor
-        .and_then(|descriptor| DynamicMessage::decode(descriptor, &*message.encode_to_vec()).ok());
-    read.map_or(Value::Null, |message| fields(&message))
+    let Some(descriptor) = DESCRIPTOR_POOL.get_message_by_name(&format!("redlock.v1.{name}"))
+    else {
+        return Value::Null;
+    };
+    match DynamicMessage::decode(descriptor, &*message.encode_to_vec()) {
+        Ok(message) => fields(&message),
+        Err(_) => Value::Null,
+    }
 }
 
 fn fields(message: &DynamicMessage) -> Value {
@@ -24,6 +28,7 @@ fn fields(message: &DynamicMessage) -> Value {
         if field.supports_presence() && !message.has_field(&field) {
             continue;
         }
+
         let name = if is_duration(&field) {
             format!("{}_ms", field.name())
         } else {
@@ -35,7 +40,8 @@ fn fields(message: &DynamicMessage) -> Value {
 }
 
 fn is_duration(field: &FieldDescriptor) -> bool {
-    matches!(field.kind(), Kind::Message(descriptor) if descriptor.full_name() == "google.protobuf.Duration")
+    let Kind::Message(descriptor) = field.kind() else { return false };
+    descriptor.full_name() == "google.protobuf.Duration"
 }
 
 fn value(field: &FieldDescriptor, value: &Field) -> Value {
@@ -59,9 +65,11 @@ fn value(field: &FieldDescriptor, value: &Field) -> Value {
 
 /// Converts a protobuf duration to milliseconds, as an integer if it has no fractional part.
 fn millis(duration: &DynamicMessage) -> Value {
-    let part = |name: &str| duration.get_field_by_name(name).map(std::borrow::Cow::into_owned);
-    let seconds = part("seconds").and_then(|seconds| seconds.as_i64()).unwrap_or_default();
-    let nanos = part("nanos").and_then(|nanos| nanos.as_i32()).unwrap_or_default();
+    let seconds =
+        duration.get_field_by_name("seconds").and_then(|field| field.as_i64()).unwrap_or_default();
+    let nanos =
+        duration.get_field_by_name("nanos").and_then(|field| field.as_i32()).unwrap_or_default();
+
     match nanos % 1_000_000 {
         0 => json!(seconds * 1_000 + i64::from(nanos / 1_000_000)),
         _ => json!(seconds as f64 * 1e3 + (f64::from(nanos) / 1e3).round() / 1e3),
@@ -71,11 +79,14 @@ fn millis(duration: &DynamicMessage) -> Value {
 /// Converts an enum value to its lowercase name without the type prefix: `NODE_STATE_UP` becomes
 /// `up`.
 fn enum_name(field: &FieldDescriptor, number: i32) -> Value {
-    let Kind::Enum(words) = field.kind() else { return json!(number) };
-    let Some(known) = words.get_value(number) else { return json!(number) };
-    let common: usize =
-        words.name().chars().map(|letter| 1 + usize::from(letter.is_uppercase())).sum();
-    json!(known.name().get(common..).unwrap_or(known.name()).to_lowercase())
+    let Kind::Enum(descriptor) = field.kind() else { return json!(number) };
+    let Some(value) = descriptor.get_value(number) else { return json!(number) };
+
+    // The prefix is the type's name with an underscore after each word.
+    let prefix_len: usize =
+        descriptor.name().chars().map(|letter| 1 + usize::from(letter.is_uppercase())).sum();
+    let name = value.name().get(prefix_len..).unwrap_or(value.name());
+    json!(name.to_lowercase())
 }
 
 #[cfg(test)]

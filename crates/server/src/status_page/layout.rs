@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use redlockd_api::access::ANYBODY;
 use redlockd_cluster::hash::sha256;
 use redlockd_format::health::{HealthLevel, cluster_label};
 
@@ -17,14 +18,18 @@ const REFRESH_SCRIPT: &str = include_str!("auto_refresh.js");
 ///
 /// It allows only the built-in style sheet and script, and forms that submit to this origin.
 pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
-    let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(sha256(text)));
     format!(
         "default-src 'none'; style-src {}; script-src {}; img-src data:; form-action 'self'; \
          base-uri 'none'; frame-ancestors 'none'",
-        hash(STYLE),
-        hash(REFRESH_SCRIPT)
+        hash_source(STYLE),
+        hash_source(REFRESH_SCRIPT)
     )
 });
+
+/// Returns the source expression with which the policy allows an inline style sheet or script.
+fn hash_source(text: &str) -> String {
+    format!("'sha256-{}'", STANDARD.encode(sha256(text)))
+}
 
 /// The cluster that a status page describes, and the proxy that served the page.
 pub(super) struct ClusterAndProxy {
@@ -39,7 +44,7 @@ pub(super) struct PageLayout<'a> {
     /// Title shown in the browser tab.
     pub title: String,
     /// Health level, which determines the favicon's colour.
-    pub mood: HealthLevel,
+    pub health_level: HealthLevel,
     /// The client's identity, or empty if the proxy does not authenticate clients.
     pub identity: &'a str,
     /// The cluster and proxy, or `None` if the client is not authenticated.
@@ -78,6 +83,7 @@ impl PageLayout<'_> {
         head.leaf("title", &[], &self.title);
         head.void("link", &[("rel", &"icon"), ("href", &self.favicon_url())]);
         head.style(STYLE);
+
         if self.is_live {
             head.script(REFRESH_SCRIPT);
             // Without JavaScript a reload cannot wait for typing to finish, so reload less often.
@@ -88,7 +94,7 @@ impl PageLayout<'_> {
     }
 
     fn favicon_url(&self) -> String {
-        let colour = match self.mood {
+        let colour = match self.health_level {
             HealthLevel::Good => "1a7f37",
             HealthLevel::Fair => "e0a63a",
             HealthLevel::Bad => "c1121f",
@@ -103,61 +109,77 @@ impl PageLayout<'_> {
         body.tag("header", &[], |header| {
             header.leaf("a", &[("href", &"./")], "redlockd");
             self.navigation(header);
-            header.tag("form", &[("action", &"./lock")], |form| {
-                form.void(
-                    "input",
-                    &[
-                        ("name", &"name"),
-                        ("type", &"search"),
-                        ("aria-label", &"Lock name or prefix"),
-                        ("placeholder", &"Lock name or prefix"),
-                        ("value", &self.name),
-                        ("autocapitalize", &"none"),
-                        ("autocomplete", &"off"),
-                        ("spellcheck", &"false"),
-                        ("required", &""),
-                    ],
-                );
-                form.leaf("button", &[], "Search");
-            });
+            self.search_form(header);
+
             match self.identity {
                 "" => {}
-                "anybody" => header.leaf("a", &[("href", &"./login")], "Log in"),
-                known => header.leaf("small", &[], format!("Logged in as {known}")),
+                ANYBODY => header.leaf("a", &[("href", &"./login")], "Log in"),
+                identity => header.leaf("small", &[], format!("Logged in as {identity}")),
             }
-            let Some(ClusterAndProxy { cluster, proxy }) = self.source else { return };
-            header.tag("p", &[("class", &"source")], |line| {
-                if let Some(nodes) = cluster {
-                    line.leaf(
-                        "span",
-                        &[("title", &nodes.join(", "))],
-                        format!("Cluster {}", cluster_label(nodes)),
-                    );
-                }
-                line.leaf("span", &[], format!("Proxy {proxy}"));
-                line.leaf("span", &[], concat!("Version ", env!("CARGO_PKG_VERSION")));
-            });
+            self.cluster_and_proxy(header);
+        });
+    }
+
+    fn search_form(&self, header: &mut HtmlBuilder) {
+        header.tag("form", &[("action", &"./lock")], |form| {
+            form.void(
+                "input",
+                &[
+                    ("name", &"name"),
+                    ("type", &"search"),
+                    ("aria-label", &"Lock name or prefix"),
+                    ("placeholder", &"Lock name or prefix"),
+                    ("value", &self.name),
+                    ("autocapitalize", &"none"),
+                    ("autocomplete", &"off"),
+                    ("spellcheck", &"false"),
+                    ("required", &""),
+                ],
+            );
+            form.leaf("button", &[], "Search");
+        });
+    }
+
+    fn cluster_and_proxy(&self, header: &mut HtmlBuilder) {
+        let Some(ClusterAndProxy { cluster, proxy }) = self.source else { return };
+        header.tag("p", &[("class", &"source")], |line| {
+            if let Some(nodes) = cluster {
+                line.leaf(
+                    "span",
+                    &[("title", &nodes.join(", "))],
+                    format!("Cluster {}", cluster_label(nodes)),
+                );
+            }
+            line.leaf("span", &[], format!("Proxy {proxy}"));
+            line.leaf("span", &[], concat!("Version ", env!("CARGO_PKG_VERSION")));
         });
     }
 
     fn navigation(&self, header: &mut HtmlBuilder) {
         let Some(source) = self.source else { return };
-        let links = [("Overview", "./"), ("Locks", "./locks"), ("Waits", "./#waits")];
         header.tag("nav", &[], |nav| {
-            for (label, url) in
-                links.into_iter().chain(source.cluster.is_some().then_some(("Nodes", "./#nodes")))
-            {
-                match label == self.section {
-                    true => nav.leaf("a", &[("href", &url), ("aria-current", &"page")], label),
-                    false => nav.leaf("a", &[("href", &url)], label),
-                }
+            self.navigation_link(nav, "Overview", "./");
+            self.navigation_link(nav, "Locks", "./locks");
+            self.navigation_link(nav, "Waits", "./#waits");
+            if source.cluster.is_some() {
+                self.navigation_link(nav, "Nodes", "./#nodes");
             }
         });
     }
 
+    fn navigation_link(&self, nav: &mut HtmlBuilder, label: &str, url: &str) {
+        if label == self.section {
+            nav.leaf("a", &[("href", &url), ("aria-current", &"page")], label);
+        } else {
+            nav.leaf("a", &[("href", &url)], label);
+        }
+    }
+
     fn footer(&self, body: &mut HtmlBuilder) {
         body.tag("footer", &[], |footer| {
-            footer.text(if self.is_live { "Refreshes every 5 seconds. " } else { "" });
+            if self.is_live {
+                footer.text("Refreshes every 5 seconds. ");
+            }
             if !self.json.is_empty() {
                 footer.leaf("a", &[("href", &self.json)], "View as JSON");
             }
@@ -181,17 +203,17 @@ mod tests {
             cluster: Some(vec!["\"><script>".to_owned()]),
             proxy: "<b>".to_owned(),
         };
-        let frame = PageLayout {
+        let layout = PageLayout {
             source: Some(&source),
             section: "",
             title: "</title><script>".to_owned(),
-            mood: HealthLevel::Good,
+            health_level: HealthLevel::Good,
             identity: "<b>",
             is_live: true,
             name: "\"><script>",
             json: "./lock.json?name=\"><script>".to_owned(),
         };
-        let page = frame.render(|_| {});
+        let page = layout.render(|_| {});
         assert_eq!(page.matches("<script>").count(), 1, "{page}");
         assert!(!page.contains("<b>") && !page.contains(" style="), "{page}");
     }

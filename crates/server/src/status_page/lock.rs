@@ -8,7 +8,9 @@ use redlockd_format::counts::lock_count_summary;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
 use redlockd_format::holder::{REVOKED_NOTICE, end_time, held_for, lease_state, other_holders};
 
-use super::components::{address, heads, held, number_cell, owner, untrusted_text};
+use super::components::{
+    address, held, number_cell, owner, table_body, table_header, untrusted_text,
+};
 use super::dashboard::text_with_code;
 use super::{events, wait_queues};
 use crate::html_builder::HtmlBuilder;
@@ -50,22 +52,28 @@ pub(super) fn render(
         };
         head.leaf("span", &[("class", &class)], word);
     });
+
     match &lock.state {
         Some(State::Held(holder)) => {
             holder_summary(page, holder, lock);
-            lease_details(page, holder, lock, events::typical_hold_time(history));
+            lease_details(page, holder, events::typical_hold_time(history));
+            if lock.holders.len() > 1 {
+                shared_holder_table(page, &lock.holders);
+            }
             revoke_section(page, name, holder, lock, revoke_method);
         }
         _ => page.leaf("p", &[], "This lock is not held."),
     }
     wait_queues::waiter_table(page, &lock.line, lock.total_waiters);
-    if let Some(prefix_matches) =
-        prefix_matches.filter(|prefix_matches| !prefix_matches.first.is_empty())
+
+    if let Some(prefix_matches) = prefix_matches
+        && !prefix_matches.first.is_empty()
     {
         page.leaf("h2", &[], "Locks with this prefix");
         page.leaf("p", &[("class", &"soft")], lock_count_summary(prefix_matches));
         held(page, &prefix_matches.first);
     }
+
     events::render(page, history);
     votes(page, &lock.votes);
 }
@@ -76,27 +84,28 @@ fn holder_summary(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
         owner(line, &holder.owner);
         line.text(other_holders(lock.holders.len()));
         line.text(held_for(holder));
-        let unless = if holder.revoked { "" } else { " unless renewed" };
-        line.text(match from_proto(holder.hold_ends_in.or(holder.hold_left)) {
-            Some(left) => {
-                format!(
-                    ". A hold keeps the lock unavailable for another {}, until {}.",
-                    format_duration(left),
-                    end_time(left)
-                )
-            }
-            None => format!(
-                ". The lease expires in {}{unless}.",
-                format_proto_duration(holder.time_left)
-            ),
-        });
+        line.text(describe_expiry(holder));
     });
+
     if holder.revoked {
         page.tag("p", &[], |line| {
             line.leaf("strong", &[("class", &"fair-text")], "Revoked: ");
             line.text(format!("{REVOKED_NOTICE}."));
         });
     }
+}
+
+fn describe_expiry(holder: &Holder) -> String {
+    if let Some(left) = from_proto(holder.hold_ends_in.or(holder.hold_left)) {
+        return format!(
+            ". A hold keeps the lock unavailable for another {}, until {}.",
+            format_duration(left),
+            end_time(left)
+        );
+    }
+
+    let unless = if holder.revoked { "" } else { " unless renewed" };
+    format!(". The lease expires in {}{unless}.", format_proto_duration(holder.time_left))
 }
 
 /// Formats the time of a lease's last renewal. Returns an empty string if none is recorded.
@@ -107,54 +116,45 @@ fn last_renewed(holder: &Holder) -> String {
         .unwrap_or_default()
 }
 
-fn lease_details(
-    page: &mut HtmlBuilder,
-    holder: &Holder,
-    lock: &GetResponse,
-    typical_hold: Option<Duration>,
-) {
+fn lease_details(page: &mut HtmlBuilder, holder: &Holder, typical_hold: Option<Duration>) {
     page.tag("dl", &[], |list| {
-        let mut field = |what: &str, text: String| {
-            if !text.is_empty() {
-                list.leaf("dt", &[], what);
-                list.leaf("dd", &[], text::visible(&text));
-            }
-        };
-        field("Reason", holder.reason.clone());
-        field("Identity", holder.identity.clone());
-        field(
-            "Lease",
-            holder.hold_left.map(|_| lease_state(holder).to_owned()).unwrap_or_default(),
-        );
-        field("Last renewed", last_renewed(holder));
-        field(
-            "Typical hold time",
-            typical_hold
-                .map(|typical_hold| format!("about {}", format_duration(typical_hold)))
-                .unwrap_or_default(),
-        );
-        field("Client address", holder.peer.clone());
-        field("Proxy", holder.proxy.clone());
-        field(
-            "Fencing token",
-            holder.fencing_token.map(|token| token.to_string()).unwrap_or_default(),
-        );
-        field("Lease ID", holder.lease.clone());
+        definition(list, "Reason", &holder.reason);
+        definition(list, "Identity", &holder.identity);
+
+        if holder.hold_left.is_some() {
+            definition(list, "Lease", lease_state(holder));
+        }
+        definition(list, "Last renewed", &last_renewed(holder));
+        if let Some(time) = typical_hold {
+            definition(list, "Typical hold time", &format!("about {}", format_duration(time)));
+        }
+
+        definition(list, "Client address", &holder.peer);
+        definition(list, "Proxy", &holder.proxy);
+        if let Some(token) = holder.fencing_token {
+            definition(list, "Fencing token", &token.to_string());
+        }
+        definition(list, "Lease ID", &holder.lease);
     });
-    if lock.holders.len() > 1 {
-        page.tag("table", &[], |table| {
-            heads(table, &["Shared by", "#Last renewed", "#Time left"]);
-            table.tag("tbody", &[], |body| {
-                for holder in &lock.holders {
-                    body.tag("tr", &[], |row| {
-                        row.tag("td", &[], |cell| owner(cell, &holder.owner));
-                        number_cell(row, last_renewed(holder));
-                        number_cell(row, format_proto_duration(holder.time_left));
-                    });
-                }
-            });
-        });
+}
+
+/// Appends an entry to a description list, unless `value` is empty.
+fn definition(list: &mut HtmlBuilder, term: &str, value: &str) {
+    if !value.is_empty() {
+        list.leaf("dt", &[], term);
+        list.leaf("dd", &[], text::visible(value));
     }
+}
+
+fn shared_holder_table(page: &mut HtmlBuilder, holders: &[Holder]) {
+    page.tag("table", &[], |table| {
+        table_header(table, &["Shared by", "#Last renewed", "#Time left"]);
+        table_body(table, holders, |row, holder| {
+            row.tag("td", &[], |cell| owner(cell, &holder.owner));
+            number_cell(row, last_renewed(holder));
+            number_cell(row, format_proto_duration(holder.time_left));
+        });
+    });
 }
 
 /// Renders a paragraph that explains how a revocation affects the holder and the waiters.
@@ -167,6 +167,7 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
             Without --now, the lock is freed after the holder stops and releases it.";
         return page.leaf("p", &[], text);
     }
+
     page.tag("p", &[], |line| {
         owner(line, &holder.owner);
         let left = format_proto_duration(holder.time_left);
@@ -206,6 +207,7 @@ fn revoke_section(
     if holder.revoked || revoke_method == RevokeMethod::None {
         return;
     }
+
     page.leaf("h2", &[], "Revoke this lock");
     revoke_consequences(page, holder, lock);
     match revoke_method {
@@ -226,14 +228,17 @@ pub(super) fn revoke(page: &mut HtmlBuilder, name: &str, lock: &GetResponse, csr
         head.text("Revoke ");
         untrusted_text(head, &text::name(name));
     });
+
     let Some(State::Held(holder)) = &lock.state else {
         return page.leaf("p", &[], "This lock is no longer held.");
     };
     revoke_consequences(page, holder, lock);
+
     page.tag("form", &[("action", &"./revoke"), ("method", &"post"), ("class", &"act")], |form| {
         for (field, value) in [("name", name), ("lease", &*holder.lease), ("slip", csrf_token)] {
             form.void("input", &[("type", &"hidden"), ("name", &field), ("value", &value)]);
         }
+
         form.tag("label", &[], |label| {
             label.text(
                 "Reason for revoking (sent to the holder and recorded in the proxy's log and audit \
@@ -244,12 +249,14 @@ pub(super) fn revoke(page: &mut HtmlBuilder, name: &str, lock: &GetResponse, csr
                 &[("name", &"reason"), ("maxlength", &256), ("required", &""), ("autofocus", &"")],
             );
         });
+
         form.tag("p", &[], |line| {
             line.leaf("button", &[("class", &"grave")], "Revoke");
             line.text(" ");
             line.leaf("a", &[("href", &address("./lock", &[("name", name)]))], "Cancel");
         });
     });
+
     page.tag("p", &[("class", &"soft")], |line| {
         text_with_code(
             line,
@@ -263,16 +270,15 @@ fn votes(page: &mut HtmlBuilder, votes: &[NodeVote]) {
     if votes.is_empty() {
         return;
     }
+
     page.leaf("h2", &[], "State on each node");
     page.tag("table", &[], |table| {
-        heads(table, &["Node", "State", "#Time left"]);
-        table.tag("tbody", &[], |body| {
-            votes.iter().for_each(|vote| body.tag("tr", &[], |row| one_vote(row, vote)))
-        });
+        table_header(table, &["Node", "State", "#Time left"]);
+        table_body(table, votes, vote_row);
     });
 }
 
-fn one_vote(row: &mut HtmlBuilder, vote: &NodeVote) {
+fn vote_row(row: &mut HtmlBuilder, vote: &NodeVote) {
     row.leaf("td", &[], &vote.node);
     row.tag("td", &[], |cell| match vote.state() {
         NodeVoteState::Holder => cell.text("held"),

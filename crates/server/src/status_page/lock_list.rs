@@ -19,6 +19,7 @@ pub(super) fn render(
     if overview.first.is_empty() {
         return;
     }
+
     held(page, &overview.first);
     if overview.locks > overview.first.len() as u64 {
         let text = format!("Showing the first {} locks. ", overview.first.len());
@@ -31,7 +32,10 @@ pub(super) fn render(
 
 fn heading(head: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: &OverviewRequest) {
     let is_by_owner = prefix.is_empty() && !owner.is_empty();
-    head.text(if is_by_owner { "" } else { "Locks" });
+    if !is_by_owner {
+        head.text("Locks");
+    }
+
     let held_by = if is_by_owner { "Held by " } else { " held by " };
     for (words, value) in [(" with prefix ", prefix), (held_by, owner), (" on host ", host)] {
         if !value.is_empty() {

@@ -99,7 +99,7 @@ struct PageConnection {
 struct PageRequest {
     api: Api,
     credentials: Option<Credentials>,
-    who: WhoAmIResponse,
+    caller: WhoAmIResponse,
     /// The cluster and proxy. `None` until the client is authenticated.
     source: Option<ClusterAndProxy>,
     wants_json: bool,
@@ -107,8 +107,8 @@ struct PageRequest {
 }
 
 /// Returns the CSS class for a health level.
-fn css_class(mood: HealthLevel) -> &'static str {
-    match mood {
+fn css_class(health_level: HealthLevel) -> &'static str {
+    match health_level {
         HealthLevel::Good => "good",
         HealthLevel::Fair => "fair",
         HealthLevel::Bad => "bad",
@@ -136,21 +136,23 @@ impl StatusPages {
 
     /// Returns the router for one connection, bound to that connection's peer credentials.
     pub fn routes(&self, stream: &ClientStream) -> Router {
-        let shown = stream.peer_credentials();
-        let is_loopback =
-            shown.address.is_some_and(|address| address.ip().to_canonical().is_loopback());
+        let peer = stream.peer_credentials();
+        let peer_ip = peer.address.map(|address| address.ip().to_canonical());
+        let is_loopback = peer_ip.is_some_and(|ip| ip.is_loopback());
         let is_tls = matches!(stream, ClientStream::Tls(_));
         let may_send_tokens = self.is_encrypted || is_loopback || is_tls;
-        let api = match shown.address {
-            Some(address) => self.api.for_peer(Peer::Address(address.ip().to_canonical())),
+
+        let api = match peer_ip {
+            Some(ip) => self.api.for_peer(Peer::Address(ip)),
             None => self.api.clone(),
         };
         let connection = PageConnection {
             pages: Self { api, ..self.clone() },
-            peer_credentials: Arc::new(shown),
+            peer_credentials: Arc::new(peer),
             may_send_tokens,
             is_tls,
         };
+
         Router::new()
             .route("/", get(front_page))
             .route("/index.json", get(front_page))
@@ -165,29 +167,37 @@ impl StatusPages {
 }
 
 impl PageConnection {
-    /// Validates the host name and authenticates the client. `Err` is the error response to send.
-    async fn authenticate(&self, request: &Parts) -> Result<PageRequest, Response> {
+    /// Reads the credentials and the query of a request, without checking them.
+    fn parse_request(&self, request: &Parts) -> PageRequest {
         let wants_json = auth::wants_json(request.uri.path(), &request.headers);
         let api = self.pages.api.clone();
-        let credentials = api
-            .needs_credentials()
-            .then(|| auth::credentials(&self.peer_credentials, &request.headers));
+        let credentials = if api.needs_credentials() {
+            Some(auth::credentials(&self.peer_credentials, &request.headers))
+        } else {
+            None
+        };
+
         let query = request.uri.query().unwrap_or_default();
         let fields = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-        let mut page_request = PageRequest {
+        PageRequest {
             api,
             credentials,
-            who: WhoAmIResponse::default(),
+            caller: WhoAmIResponse::default(),
             source: None,
             wants_json,
             fields,
-        };
-        if !self.is_tls {
-            self.pages
-                .hosts
-                .check(request)
-                .map_err(|failure| page_request.error_response(&failure))?;
         }
+    }
+
+    /// Validates the host name and authenticates the client. `Err` is the error response to send.
+    async fn authenticate(&self, request: &Parts) -> Result<PageRequest, Response> {
+        let mut page_request = self.parse_request(request);
+        if !self.is_tls
+            && let Err(failure) = self.pages.hosts.check(request)
+        {
+            return Err(page_request.error_response(&failure));
+        }
+
         if request.headers.contains_key(header::AUTHORIZATION)
             && !self.may_send_tokens
             && page_request.credentials.is_some()
@@ -201,16 +211,19 @@ impl PageConnection {
             );
             return Err(page_request.error_response(&failure));
         }
+
         if let Err(failure) = page_request.api.authenticate(page_request.credentials.clone()) {
             return Err(self.challenge(&page_request, &failure));
         }
-        page_request.who = page_request
+        page_request.caller = page_request
             .api
             .who_am_i(page_request.request_context())
             .await
             .map_err(|failure| page_request.error_response(&failure))?;
-        let PageRequest { api, who, .. } = &page_request;
-        let cluster = (who.identity.is_empty() || who.operate).then(|| api.node_list());
+
+        let PageRequest { api, caller, .. } = &page_request;
+        let may_list_nodes = caller.identity.is_empty() || caller.operate;
+        let cluster = if may_list_nodes { Some(api.node_list()) } else { None };
         page_request.source = Some(ClusterAndProxy { cluster, proxy: api.proxy_name().to_owned() });
         Ok(page_request)
     }
@@ -225,6 +238,7 @@ impl PageConnection {
                 ..failure.clone()
             });
         }
+
         let mut response = page_request.error_response(failure);
         for challenge in
             ["Basic realm=\"redlockd: enter a token as the password\", charset=\"UTF-8\"", "Bearer"]
@@ -251,14 +265,14 @@ impl PageRequest {
         self.fields.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
     }
 
-    fn frame(&self, title: &str) -> PageLayout<'_> {
+    fn layout(&self, title: &str) -> PageLayout<'_> {
         let proxy =
             self.source.as_ref().map(|source| format!(" {}", source.proxy)).unwrap_or_default();
         let title = format!("{title} · redlockd{proxy}");
         PageLayout {
             title,
-            mood: HealthLevel::Good,
-            identity: &self.who.identity,
+            health_level: HealthLevel::Good,
+            identity: &self.caller.identity,
             source: self.source.as_ref(),
             section: "",
             is_live: false,
@@ -271,14 +285,17 @@ impl PageRequest {
         if self.wants_json {
             return response::failure(failure);
         }
-        let frame = PageLayout { mood: HealthLevel::Bad, ..self.frame("Request failed") };
-        let page = frame.render(|page| {
+
+        let layout = PageLayout { health_level: HealthLevel::Bad, ..self.layout("Request failed") };
+        let page = layout.render(|page| {
             page.tag("section", &[("class", &"verdict bad")], |section| {
                 let text = failure.text();
                 let mut lines = text.lines();
                 section.leaf("h1", &[], to_sentence(lines.next().unwrap_or_default()));
                 section.tag("ul", &[], |list| {
-                    lines.for_each(|line| list.leaf("li", &[], line.trim()))
+                    for line in lines {
+                        list.leaf("li", &[], line.trim());
+                    }
                 });
             });
         });
@@ -291,12 +308,19 @@ impl PageRequest {
     }
 
     async fn lock(&self, name: &str) -> Result<GetResponse, ApiError> {
-        self.api
-            .get(
-                proto::GetRequest { name: name.to_owned(), ..Default::default() },
-                self.request_context(),
-            )
-            .await
+        let request = proto::GetRequest { name: name.to_owned(), ..Default::default() };
+        self.api.get(request, self.request_context()).await
+    }
+
+    /// Lists the nodes. Returns `None` if the client may not list them, or if the call fails.
+    async fn nodes(&self) -> Option<proto::ListNodesResponse> {
+        // Skip the call without the `operate` permission, so that each refresh does not cause
+        // another denied request.
+        let may_list_nodes = self.source.as_ref().is_some_and(|source| source.cluster.is_some());
+        if !may_list_nodes {
+            return None;
+        }
+        self.api.list_nodes(self.request_context()).await.ok()
     }
 
     async fn waits(&self) -> ListWaitsResponse {
@@ -308,13 +332,8 @@ impl PageRequest {
 
     async fn history(&self, name: &str) -> HistoryResponse {
         let scope = Some(proto::history_request::Scope::Name(name.to_owned()));
-        self.api
-            .history(
-                proto::HistoryRequest { scope, limit: MAX_HISTORY_EVENTS },
-                self.request_context(),
-            )
-            .await
-            .unwrap_or_default()
+        let request = proto::HistoryRequest { scope, limit: MAX_HISTORY_EVENTS };
+        self.api.history(request, self.request_context()).await.unwrap_or_default()
     }
 
     async fn holder(&self, name: &str) -> Option<Holder> {
@@ -325,14 +344,12 @@ impl PageRequest {
     }
 
     async fn slow_queues<'a>(&self, waits: &'a ListWaitsResponse) -> Vec<SlowQueue<'a>> {
-        let lookups =
-            wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES).map(|queue| async move {
-                SlowQueue {
-                    queue,
-                    holder: self.holder(&queue.name).await,
-                    typical_hold: events::typical_hold_time(&self.history(&queue.name).await),
-                }
-            });
+        let queues = wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES);
+        let lookups = queues.map(|queue| async move {
+            let holder = self.holder(&queue.name).await;
+            let history = self.history(&queue.name).await;
+            SlowQueue { queue, holder, typical_hold: events::typical_hold_time(&history) }
+        });
         join_all(lookups).await.into_iter().filter(SlowQueue::needs_attention).collect()
     }
 
@@ -349,7 +366,11 @@ impl PageRequest {
 fn to_sentence(text: &str) -> String {
     let mut letters = text.chars();
     let first = letters.next().into_iter().flat_map(char::to_uppercase);
-    first.chain(letters).chain((!text.ends_with('.')).then_some('.')).collect()
+    let mut sentence: String = first.chain(letters).collect();
+    if !text.ends_with('.') {
+        sentence.push('.');
+    }
+    sentence
 }
 
 async fn front_page(State(connection): State<PageConnection>, request: Parts) -> Response {
@@ -357,50 +378,51 @@ async fn front_page(State(connection): State<PageConnection>, request: Parts) ->
         Ok(page_request) => page_request,
         Err(refusal) => return refusal,
     };
+
     let overview = match page_request.overview("").await {
         Ok(overview) => overview,
         Err(failure) => return page_request.error_response(&failure),
     };
-    // Skip the call without the `operate` permission, so that each refresh does not cause another
-    // denied request.
-    let may_list_nodes =
-        page_request.source.as_ref().is_some_and(|source| source.cluster.is_some());
-    let nodes = if may_list_nodes {
-        page_request.api.list_nodes(page_request.request_context()).await.ok()
-    } else {
-        None
-    };
-    let verdict = summarize_health(&overview, nodes.as_ref());
+    let nodes = page_request.nodes().await;
+    let health = summarize_health(&overview, nodes.as_ref());
     let waits = page_request.waits().await;
+
     if page_request.wants_json {
         let nodes =
             nodes.map(|nodes| json::object("ListNodesResponse", &nodes)).unwrap_or_default();
         let overview = json::object("OverviewResponse", &overview);
         let body = object!({
-            "granting": verdict.mood != HealthLevel::Bad, "sentence": verdict.sentence, "wrong": verdict.wrong, "first_step": verdict.step,
-            "overview": overview, "waits": json::object("ListWaitsResponse", &waits), "nodes": nodes["nodes"],
+            "granting": health.mood != HealthLevel::Bad,
+            "sentence": health.sentence,
+            "wrong": health.wrong,
+            "first_step": health.step,
+            "overview": overview,
+            "waits": json::object("ListWaitsResponse", &waits),
+            "nodes": nodes["nodes"],
         });
         return response::json(StatusCode::OK, &body);
     }
+
     let title =
-        if verdict.mood == HealthLevel::Bad { "No locks are granted" } else { "Locks are granted" };
-    let frame = PageLayout {
-        mood: verdict.mood,
+        if health.mood == HealthLevel::Bad { "No locks are granted" } else { "Locks are granted" };
+    let layout = PageLayout {
+        health_level: health.mood,
         is_live: true,
         section: "Overview",
         json: "./index.json".to_owned(),
-        ..page_request.frame(title)
+        ..page_request.layout(title)
     };
+
     let overview = with_total_waiters(overview, &waits);
-    let stuck = page_request.slow_queues(&waits).await;
+    let slow_queues = page_request.slow_queues(&waits).await;
     let page_data = DashboardData {
-        verdict: &verdict,
+        health: &health,
         overview: &overview,
         waits: &waits,
-        stuck,
+        slow_queues,
         nodes: nodes.as_ref(),
     };
-    response::html(StatusCode::OK, frame.render(|page| dashboard::render(page, &page_data)))
+    response::html(StatusCode::OK, layout.render(|page| dashboard::render(page, &page_data)))
 }
 
 async fn list_page(State(connection): State<PageConnection>, request: Parts) -> Response {
@@ -408,27 +430,27 @@ async fn list_page(State(connection): State<PageConnection>, request: Parts) -> 
         Ok(page_request) => page_request,
         Err(refusal) => return refusal,
     };
-    let [prefix, owner, host] =
-        ["prefix", "owner", "host"].map(|field| page_request.field(field).to_owned());
-    let filter = proto::OverviewRequest { prefix, owner, host };
-    match page_request.api.overview(filter.clone(), page_request.request_context()).await {
-        Err(failure) => page_request.error_response(&failure),
-        Ok(overview) if page_request.wants_json => {
-            response::json(StatusCode::OK, &json::object("OverviewResponse", &overview))
-        }
-        Ok(overview) => {
-            let (json, overview) = (
-                lock_list::json_url(&filter),
-                with_total_waiters(overview, &page_request.waits().await),
-            );
-            let frame =
-                PageLayout { is_live: true, section: "Locks", json, ..page_request.frame("Locks") };
-            response::html(
-                StatusCode::OK,
-                frame.render(|page| lock_list::render(page, &filter, &overview)),
-            )
-        }
+
+    let filter = proto::OverviewRequest {
+        prefix: page_request.field("prefix").to_owned(),
+        owner: page_request.field("owner").to_owned(),
+        host: page_request.field("host").to_owned(),
+    };
+    let context = page_request.request_context();
+    let overview = match page_request.api.overview(filter.clone(), context).await {
+        Ok(overview) => overview,
+        Err(failure) => return page_request.error_response(&failure),
+    };
+    if page_request.wants_json {
+        return response::json(StatusCode::OK, &json::object("OverviewResponse", &overview));
     }
+
+    let json = lock_list::json_url(&filter);
+    let overview = with_total_waiters(overview, &page_request.waits().await);
+    let layout =
+        PageLayout { is_live: true, section: "Locks", json, ..page_request.layout("Locks") };
+    let page = layout.render(|page| lock_list::render(page, &filter, &overview));
+    response::html(StatusCode::OK, page)
 }
 
 async fn lock_page(State(connection): State<PageConnection>, request: Parts) -> Response {
@@ -436,42 +458,46 @@ async fn lock_page(State(connection): State<PageConnection>, request: Parts) -> 
         Ok(page_request) => page_request,
         Err(refusal) => return refusal,
     };
+
     let name = page_request.field("name");
     let lock = match page_request.lock(name).await {
         Ok(lock) => lock,
         Err(failure) => return page_request.error_response(&failure),
     };
     let history = page_request.history(name).await;
+
     if page_request.wants_json {
         let mut body = json::object("GetResponse", &lock);
         body["name"] = Value::from(name);
         body["history"] = json::object("HistoryResponse", &history);
         return response::json(StatusCode::OK, &body);
     }
+
     // If the lock is free, also treat the name as a prefix, so that a partial name finds matches.
     let is_free = !matches!(lock.state, Some(Held::Held(_)));
-    let prefix_matches = match if is_free { page_request.overview(name).await.ok() } else { None } {
-        Some(overview) => Some(with_total_waiters(overview, &page_request.waits().await)),
-        None => None,
+    let prefix_matches = if is_free && let Ok(overview) = page_request.overview(name).await {
+        Some(with_total_waiters(overview, &page_request.waits().await))
+    } else {
+        None
     };
+
     let revoke_method = match page_request.revoker_identity(name) {
         Some(_) => RevokeMethod::Form,
-        None if page_request.who.identity.is_empty() => RevokeMethod::Command,
+        None if page_request.caller.identity.is_empty() => RevokeMethod::Command,
         None => RevokeMethod::None,
     };
+
     let json = components::address("./lock.json", &[("name", name)]);
-    let frame = PageLayout {
+    let layout = PageLayout {
         is_live: true,
         name,
         json,
-        ..page_request.frame(&redlock_types::text::visible(name))
+        ..page_request.layout(&redlock_types::text::visible(name))
     };
-    response::html(
-        StatusCode::OK,
-        frame.render(|page| {
-            lock::render(page, name, &lock, &history, revoke_method, prefix_matches.as_ref())
-        }),
-    )
+    let page = layout.render(|page| {
+        lock::render(page, name, &lock, &history, revoke_method, prefix_matches.as_ref())
+    });
+    response::html(StatusCode::OK, page)
 }
 
 /// Shows the revoke form, or performs the revocation on a POST request.
@@ -481,67 +507,71 @@ async fn revoke_page(State(connection): State<PageConnection>, request: Request)
         Ok(page_request) => page_request,
         Err(refusal) => return refusal,
     };
-    let is_sent = request.method == Method::POST;
-    if is_sent {
-        match read_form(body).await {
-            Some(fields) => page_request.fields = fields,
-            None => {
-                return page_request.error_response(&ApiError::new(
-                    ErrorCode::InvalidArgument,
-                    "the form data is too large or incomplete; reload the page and try again",
-                ));
-            }
-        }
+
+    let is_submitted = request.method == Method::POST;
+    if is_submitted {
+        let Some(fields) = read_form(body).await else {
+            let message = "the form data is too large or incomplete; reload the page and try again";
+            return page_request
+                .error_response(&ApiError::new(ErrorCode::InvalidArgument, message));
+        };
+        page_request.fields = fields;
     }
+
     let name = page_request.field("name").to_owned();
-    let Some(who) = page_request.revoker_identity(&name) else {
+    let Some(caller) = page_request.revoker_identity(&name) else {
         let message = "revoking from the status page requires an authenticated client with the \
             `force` permission on this lock; log in, or use `redlockd revoke`";
         return page_request.error_response(&ApiError::new(ErrorCode::PermissionDenied, message));
     };
-    if is_sent {
-        return revoke(&connection, &page_request, &name, &who).await;
+
+    if is_submitted {
+        return revoke(&connection, &page_request, &name, &caller).await;
     }
-    match page_request.lock(&name).await {
-        Err(failure) => page_request.error_response(&failure),
-        Ok(lock) => {
-            let csrf_token = connection.pages.csrf_tokens.issue(&who, &name);
-            response::html(
-                StatusCode::OK,
-                page_request
-                    .frame("Revoke")
-                    .render(|page| lock::revoke(page, &name, &lock, &csrf_token)),
-            )
-        }
-    }
+
+    let lock = match page_request.lock(&name).await {
+        Ok(lock) => lock,
+        Err(failure) => return page_request.error_response(&failure),
+    };
+    let csrf_token = connection.pages.csrf_tokens.issue(&caller, &name);
+    let layout = page_request.layout("Revoke");
+    let page = layout.render(|page| lock::revoke(page, &name, &lock, &csrf_token));
+    response::html(StatusCode::OK, page)
 }
 
 async fn revoke(
     connection: &PageConnection,
     page_request: &PageRequest,
     name: &str,
-    who: &str,
+    caller: &str,
 ) -> Response {
-    if !connection.pages.csrf_tokens.redeem(page_request.field("slip"), who, name) {
+    if !connection.pages.csrf_tokens.redeem(page_request.field("slip"), caller, name) {
         let message = "the form was already submitted, is older than five minutes, or was not \
             issued by this page; nothing was revoked. Open the form again";
         return page_request.error_response(&ApiError::new(ErrorCode::PermissionDenied, message));
     }
-    let [reason, if_lease] = ["reason", "lease"].map(|field| page_request.field(field).to_owned());
-    let request = proto::RevokeRequest { name: name.to_owned(), reason, if_lease, now: false };
-    match page_request.api.revoke(request, page_request.request_context()).await {
-        Err(failure) => page_request.error_response(&failure),
-        Ok(revoked) if page_request.wants_json => {
-            response::json(StatusCode::OK, &json::object("RevokeResponse", &revoked))
-        }
-        Ok(proto::RevokeResponse { outcome: Some(Outcome::Free(_)), .. }) => page_request
-            .error_response(&ApiError::new(
-                ErrorCode::FailedPrecondition,
-                "the lock is no longer held; nothing was revoked",
-            )),
-        // Redirect, so that reloading the page does not resubmit the form.
-        Ok(_) => redirect(&components::address("./lock", &[("name", name)])),
+
+    let request = proto::RevokeRequest {
+        name: name.to_owned(),
+        reason: page_request.field("reason").to_owned(),
+        if_lease: page_request.field("lease").to_owned(),
+        now: false,
+    };
+    let revoked = match page_request.api.revoke(request, page_request.request_context()).await {
+        Ok(revoked) => revoked,
+        Err(failure) => return page_request.error_response(&failure),
+    };
+
+    if page_request.wants_json {
+        return response::json(StatusCode::OK, &json::object("RevokeResponse", &revoked));
     }
+    if let Some(Outcome::Free(_)) = revoked.outcome {
+        let message = "the lock is no longer held; nothing was revoked";
+        return page_request.error_response(&ApiError::new(ErrorCode::FailedPrecondition, message));
+    }
+
+    // Redirect, so that reloading the page does not resubmit the form.
+    redirect(&components::address("./lock", &[("name", name)]))
 }
 
 /// Returns a 303 redirect to `address`.
@@ -563,12 +593,15 @@ async fn read_form(body: Body) -> Option<Vec<(String, String)>> {
 /// Handles the login page: prompts an anonymous client for an access token, and redirects other
 /// clients to the dashboard.
 async fn log_in(State(connection): State<PageConnection>, request: Parts) -> Response {
-    match connection.authenticate(&request).await {
-        Err(refusal) => refusal,
-        Ok(visit) if visit.who.identity == redlockd_api::access::ANYBODY => connection.challenge(
-            &visit,
-            &ApiError::new(ErrorCode::Unauthenticated, "to log in, enter a token as the password"),
-        ),
-        Ok(_) => redirect("./").into_response(),
+    let page_request = match connection.authenticate(&request).await {
+        Ok(page_request) => page_request,
+        Err(refusal) => return refusal,
+    };
+
+    if page_request.caller.identity == redlockd_api::access::ANYBODY {
+        let failure =
+            ApiError::new(ErrorCode::Unauthenticated, "to log in, enter a token as the password");
+        return connection.challenge(&page_request, &failure);
     }
+    redirect("./").into_response()
 }

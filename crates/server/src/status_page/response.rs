@@ -16,19 +16,20 @@ pub(super) fn with_security_headers(
     body: String,
 ) -> Response {
     let mut response = (status, body).into_response();
+
     // The policy contains only characters that are valid in a header, so the fallback is not used.
     let policy = HeaderValue::from_str(&CONTENT_SECURITY_POLICY)
         .unwrap_or(HeaderValue::from_static("default-src 'none'"));
-    let of = HeaderValue::from_static;
     let headers = [
-        (header::CONTENT_TYPE, of(content_type)),
+        (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
         (header::CONTENT_SECURITY_POLICY, policy),
-        (header::X_FRAME_OPTIONS, of("DENY")),
-        (header::X_CONTENT_TYPE_OPTIONS, of("nosniff")),
-        (header::REFERRER_POLICY, of("no-referrer")),
-        (header::CACHE_CONTROL, of("no-store")),
-        (header::VARY, of("accept, authorization")),
+        (header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY")),
+        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
+        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+        (header::VARY, HeaderValue::from_static("accept, authorization")),
     ];
+
     // `extend` would append to the `text/plain` content type that the body has set.
     for (name, value) in headers {
         response.headers_mut().insert(name, value);

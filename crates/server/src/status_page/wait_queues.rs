@@ -6,7 +6,7 @@ use redlockd_format::counts::count;
 use redlockd_format::duration::{format_duration, format_proto_duration, from_proto};
 use redlockd_format::holder::{contested_subtree, held_for};
 
-use super::components::{heads, lock, number_cell, owner, untrusted_text};
+use super::components::{lock, number_cell, owner, table_body, table_header, untrusted_text};
 use crate::html_builder::HtmlBuilder;
 use crate::proto::{Deadlock, Holder, ListWaitsResponse, OverviewResponse, Waiter, WaitingLine};
 
@@ -42,7 +42,7 @@ impl SlowQueue<'_> {
         let held_for =
             self.holder.as_ref().and_then(|holder| from_proto(holder.held_for)).unwrap_or_default();
         waited(self.queue) >= ALWAYS_REPORTED_WAIT
-            || self.typical_hold.is_some_and(|rule| held_for >= SLOW_HOLD_FACTOR * rule)
+            || self.typical_hold.is_some_and(|typical| held_for >= SLOW_HOLD_FACTOR * typical)
     }
 }
 
@@ -68,11 +68,9 @@ pub(super) fn with_total_waiters(
     waits: &ListWaitsResponse,
 ) -> OverviewResponse {
     for lock in overview.first.iter_mut().chain(&mut overview.longest_held) {
-        lock.waiters = waits
-            .lines
-            .iter()
-            .find(|queue| queue.name == lock.name)
-            .map_or(lock.waiters, |queue| queue.waiters);
+        if let Some(queue) = waits.lines.iter().find(|queue| queue.name == lock.name) {
+            lock.waiters = queue.waiters;
+        }
     }
     overview
 }
@@ -85,6 +83,7 @@ pub(super) fn render_deadlock(page: &mut HtmlBuilder, deadlock: &Deadlock) {
         "Deadlock: these clients are waiting for each other. None can continue until one of their \
          locks is released or revoked:",
     );
+
     page.tag("ul", &[], |list| {
         for member in &deadlock.members {
             list.tag("li", &[], |item| {
@@ -107,35 +106,34 @@ pub(super) fn render_deadlock(page: &mut HtmlBuilder, deadlock: &Deadlock) {
 }
 
 /// Renders the table of slow queues, each with the lock's holder if known.
-pub(super) fn stuck(page: &mut HtmlBuilder, queues: &[SlowQueue<'_>]) {
+pub(super) fn slow_queues(page: &mut HtmlBuilder, queues: &[SlowQueue<'_>]) {
     if queues.is_empty() {
         return;
     }
+
     page.leaf("h2", &[], "Long waits");
     page.tag("table", &[], |table| {
-        heads(table, &["Lock", "#Longest wait"]);
-        table.tag("tbody", &[], |body| {
-            queues.iter().for_each(|queue| body.tag("tr", &[], |row| slow_queue_row(row, queue)))
-        });
+        table_header(table, &["Lock", "#Longest wait"]);
+        table_body(table, queues, slow_queue_row);
     });
 }
 
 fn slow_queue_row(
     row: &mut HtmlBuilder,
-    SlowQueue { queue, holder, typical_hold: rule }: &SlowQueue<'_>,
+    SlowQueue { queue, holder, typical_hold }: &SlowQueue<'_>,
 ) {
     row.tag("td", &[], |cell| {
         lock(cell, &queue.name);
         cell.tag("small", &[], |small| {
             small.text(format!("{} waiting. ", count(queue.waiters.into(), "client")));
+
             let Some(holder) = holder else { return };
             small.text("Held by ");
             owner(small, &holder.owner);
             small.text(held_for(holder));
-            small.text(
-                rule.map(|rule| format!(", typically for {}", format_duration(rule)))
-                    .unwrap_or_default(),
-            );
+            if let Some(time) = *typical_hold {
+                small.text(format!(", typically for {}", format_duration(time)));
+            }
             if holder.renewed_ago.is_some() {
                 small.text(format!(
                     ", last renewed {} ago",
@@ -157,24 +155,19 @@ pub(super) fn queue_table(section: &mut HtmlBuilder, waits: &ListWaitsResponse) 
     if waits.lines.is_empty() {
         return section.leaf("p", &[("class", &"soft")], "No clients are waiting.");
     }
+
     section.leaf(
         "p",
         &[("class", &"soft")],
         format!("{} waiting in total.", count(waits.waiters.into(), "client")),
     );
     section.tag("table", &[], |table| {
-        heads(table, &["Lock", "#Waiters", "#Longest wait"]);
-        table.tag("tbody", &[], |body| {
-            for queue in waits.lines.iter().take(MAX_TABLE_ROWS) {
-                body.tag("tr", &[], |row| {
-                    row.tag("td", &[], |cell| lock(cell, &queue.name));
-                    number_cell(row, queue.waiters);
-                    number_cell(
-                        row,
-                        format_proto_duration(queue.first.first().and_then(|first| first.waited)),
-                    );
-                });
-            }
+        table_header(table, &["Lock", "#Waiters", "#Longest wait"]);
+        table_body(table, waits.lines.iter().take(MAX_TABLE_ROWS), |row, queue| {
+            let longest_wait = queue.first.first().and_then(|first| first.waited);
+            row.tag("td", &[], |cell| lock(cell, &queue.name));
+            number_cell(row, queue.waiters);
+            number_cell(row, format_proto_duration(longest_wait));
         });
     });
 }
@@ -185,27 +178,32 @@ pub(super) fn waiter_table(page: &mut HtmlBuilder, queue: &[Waiter], waiters: u3
     if queue.is_empty() {
         return;
     }
+
     page.leaf("h2", &[], "Wait queue");
     page.tag("table", &[], |table| {
-        heads(table, &["Waiter", "#Waited", "#Times out in"]);
-        table.tag("tbody", &[], |body| {
-            for waiter in queue {
-                body.tag("tr", &[], |row| {
-                    row.tag("td", &[], |cell| {
-                        owner(cell, &waiter.owner);
-                        cell.leaf("small", &[], &waiter.proxy);
-                    });
-                    number_cell(row, format_proto_duration(waiter.waited));
-                    let is_unlimited = crate::proto::duration(waiter.waits_still)
-                        > crate::proto::UNLIMITED_WAIT / 2;
-                    let left = format_proto_duration(waiter.waits_still);
-                    number_cell(row, if is_unlimited { "no limit".to_owned() } else { left });
-                });
-            }
-        });
+        table_header(table, &["Waiter", "#Waited", "#Times out in"]);
+        table_body(table, queue, waiter_row);
     });
-    if let Some(more) = waiters.checked_sub(queue.len() as u32).filter(|more| *more > 0) {
+
+    let more = waiters.saturating_sub(queue.len() as u32);
+    if more > 0 {
         page.leaf("p", &[("class", &"soft")], format!("And {more} more."));
+    }
+}
+
+fn waiter_row(row: &mut HtmlBuilder, waiter: &Waiter) {
+    row.tag("td", &[], |cell| {
+        owner(cell, &waiter.owner);
+        cell.leaf("small", &[], &waiter.proxy);
+    });
+    number_cell(row, format_proto_duration(waiter.waited));
+
+    let is_unlimited =
+        crate::proto::duration(waiter.waits_still) > crate::proto::UNLIMITED_WAIT / 2;
+    if is_unlimited {
+        number_cell(row, "no limit");
+    } else {
+        number_cell(row, format_proto_duration(waiter.waits_still));
     }
 }
 
@@ -260,11 +258,11 @@ mod tests {
             ..Holder::default()
         };
         let mut page = HtmlBuilder::default();
-        let rule = Some(Duration::from_millis(2_500));
-        stuck(
+        let typical = Some(Duration::from_millis(2_500));
+        slow_queues(
             &mut page,
             &[
-                SlowQueue { queue: long[0], holder: Some(holder), typical_hold: rule },
+                SlowQueue { queue: long[0], holder: Some(holder), typical_hold: typical },
                 SlowQueue { queue: long[1], holder: None, typical_hold: None },
             ],
         );
@@ -290,7 +288,7 @@ mod tests {
     #[test]
     fn queue_needs_attention_after_a_minute_or_an_unusually_long_hold() {
         let waits = waits();
-        let is_trouble = |queue: usize, held: u64, rule: Option<u64>| {
+        let is_trouble = |queue: usize, held: u64, typical: Option<u64>| {
             let holder = Holder {
                 held_for: Some(proto_duration(Duration::from_secs(held))),
                 ..Holder::default()
@@ -298,7 +296,7 @@ mod tests {
             SlowQueue {
                 queue: long(&waits)[queue],
                 holder: Some(holder),
-                typical_hold: rule.map(Duration::from_secs),
+                typical_hold: typical.map(Duration::from_secs),
             }
             .needs_attention()
         };
