@@ -50,12 +50,15 @@ pub async fn serve(listener: TcpListener, acceptor: Arc<ConnectionAcceptor>, adm
                 continue;
             }
         };
-        let (admin, acceptor) = (admin.clone(), acceptor.clone());
+
+        let admin = admin.clone();
+        let acceptor = acceptor.clone();
         spawn_boxed(async move {
             let _permit = permit;
             let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, acceptor.open(stream, peer)).await else {
                 return;
             };
+
             let service = TowerToHyperService::new(admin.router(&stream));
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
@@ -140,12 +143,10 @@ async fn metrics(
     headers: HeaderMap,
 ) -> Result<Response, AccessDeniedResponse> {
     admin.authorize(&headers)?;
+
     admin.coordinator.observe();
-    Ok((
-        [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-        admin.registry.render(),
-    )
-        .into_response())
+    let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    Ok((content_type, admin.registry.render()).into_response())
 }
 
 /// Handles `/readyz`: 200 if locks can be granted, otherwise 503 with the reasons. `?verbose` adds
@@ -161,37 +162,49 @@ async fn ready(
             (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; ")))
         }
     };
-    if query
-        .is_some_and(|query| query.split('&').any(|part| part.split('=').next() == Some("verbose")))
-    {
+
+    if query.as_deref().is_some_and(is_verbose) {
         admin.authorize(&headers)?;
-        let is_single_group = admin.coordinator.iter().count() == 1;
-        for group in admin.coordinator.iter() {
-            if !is_single_group {
-                let reasons = admin.coordinator.group_problems(group);
-                let state = if reasons.is_empty() {
-                    "ready".to_owned()
-                } else {
-                    format!("not ready: {}", reasons.join("; "))
-                };
-                text.push_str(&format!("group {}: {state}\n", group.name));
-            }
-            let nodes = group.nodes().into_iter().map(|node| ("node", node));
-            for (role, server) in nodes.chain(group.fence().map(|fence| ("fence", fence))) {
-                text.push_str(&format!("{role} {}: {}\n", server.address, describe(&server)));
-            }
-        }
+        append_node_states(&mut text, &admin.coordinator);
     }
     Ok((status, text).into_response())
 }
 
+fn is_verbose(query: &str) -> bool {
+    query.split('&').any(|parameter| parameter.split('=').next() == Some("verbose"))
+}
+
+/// Appends one line per Redis server, and one per node group if there are several.
+fn append_node_states(text: &mut String, groups: &NodeGroupRouter) {
+    let is_single_group = groups.iter().count() == 1;
+    for group in groups.iter() {
+        if !is_single_group {
+            let reasons = groups.group_problems(group);
+            let state = if reasons.is_empty() {
+                "ready".to_owned()
+            } else {
+                format!("not ready: {}", reasons.join("; "))
+            };
+            text.push_str(&format!("group {}: {state}\n", group.name));
+        }
+
+        for node in group.nodes() {
+            text.push_str(&format!("node {}: {}\n", node.address, describe(&node)));
+        }
+        if let Some(fence) = group.fence() {
+            text.push_str(&format!("fence {}: {}\n", fence.address, describe(&fence)));
+        }
+    }
+}
+
 fn describe(server: &ServerStatusSnapshot) -> String {
     let node = node_status(server.clone(), NodeRole::Unspecified);
-    let (state, why) = (state_name(&node), node.detail.as_str());
+    let state = state_name(&node);
+
     // Most reasons already start with the state, so do not repeat it.
-    match why {
+    match node.detail.as_str() {
         "" => state.to_owned(),
-        _ if why.starts_with(state) => why.to_owned(),
-        _ => format!("{state}: {why}"),
+        reason if reason.starts_with(state) => reason.to_owned(),
+        reason => format!("{state}: {reason}"),
     }
 }

@@ -166,8 +166,9 @@ impl ConnectionAcceptor {
     /// `None` if the connection is rejected.
     pub async fn open(&self, stream: TcpStream, peer: SocketAddr) -> Option<ClientStream> {
         let mut first = [0];
-        let is_tls = stream.peek(&mut first).await.is_ok_and(|read| read == 1)
-            && first[0] == TLS_HANDSHAKE_RECORD;
+        let has_data = matches!(stream.peek(&mut first).await, Ok(1));
+        let is_tls = has_data && first[0] == TLS_HANDSHAKE_RECORD;
+
         match &self.tls {
             Some(tls) if is_tls => self.handshake(tls, stream, peer).await,
             _ if !is_tls && self.plaintext => Some(ClientStream::Tcp(stream)),
@@ -197,10 +198,12 @@ impl ConnectionAcceptor {
             pin!(timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls.config()).accept(stream)));
         let early = timeout(MAX_PERMIT_HOLD, &mut handshake).await;
         drop(permit);
+
         let result = match early {
             Ok(result) => result,
             Err(_) => handshake.await,
         };
+
         match result {
             Ok(Ok(stream)) => {
                 self.metrics.handshake(TlsHandshakeOutcome::Ok);
@@ -243,22 +246,28 @@ impl UnixSocketListener {
     ///
     /// A stale socket that no process listens on is replaced. Any other existing file is an error.
     pub fn bind(path: &Path) -> Result<Self, String> {
-        let failed = |what: String| format!("socket = {}: {what}", path.display());
+        Self::try_bind(path).map_err(|reason| format!("socket = {}: {reason}", path.display()))
+    }
+
+    fn try_bind(path: &Path) -> Result<Self, String> {
         let is_socket =
             std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
             std::fs::remove_file(path)
-                .map_err(|error| failed(format!("cannot remove the stale socket file: {error}")))?;
+                .map_err(|error| format!("cannot remove the stale socket file: {error}"))?;
         }
+
         let listener = UnixListener::bind(path).map_err(|error| {
-            failed(format!(
+            format!(
                 "cannot bind the Unix socket: {error}. Check that no other redlockd is running, \
                  and that the directory exists and is writable by this user"
-            ))
+            )
         })?;
+
+        // From here on, an error drops `socket`, which removes the file.
         let socket = Self { listener, path: path.to_owned() };
         std::fs::set_permissions(path, Permissions::from_mode(0o660))
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| error.to_string())?;
         Ok(socket)
     }
 

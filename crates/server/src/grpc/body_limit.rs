@@ -94,23 +94,23 @@ impl<B> LimitedBody<B> {
     fn account_for(&mut self, data: &Bytes) -> Result<(), Status> {
         // Check the length prefix of the first message, to reject an oversized one without waiting
         // for it.
-        let announced = match data.first_chunk::<FRAME_HEADER_LEN>() {
+        let declared_len = match data.first_chunk::<FRAME_HEADER_LEN>() {
             Some([_, a, b, c, d]) if self.received == 0 && !self.is_json => {
                 u32::from_be_bytes([*a, *b, *c, *d]) as usize
             }
             _ => 0,
         };
+
         self.received += data.len();
-        if announced > MAX_MESSAGE_SIZE || self.received > MAX_MESSAGE_SIZE + FRAME_HEADER_LEN {
+        if declared_len > MAX_MESSAGE_SIZE || self.received > MAX_MESSAGE_SIZE + FRAME_HEADER_LEN {
             return Err(too_long().into());
         }
-        match &mut self.waiting {
-            None => Ok(()),
-            Some((_, reservation)) => {
-                reservation.grow(data.len());
-                reservation.check()
-            }
+
+        if let Some((_, reservation)) = &mut self.waiting {
+            reservation.grow(data.len());
+            reservation.check()?;
         }
+        Ok(())
     }
 }
 
@@ -129,18 +129,21 @@ where
         if self.received == 0 && self.body.size_hint().lower() > MAX_DECLARED_LENGTH {
             return Poll::Ready(Some(Err(too_long().into())));
         }
-        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-            return Poll::Ready(match frame {
-                Some(Ok(frame)) => {
-                    match frame.data_ref().map_or(Ok(()), |data| self.account_for(data)) {
-                        Ok(()) => Some(Ok(frame)),
-                        Err(refused) => Some(Err(refused)),
-                    }
+
+        match Pin::new(&mut self.body).poll_frame(context) {
+            Poll::Ready(Some(Ok(frame))) => {
+                if let Some(data) = frame.data_ref() {
+                    self.account_for(data)?;
                 }
-                Some(Err(error)) => Some(Err(Status::from_error(error.into()))),
-                None => None,
-            });
+                return Poll::Ready(Some(Ok(frame)));
+            }
+            Poll::Ready(Some(Err(error))) => {
+                return Poll::Ready(Some(Err(Status::from_error(error.into()))));
+            }
+            Poll::Ready(None) => return Poll::Ready(None),
+            Poll::Pending => {}
         }
+
         if self.waiting.is_none() {
             let reservation = self.budget.reserve(CALL_OVERHEAD + self.header_len + self.received);
             reservation.check()?;
@@ -149,11 +152,12 @@ where
         if let Some((timer, _)) = &mut self.waiting {
             ready!(timer.as_mut().poll(context));
         }
-        let late = format!(
+
+        let message = format!(
             "the request body was not received within {} ms; nothing was done",
             self.time_limit.as_millis()
         );
-        Poll::Ready(Some(Err(Status::deadline_exceeded(late))))
+        Poll::Ready(Some(Err(Status::deadline_exceeded(message))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -49,11 +49,10 @@ impl Compression {
         if self == Self::Identity || message.is_empty() {
             return Ok(message);
         }
+
         let mut output = Vec::new();
-        match MultiGzDecoder::new(&*message)
-            .take(MAX_MESSAGE_SIZE as u64 + 1)
-            .read_to_end(&mut output)
-        {
+        let mut decoder = MultiGzDecoder::new(&*message).take(MAX_MESSAGE_SIZE as u64 + 1);
+        match decoder.read_to_end(&mut output) {
             Ok(length) if length > MAX_MESSAGE_SIZE => Err(too_long().into()),
             Ok(_) => Ok(output.into()),
             Err(error) => Err(Status::invalid_argument(format!(

@@ -79,6 +79,17 @@ pub struct ConnectRejection {
     stream: Option<Codec>,
 }
 
+impl ConnectRejection {
+    /// Rejects a request whose path, HTTP method, HTTP version or content type is not supported.
+    fn unsupported(
+        http: StatusCode,
+        header: Option<(HeaderName, &'static str)>,
+        message: String,
+    ) -> Self {
+        Self { status: Status::unimplemented(message), http, header, stream: None }
+    }
+}
+
 impl From<Status> for ConnectRejection {
     fn from(status: Status) -> Self {
         Self { http: code(status.code()).1, status, header: None, stream: None }
@@ -92,9 +103,9 @@ impl From<ConnectRejection> for Response<ResponseBody> {
             None => error_response(&status),
         };
         *response.status_mut() = if stream.is_some() { StatusCode::OK } else { http };
-        response
-            .headers_mut()
-            .extend(header.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        if let Some((name, value)) = header {
+            response.headers_mut().append(name, HeaderValue::from_static(value));
+        }
         response
     }
 }
@@ -102,50 +113,73 @@ impl From<ConnectRejection> for Response<ResponseBody> {
 /// Validates a Connect request, rewrites its headers to their gRPC equivalents, and returns the
 /// requested method.
 pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRejection> {
-    let refused = |http, header, why| {
-        Err(ConnectRejection { status: Status::unimplemented(why), http, header, stream: None })
+    let method = resolve_method(request)?;
+    let codec = resolve_codec(&method, request.headers())?;
+
+    let is_stream = is_streaming(&method);
+    let stream = if is_stream { Some(codec) } else { None };
+    let (encoding, accept_encoding) = if is_stream {
+        ("connect-content-encoding", HeaderName::from_static("connect-accept-encoding"))
+    } else {
+        ("content-encoding", ACCEPT_ENCODING)
     };
-    let (path, headers) = (request.uri().path(), request.headers());
+    let compression = Compression::from_header(request.headers(), encoding).map_err(|status| {
+        ConnectRejection { header: Some((accept_encoding, "gzip")), stream, ..status.into() }
+    })?;
+
+    translate_headers(request.headers_mut())
+        .map_err(|status| ConnectRejection { stream, ..status.into() })?;
+    request.extensions_mut().insert(ConnectEncoding { codec, compression });
+    Ok(method)
+}
+
+/// Returns the RPC that a request calls. Fails if its HTTP method or version cannot carry the call.
+fn resolve_method<B>(request: &Request<B>) -> Result<MethodDescriptor, ConnectRejection> {
+    let path = request.uri().path();
     let Some(method) = json::method(path) else {
-        let why = format!(
+        let message = format!(
             "unknown RPC path {:?}; use a path such as POST /redlock.v1.LockService/Acquire",
             abbreviate(path)
         );
-        return refused(StatusCode::NOT_FOUND, None, why);
+        return Err(ConnectRejection::unsupported(StatusCode::NOT_FOUND, None, message));
     };
+
     let name = method.name();
     if request.method() != Method::POST {
-        let why = format!("HTTP method {} is not supported for {name}; use POST", request.method());
-        return refused(StatusCode::METHOD_NOT_ALLOWED, Some((ALLOW, "POST")), why);
+        let message =
+            format!("HTTP method {} is not supported for {name}; use POST", request.method());
+        let header = Some((ALLOW, "POST"));
+        return Err(ConnectRejection::unsupported(StatusCode::METHOD_NOT_ALLOWED, header, message));
     }
+
     if method.is_client_streaming() && request.version() != Version::HTTP_2 {
-        let why = format!("{name} is a bidirectional streaming RPC and requires HTTP/2");
-        return refused(StatusCode::HTTP_VERSION_NOT_SUPPORTED, None, why);
+        let message = format!("{name} is a bidirectional streaming RPC and requires HTTP/2");
+        let http = StatusCode::HTTP_VERSION_NOT_SUPPORTED;
+        return Err(ConnectRejection::unsupported(http, None, message));
     }
-    let is_stream = is_streaming(&method);
-    let Some(codec) = Codec::from_headers(headers, is_stream) else {
-        let [json, proto] = Codec::ALL.map(|codec| codec.content_type(is_stream));
-        let kind = if is_stream { "streaming" } else { "unary" };
-        let why = format!(
-            "the content-type header for the {kind} RPC {name} must be {json} or {proto}, or \
-             application/grpc over HTTP/2"
-        );
-        return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, Some((ACCEPT, json)), why);
-    };
-    let (encoding, accept_encoding) = match is_stream {
-        true => ("connect-content-encoding", HeaderName::from_static("connect-accept-encoding")),
-        false => ("content-encoding", ACCEPT_ENCODING),
-    };
-    let reject = |status: Status, header| ConnectRejection {
-        header,
-        stream: is_stream.then_some(codec),
-        ..status.into()
-    };
-    let compression = Compression::from_header(headers, encoding)
-        .map_err(|status| reject(status, Some((accept_encoding, "gzip"))))?;
-    translate_headers(request.headers_mut()).map_err(|status| reject(status, None))?;
-    request.extensions_mut().insert(ConnectEncoding { codec, compression });
     Ok(method)
+}
+
+/// Returns the codec that the content type declares. Fails if `method` does not support it.
+fn resolve_codec(
+    method: &MethodDescriptor,
+    headers: &HeaderMap,
+) -> Result<Codec, ConnectRejection> {
+    let is_stream = is_streaming(method);
+    if let Some(codec) = Codec::from_headers(headers, is_stream) {
+        return Ok(codec);
+    }
+
+    let name = method.name();
+    let json = Codec::Json.content_type(is_stream);
+    let proto = Codec::Proto.content_type(is_stream);
+    let kind = if is_stream { "streaming" } else { "unary" };
+    let message = format!(
+        "the content-type header for the {kind} RPC {name} must be {json} or {proto}, or \
+         application/grpc over HTTP/2"
+    );
+    let header = Some((ACCEPT, json));
+    Err(ConnectRejection::unsupported(StatusCode::UNSUPPORTED_MEDIA_TYPE, header, message))
 }
 
 /// Builds the response of a streaming call.
@@ -183,15 +217,16 @@ fn translate_headers(headers: &mut HeaderMap) -> Result<(), Status> {
             "the connect-protocol-version header must be 1 or omitted",
         ));
     }
+
     if let Some(timeout) = headers.get("connect-timeout-ms") {
-        let timeout =
-            timeout::from_connect(timeout.to_str().unwrap_or_default()).ok_or_else(|| {
-                Status::invalid_argument(
-                    "the connect-timeout-ms header must be a number of at most ten digits",
-                )
-            })?;
+        let Some(timeout) = timeout::from_connect(timeout.to_str().unwrap_or_default()) else {
+            return Err(Status::invalid_argument(
+                "the connect-timeout-ms header must be a number of at most ten digits",
+            ));
+        };
         headers.insert("grpc-timeout", timeout);
     }
+
     headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     // The translated messages are never compressed.
     headers.remove(GRPC_ENCODING);
@@ -212,7 +247,9 @@ where
     let ConnectEncoding { codec, compression } = ConnectEncoding::of(&request);
     let (head, body) = request.into_parts();
     let body = collect_body(body).await;
-    let (method, (data, _)) = (method?, body?);
+    let method = method?;
+    let (data, _) = body?;
+
     let data = compression.decompress(data)?;
     let message = Some(match codec {
         Codec::Json => framed(&json::parse(method.input(), &data)?),
@@ -239,23 +276,29 @@ pub(super) async fn encode_response_as(
     response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
     let (head, body) = response.into_parts();
-    let response = collect_body(body).await.and_then(|(framed, trailers)| {
-        let message = framed.slice(FRAME_HEADER_LEN.min(framed.len())..);
-        match (Status::from_header_map(trailers.as_ref().unwrap_or(&head.headers)), codec) {
-            (Some(status), _) if status.code() != Code::Ok => Err(status),
-            (_, Codec::Json) => {
-                Ok(json_response(StatusCode::OK, json::print(method.output(), &message)?))
-            }
-            (_, Codec::Proto) => Ok(unary_response(codec, message)),
-        }
-    });
-    match response {
-        Ok(mut response) => {
-            *response.extensions_mut() = head.extensions;
-            response
-        }
-        Err(status) => error_response(&status),
+    let (framed, trailers) = match collect_body(body).await {
+        Ok(collected) => collected,
+        Err(status) => return error_response(&status),
+    };
+
+    // A response without a message has its status in the headers.
+    let status = Status::from_header_map(trailers.as_ref().unwrap_or(&head.headers));
+    if let Some(status) = status
+        && status.code() != Code::Ok
+    {
+        return error_response(&status);
     }
+
+    let message = framed.slice(FRAME_HEADER_LEN.min(framed.len())..);
+    let mut response = match codec {
+        Codec::Json => match json::print(method.output(), &message) {
+            Ok(text) => json_response(StatusCode::OK, text),
+            Err(status) => return error_response(&status),
+        },
+        Codec::Proto => unary_response(codec, message),
+    };
+    *response.extensions_mut() = head.extensions;
+    response
 }
 
 /// Reads a body to its end and returns its data and trailers.
@@ -263,7 +306,8 @@ async fn collect_body<B>(mut body: B) -> Result<(Bytes, Option<HeaderMap>), Stat
 where
     B: HttpBody<Data = Bytes, Error = Status> + Unpin,
 {
-    let (mut buffer, mut trailers) = (BodyBuffer::default(), None);
+    let mut buffer = BodyBuffer::default();
+    let mut trailers = None;
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         match frame.map(Frame::into_data)? {
             Ok(data) => buffer.push(data),
@@ -301,12 +345,15 @@ pub(super) fn error_json(status: &Status) -> Value {
 
 /// Converts a gRPC status to a Connect error response.
 fn error_response(status: &Status) -> Response<ResponseBody> {
-    let mut response = json_response(code(status.code()).1, error_json(status).to_string().into());
+    let (_, http) = code(status.code());
+    let mut response = json_response(http, error_json(status).to_string().into());
+
     if let Some(delay) = status.get_details_retry_info().and_then(|info| info.retry_delay) {
         // `Retry-After` takes whole seconds, so round up.
         let seconds = u32::try_from(delay.as_millis().div_ceil(1_000)).unwrap_or(u32::MAX);
         response.headers_mut().insert(RETRY_AFTER, seconds.into());
     }
+
     if status.code() == Code::Unauthenticated {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
@@ -315,7 +362,11 @@ fn error_response(status: &Status) -> Response<ResponseBody> {
 
 fn detail(detail: &prost_types::Any) -> Value {
     let name = detail.type_url.rsplit('/').next().unwrap_or_default();
-    json!({ "type": name, "value": STANDARD_NO_PAD.encode(&detail.value), "debug": json::value(name, &detail.value) })
+    json!({
+        "type": name,
+        "value": STANDARD_NO_PAD.encode(&detail.value),
+        "debug": json::value(name, &detail.value),
+    })
 }
 
 /// Returns the Connect error name and the HTTP status for a gRPC code.

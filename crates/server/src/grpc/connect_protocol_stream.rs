@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::Response;
+use http::{HeaderMap, Response};
 use http_body::{Body as HttpBody, Frame};
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tonic::Status;
@@ -26,15 +26,17 @@ pub(super) fn encode_response(
     method: &MethodDescriptor,
     response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
-    let body = match Status::from_header_map(response.headers()) {
-        Some(status) => stream_end_body(&status),
-        None => ResponseBody::Tonic(Body::new(ConnectStream {
-            body: Some(response.into_body()),
-            json: (codec == Codec::Json).then(|| method.output()),
-            messages: FrameBuffer::default(),
-        })),
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return stream_response(codec, stream_end_body(&status));
+    }
+
+    let json = match codec {
+        Codec::Json => Some(method.output()),
+        Codec::Proto => None,
     };
-    stream_response(codec, body)
+    let stream =
+        ConnectStream { body: Some(response.into_body()), json, messages: FrameBuffer::default() };
+    stream_response(codec, ResponseBody::Tonic(Body::new(stream)))
 }
 
 struct ConnectStream {
@@ -55,31 +57,39 @@ impl HttpBody for ConnectStream {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
-        let data = |data| Poll::Ready(Some(Ok(Frame::data(data))));
+
         let status = loop {
-            if let (Some(descriptor), Some((_, message))) = (&this.json, this.messages.pop()) {
+            if let Some(descriptor) = &this.json
+                && let Some((_, message)) = this.messages.pop()
+            {
                 match json::print(descriptor.clone(), &message) {
-                    Ok(text) => return data(frame(UNCOMPRESSED, &text)),
+                    Ok(text) => return ready_data(frame(UNCOMPRESSED, &text)),
                     Err(status) => break status,
                 }
             }
-            let trailers = match ready!(Pin::new(&mut *body).poll_frame(context))
-                .map(|frame| frame.map(Frame::into_data))
-            {
-                Some(Ok(Ok(messages))) if this.json.is_none() => return data(messages),
-                Some(Ok(Ok(messages))) => {
-                    this.messages.push(&messages);
-                    continue;
-                }
-                Some(Ok(Err(frame))) => frame.into_trailers().ok(),
+
+            let frame = match ready!(Pin::new(&mut *body).poll_frame(context)) {
+                Some(Ok(frame)) => frame,
                 Some(Err(status)) => break status,
-                None => None,
+                None => break final_status(None),
             };
-            let status = trailers.as_ref().and_then(Status::from_header_map);
-            break status
-                .unwrap_or_else(|| Status::internal("the response ended without a status"));
+            match frame.into_data() {
+                Ok(messages) if this.json.is_none() => return ready_data(messages),
+                Ok(messages) => this.messages.push(&messages),
+                Err(frame) => break final_status(frame.trailers_ref()),
+            }
         };
+
         this.body = None;
-        data(end_of_stream(&status))
+        ready_data(end_of_stream(&status))
     }
+}
+
+fn ready_data(data: Bytes) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    Poll::Ready(Some(Ok(Frame::data(data))))
+}
+
+fn final_status(trailers: Option<&HeaderMap>) -> Status {
+    let status = trailers.and_then(Status::from_header_map);
+    status.unwrap_or_else(|| Status::internal("the response ended without a status"))
 }

@@ -44,6 +44,7 @@ impl AllowedOrigins {
         if self.0.iter().any(|listed| origin == listed) {
             return Ok(Some(AllowedOrigin(origin.clone())));
         }
+
         let origin = String::from_utf8_lossy(origin.as_bytes());
         Err(Status::permission_denied(format!(
             "browser requests from origin {:?} are not allowed; to allow them, add the origin to \
@@ -61,14 +62,18 @@ impl AllowedOrigin {
         {
             return None;
         }
+
         let mut response = Response::new(ResponseBody::Plain { message: None, status: false });
         *response.status_mut() = StatusCode::NO_CONTENT;
+
         let headers = response.headers_mut();
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST"));
         headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static(PREFLIGHT_MAX_AGE_SECS));
         // Allow all requested headers, as for clients that are not browsers.
-        let wanted = request.headers().get(ACCESS_CONTROL_REQUEST_HEADERS);
-        headers.extend(wanted.map(|wanted| (ACCESS_CONTROL_ALLOW_HEADERS, wanted.clone())));
+        if let Some(requested) = request.headers().get(ACCESS_CONTROL_REQUEST_HEADERS) {
+            headers.append(ACCESS_CONTROL_ALLOW_HEADERS, requested.clone());
+        }
+
         self.add_cors_headers(headers);
         Some(response)
     }

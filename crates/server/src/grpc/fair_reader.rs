@@ -74,8 +74,8 @@ impl<S> FairReader<S> {
 
 impl<S: AsyncRead + Unpin> FairReader<S> {
     fn poll_deferred_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some((turn, _)) = &mut self.deferred_read {
-            drop(ready!(Pin::new(turn).poll(context)));
+        if let Some((delay, _)) = &mut self.deferred_read {
+            drop(ready!(Pin::new(delay).poll(context)));
             // The throttling delay must not count as idle time, or the next read would be deferred
             // again.
             self.last_read = self.activity.now();
@@ -89,7 +89,8 @@ impl<S: AsyncRead + Unpin> FairReader<S> {
                 Poll::Pending => break,
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 // Wake the task, whose reader may be waiting for these bytes.
-                Poll::Ready(read) => read.map(|_| context.waker().wake_by_ref())?,
+                Poll::Ready(Ok(_)) => context.waker().wake_by_ref(),
+                Poll::Ready(Err(error)) => return Err(error),
             }
         }
         Ok(())
@@ -104,6 +105,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FairReader<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_deferred_read(context))?;
+
         if !this.buffered.is_empty() {
             let length = this.buffered.len().min(buffer.remaining());
             buffer.put_slice(&this.buffered.split_to(length));
@@ -113,18 +115,24 @@ impl<S: AsyncRead + Unpin> AsyncRead for FairReader<S> {
             }
             return Poll::Ready(Ok(()));
         }
+
         let before = buffer.filled().len();
         let read = ready!(Pin::new(&mut this.stream).poll_read(context, buffer));
         if buffer.filled().len() > before {
             this.activity.record_activity(this.client_id);
         }
-        let last = std::mem::replace(&mut this.last_read, this.activity.now());
-        let Some(turn) = this.activity.throttle_resume(this.last_read - last) else {
+
+        let now = this.activity.now();
+        let idle_time = now - this.last_read;
+        this.last_read = now;
+        let Some(delay) = this.activity.throttle_resume(idle_time) else {
             return Poll::Ready(read);
         };
+
         this.buffered.extend_from_slice(&buffer.filled()[before..]);
         buffer.set_filled(before);
-        this.deferred_read = Some((turn, read));
+        this.deferred_read = Some((delay, read));
+        // Polling again registers this task's waker with the delay.
         Pin::new(this).poll_read(context, buffer)
     }
 }

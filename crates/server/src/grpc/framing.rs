@@ -43,11 +43,15 @@ impl FrameBuffer {
 
     /// Removes the next message and returns it with its flags. Returns `None` if it is incomplete.
     pub(super) fn pop(&mut self) -> Option<(u8, Bytes)> {
-        let length =
-            self.next_length().filter(|length| *length <= self.0.len() - FRAME_HEADER_LEN)?;
+        let length = self.next_length()?;
+        if length > self.0.len() - FRAME_HEADER_LEN {
+            return None;
+        }
+
         let flags = self.0[0];
         self.0.advance(FRAME_HEADER_LEN);
         let message = self.0.split_to(length).freeze();
+
         if self.0.is_empty() {
             // An idle stream must not keep the allocation of its largest message.
             self.0 = BytesMut::new();

@@ -70,14 +70,17 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for GrantTrackingBody<B> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+
         // Trailers, if present, are the last frame of a response.
-        let last = match &frame {
+        let is_last = match &frame {
             None => true,
             Some(Ok(frame)) => frame.is_trailers(),
             Some(Err(_)) => false,
         };
-        if last {
-            self.grants.drain(..).for_each(Grant::delivered);
+        if is_last {
+            for grant in self.grants.drain(..) {
+                grant.delivered();
+            }
         }
         Poll::Ready(frame)
     }

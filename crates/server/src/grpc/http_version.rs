@@ -31,22 +31,23 @@ pub(super) async fn detect_version<S: AsyncRead + Unpin>(
     stream: &mut FairReader<S>,
 ) -> io::Result<HttpVersion> {
     let mut first = BytesMut::new();
-    loop {
+    let version = loop {
         let read = stream.read_buf(&mut first).await?;
-        let version = classify(&first, read);
-        if version.is_none() && read == 0 {
+        if let Some(version) = classify(&first, read) {
+            break version;
+        }
+        if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if let Some(version) = version {
-            stream.unread(first);
-            if version == HttpVersion::Http1 {
-                // hyper stops reading while a request is waiting, but flushes on every poll. Read
-                // during flushes to notice a disconnect.
-                stream.read_ahead();
-            }
-            return Ok(version);
-        }
+    };
+
+    stream.unread(first);
+    if version == HttpVersion::Http1 {
+        // hyper stops reading while a request is waiting, but flushes on every poll. Read during
+        // flushes to notice a disconnect.
+        stream.read_ahead();
     }
+    Ok(version)
 }
 
 /// Determines the HTTP version from the `first` bytes of a connection, or returns `None` if more
@@ -54,15 +55,18 @@ pub(super) async fn detect_version<S: AsyncRead + Unpin>(
 ///
 /// The last `new` bytes have not been examined yet.
 fn classify(first: &[u8], new: usize) -> Option<HttpVersion> {
-    let known = first.len().min(HTTP2_PREFACE_START.len());
-    if first[..known] == HTTP2_PREFACE_START[..known] {
-        return (known == HTTP2_PREFACE_START.len()).then_some(HttpVersion::Http2);
+    if first.starts_with(HTTP2_PREFACE_START) {
+        return Some(HttpVersion::Http2);
     }
+    if HTTP2_PREFACE_START.starts_with(first) {
+        return None;
+    }
+
     let end = &first[(first.len() - new).saturating_sub(3)..];
     // The head ends with an empty line. Accept bare LF line endings too.
     let is_complete =
         end.windows(2).any(|end| end == b"\n\n") || end.windows(3).any(|end| end == b"\n\r\n");
-    (is_complete || first.len() >= MAX_HEAD_SIZE).then_some(HttpVersion::Http1)
+    if is_complete || first.len() >= MAX_HEAD_SIZE { Some(HttpVersion::Http1) } else { None }
 }
 
 #[cfg(test)]

@@ -21,9 +21,10 @@ pub fn method(path: &str) -> Option<MethodDescriptor> {
 /// Parses JSON into a message of the given type. The error names the invalid field.
 pub fn parse(descriptor: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
     let mut json = Deserializer::from_slice(text);
-    let parsed = DynamicMessage::deserialize(descriptor.clone(), &mut json)
-        .and_then(|message| json.end().map(|()| message));
-    let message = parsed.map_err(|_| parse_error(&descriptor, text))?;
+    let message = DynamicMessage::deserialize(descriptor.clone(), &mut json)
+        .map_err(|_| parse_error(&descriptor, text))?;
+    json.end().map_err(|_| parse_error(&descriptor, text))?;
+
     json_duplicates::check(text).map_err(|error| {
         Status::invalid_argument(format!("the request {error}; set each field once"))
     })?;
@@ -63,10 +64,12 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
             ));
         }
     };
+
     let conflict = describe_conflict(descriptor, &fields);
     let Some((path, problem)) = find_invalid_field(descriptor, fields) else {
         return Status::invalid_argument(format!("the request {conflict}; nothing was done"));
     };
+
     // Programs match the detail against the request's own fields, so only the text has the path.
     let details = ErrorDetails::with_bad_request_violation(&path.field, &problem);
     let message = format!("{}{}: {problem}", path.field, path.rest);
@@ -86,11 +89,11 @@ fn find_invalid_field(
     descriptor: &MessageDescriptor,
     fields: Map<String, Value>,
 ) -> Option<(FieldPath, String)> {
-    fields.into_iter().find_map(|(name, value)| {
-        let Some(field) = descriptor
+    for (name, value) in fields {
+        let field = descriptor
             .get_field_by_json_name(&name)
-            .or_else(|| descriptor.get_field_by_name(&name))
-        else {
+            .or_else(|| descriptor.get_field_by_name(&name));
+        let Some(field) = field else {
             let problem = format!(
                 "the field is unknown; the fields of {} are: {}",
                 descriptor.name(),
@@ -98,34 +101,49 @@ fn find_invalid_field(
             );
             return Some((FieldPath { field: abbreviate(&name), rest: String::new() }, problem));
         };
+
         let single_field = Value::Object(Map::from_iter([(name, value.clone())]));
-        DynamicMessage::deserialize(descriptor.clone(), single_field).err()?;
+        if is_valid(descriptor, &single_field) {
+            continue;
+        }
+
         let (rest, problem) = explain_nested(&field, value)
             .unwrap_or_else(|| (String::new(), format!("the value must be {}", expected(&field))));
-        Some((FieldPath { field: field.name().to_owned(), rest }, problem))
-    })
+        return Some((FieldPath { field: field.name().to_owned(), rest }, problem));
+    }
+    None
+}
+
+fn is_valid(descriptor: &MessageDescriptor, value: &Value) -> bool {
+    DynamicMessage::deserialize(descriptor.clone(), value).is_ok()
 }
 
 /// Returns the path and the problem inside an invalid value. Returns `None` if the field holds no
 /// objects, or if the value should be a list and is none.
 fn explain_nested(field: &FieldDescriptor, value: Value) -> Option<(String, String)> {
     let kind = field.kind();
-    let descriptor = kind.as_message().filter(|it| it.package_name() != "google.protobuf")?;
-    let is_invalid = |item: &Value| DynamicMessage::deserialize(descriptor.clone(), item).is_err();
+    let descriptor = kind.as_message()?;
+    if descriptor.package_name() == "google.protobuf" {
+        return None;
+    }
+
     let (index, value) = match (value, field.is_list()) {
         (Value::Array(items), true) => {
-            let (index, item) = items.into_iter().enumerate().find(|(_, item)| is_invalid(item))?;
+            let (index, item) =
+                items.into_iter().enumerate().find(|(_, item)| !is_valid(descriptor, item))?;
             (format!("[{index}]"), item)
         }
         (value, false) => (String::new(), value),
         _ => return None,
     };
+
     let Value::Object(fields) = value else {
         return Some((
             index,
             format!("the value must be an object (fields: {})", field_names(descriptor)),
         ));
     };
+
     let conflict = describe_conflict(descriptor, &fields);
     Some(match find_invalid_field(descriptor, fields) {
         Some((path, problem)) => (format!("{index}.{}{}", path.field, path.rest), problem),
@@ -135,18 +153,19 @@ fn explain_nested(field: &FieldDescriptor, value: Value) -> Option<(String, Stri
 
 /// Describes why an object is invalid although each of its fields is valid on its own.
 fn describe_conflict(descriptor: &MessageDescriptor, fields: &Map<String, Value>) -> String {
-    let mut conflicts = descriptor.oneofs().map(|oneof| {
-        let is_member = |name: &&str| {
-            oneof.fields().any(|field| [field.name(), field.json_name()].contains(name))
-        };
-        Vec::from_iter(fields.keys().map(String::as_str).filter(is_member))
-    });
-    match conflicts.find(|names| names.len() > 1) {
-        Some(names) => {
-            format!("sets the mutually exclusive fields {}; set only one", names.join(" and "))
+    for oneof in descriptor.oneofs() {
+        let mut names: Vec<&str> = fields.keys().map(String::as_str).collect();
+        names.retain(|name| oneof.fields().any(|field| has_name(&field, name)));
+        if names.len() > 1 {
+            let names = names.join(" and ");
+            return format!("sets the mutually exclusive fields {names}; set only one");
         }
-        None => "sets a field more than once".to_owned(),
     }
+    "sets a field more than once".to_owned()
+}
+
+fn has_name(field: &FieldDescriptor, name: &str) -> bool {
+    field.name() == name || field.json_name() == name
 }
 
 fn field_names(descriptor: &MessageDescriptor) -> String {
@@ -157,18 +176,11 @@ fn field_names(descriptor: &MessageDescriptor) -> String {
 
 /// Describes the JSON values that a field accepts, for error messages.
 fn expected(field: &FieldDescriptor) -> String {
-    let what = match field.kind() {
-        Kind::Message(descriptor) if field.is_list() => {
-            let fields = descriptor
-                .fields()
-                .map(|field| format!("{} ({})", field.json_name(), expected(&field)));
-            return format!(
-                "a list of objects with these fields: {}",
-                fields.collect::<Vec<_>>().join(", ")
-            );
-        }
-        Kind::String if field.is_list() => "a list of strings",
-        _ if field.is_list() => "a list",
+    if field.is_list() {
+        return expected_list(field);
+    }
+
+    let description = match field.kind() {
         Kind::Enum(values) => {
             let field_names: Vec<String> =
                 values.values().map(|value| value.name().to_owned()).collect();
@@ -184,7 +196,21 @@ fn expected(field: &FieldDescriptor) -> String {
         Kind::Uint32 | Kind::Uint64 => "a non-negative integer",
         _ => "a number",
     };
-    what.to_owned()
+    description.to_owned()
+}
+
+fn expected_list(field: &FieldDescriptor) -> String {
+    match field.kind() {
+        Kind::Message(descriptor) => {
+            let fields: Vec<String> = descriptor
+                .fields()
+                .map(|field| format!("{} ({})", field.json_name(), expected(&field)))
+                .collect();
+            format!("a list of objects with these fields: {}", fields.join(", "))
+        }
+        Kind::String => "a list of strings".to_owned(),
+        _ => "a list".to_owned(),
+    }
 }
 
 #[cfg(test)]

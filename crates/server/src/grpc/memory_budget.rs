@@ -45,11 +45,12 @@ impl MemoryBudget {
         if reserved < SOFT_LIMIT {
             return Ok(());
         }
-        let what = format!(
+
+        let message = format!(
             "incomplete requests and unread responses use {reserved} bytes on this connection, and \
              the limit is {SOFT_LIMIT}; nothing was done"
         );
-        Err(ApiError::exhausted(what).into())
+        Err(ApiError::exhausted(message).into())
     }
 
     /// Waits until the connection uses so much memory that it must be closed.
@@ -69,7 +70,8 @@ impl MemoryReservation {
     /// Adds `bytes` to the reservation.
     pub fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
-        if self.budget.reserved.fetch_add(bytes, Ordering::Relaxed) + bytes > HARD_LIMIT {
+        let reserved = self.budget.reserved.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if reserved > HARD_LIMIT {
             self.budget.overrun.notify_one();
         }
     }

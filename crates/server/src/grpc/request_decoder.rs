@@ -50,7 +50,7 @@ impl<B> DecodedBody<B> {
         is_session: bool,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
-        let remaining = (!is_session).then_some(FRAME_HEADER_LEN + MAX_MESSAGE_SIZE);
+        let remaining = if is_session { None } else { Some(FRAME_HEADER_LEN + MAX_MESSAGE_SIZE) };
         Self {
             body,
             encoding,
@@ -67,8 +67,10 @@ impl<B> DecodedBody<B> {
             return Err(too_long().into());
         }
         let Some((flags, message)) = self.input.pop() else {
-            return self.reserve(self.input.len()).map(|()| None);
+            self.reserve(self.input.len())?;
+            return Ok(None);
         };
+
         let message = match (flags, self.encoding.compression) {
             (UNCOMPRESSED, _) => message,
             (COMPRESSED, gzip @ Compression::Gzip) => gzip.decompress(message)?,
@@ -83,6 +85,7 @@ impl<B> DecodedBody<B> {
             Some(descriptor) => framed(&json::parse(descriptor.clone(), &message)?),
             None => frame(UNCOMPRESSED, &message),
         };
+
         if let Some(remaining) = &mut self.remaining {
             *remaining = remaining.checked_sub(output.len()).ok_or_else(too_long)?;
         }
@@ -98,6 +101,7 @@ impl<B> DecodedBody<B> {
         if bytes <= self.peak {
             return Ok(());
         }
+
         self.reservation.grow(bytes - self.peak);
         self.peak = bytes;
         // A session with messages of ordinary size must not fail because of other calls.
@@ -117,10 +121,13 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Deco
             if let Some(message) = self.next_message()? {
                 return Poll::Ready(Some(Ok(Frame::data(message))));
             }
+
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 // Request trailers are ignored.
                 Some(Ok(frame)) => {
-                    frame.data_ref().into_iter().for_each(|data| self.input.push(data))
+                    if let Some(data) = frame.data_ref() {
+                        self.input.push(data);
+                    }
                 }
                 Some(Err(error)) => {
                     return Poll::Ready(Some(Err(Status::from_error(error.into()))));

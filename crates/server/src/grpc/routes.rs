@@ -122,24 +122,26 @@ impl hyper::service::Service<Request<Incoming>> for GrpcRouter {
     /// Each branch boxes its own future, so that no request allocates the size of the largest
     /// branch. This matters because clients control how long these futures live.
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        let all = self.0.clone();
-        if let Some(peer_credentials) = all.peer_credentials.get() {
+        let state = self.0.clone();
+        if let Some(peer_credentials) = state.peer_credentials.get() {
             let authorization = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
             let credentials = Credentials::new(peer_credentials.clone(), authorization);
             request.extensions_mut().insert(credentials);
         }
+
         if !is_grpc(&request) {
-            return Box::pin(async move { Ok(all.serve_http(request).await) });
+            return Box::pin(async move { Ok(state.serve_http(request).await) });
         }
-        match all.admit(&request) {
+
+        match state.admit(&request) {
             RequestAdmission::Refused(refusal) => {
-                Box::pin(std::future::ready(Ok(all.finish_response(refusal, None))))
+                Box::pin(std::future::ready(Ok(state.finish_response(refusal, None))))
             }
             RequestAdmission::LockService => {
-                Box::pin(async move { Ok(all.finish_response(all.serve(request).await, None)) })
+                Box::pin(async move { Ok(state.finish_response(state.serve(request).await, None)) })
             }
             RequestAdmission::OtherService(permit) => Box::pin(async move {
-                Ok(all.finish_response(all.serve_others(request).await, Some(permit)))
+                Ok(state.finish_response(state.serve_others(request).await, Some(permit)))
             }),
         }
     }
@@ -173,8 +175,8 @@ const GRPC_CONTENT_TYPE_PREFIX: &[u8] = b"application/grpc";
 
 /// Returns whether a request is gRPC. That requires HTTP/2, because the status is sent in trailers.
 fn is_grpc<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-    matches!(kind.strip_prefix(GRPC_CONTENT_TYPE_PREFIX), Some([] | [b'+' | b';', ..]))
+    let content_type = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    matches!(content_type.strip_prefix(GRPC_CONTENT_TYPE_PREFIX), Some([] | [b'+' | b';', ..]))
         && request.version() == Version::HTTP_2
 }
 
@@ -183,15 +185,18 @@ impl GrpcRouterState {
         if let Err(refused) = self.budget.check() {
             return RequestAdmission::Refused(refused.into_http());
         }
+
         let path = request.uri().path();
         if lock_method(path).is_some() || matches!(path, RENEW_BATCH_PATH | CALL_BATCH_PATH) {
             return RequestAdmission::LockService;
         }
-        let is_known =
-            if is_reflection(request) { self.service.authenticate(request) } else { Ok(()) };
-        if let Err(unknown) = is_known {
-            return RequestAdmission::Refused(Status::from(unknown).into_http());
+
+        if is_reflection(request)
+            && let Err(error) = self.service.authenticate(request)
+        {
+            return RequestAdmission::Refused(Status::from(error).into_http());
         }
+
         match self.service.acquire_permit(LimitedResource::Others) {
             Ok(permit) => RequestAdmission::OtherService(permit),
             Err(full) => RequestAdmission::Refused(Status::from(ApiError::from(full)).into_http()),
@@ -207,15 +212,19 @@ impl GrpcRouterState {
             Ok(origin) => (origin, connect_protocol::accept(&mut request)),
             Err(refused) => (None, Err(refused.into())),
         };
-        if let Some(allowed) = origin.as_ref().and_then(|origin| origin.preflight(&request)) {
-            return self.finish_response(allowed, None);
+        if let Some(origin) = &origin
+            && let Some(preflight) = origin.preflight(&request)
+        {
+            return self.finish_response(preflight, None);
         }
+
         let mut response = match method {
             Ok(method) if connect_protocol::is_streaming(&method) => {
                 Box::pin(self.serve_connect_stream(method, request)).await
             }
             method => self.serve_connect(method, request).await,
         };
+
         if let Some(origin) = origin {
             origin.add_cors_headers(response.headers_mut());
         }
@@ -234,11 +243,10 @@ impl GrpcRouterState {
                 Ok(call) => call,
                 Err(refusal) => return self.finish_response(refusal.into(), None),
             };
+
         let (response, permit) = self.serve_translated(request.map(Body::new)).await;
-        self.finish_response(
-            connect_protocol::encode_response_as(codec, &method, response).await,
-            permit,
-        )
+        let response = connect_protocol::encode_response_as(codec, &method, response).await;
+        self.finish_response(response, permit)
     }
 
     /// Serves a streaming Connect request by executing the equivalent gRPC call.
@@ -248,13 +256,15 @@ impl GrpcRouterState {
         request: Request<Incoming>,
     ) -> Response<GrantTrackingBody<ResponseBody>> {
         let ConnectEncoding { codec, compression } = ConnectEncoding::of(&request);
-        let encoding =
-            MessageEncoding { compression, json: (codec == Codec::Json).then(|| method.input()) };
+        let json = match codec {
+            Codec::Json => Some(method.input()),
+            Codec::Proto => None,
+        };
+        let encoding = MessageEncoding { compression, json };
+
         let (response, permit) = self.serve_translated(self.decode(request, encoding)).await;
-        self.finish_response(
-            connect_protocol_stream::encode_response(codec, &method, response),
-            permit,
-        )
+        let response = connect_protocol_stream::encode_response(codec, &method, response);
+        self.finish_response(response, permit)
     }
 
     /// Admits and serves a Connect request that has been translated to gRPC.
@@ -325,10 +335,12 @@ impl GrpcRouterState {
     }
 
     async fn serve_others(&self, request: Request<impl RequestBody>) -> Response<ResponseBody> {
-        let request = match is_reflection(&request) {
-            true => limit_streaming(request, &self.budget),
-            false => limit_unary(request, &self.budget),
+        let request = if is_reflection(&request) {
+            limit_streaming(request, &self.budget)
+        } else {
+            limit_unary(request, &self.budget)
         };
+
         let call = match self.decompress(request.map(Body::new)) {
             Ok(request) => self.others.clone().call(request),
             Err(unsupported) => return unsupported.into_http(),

@@ -69,7 +69,7 @@ pub struct Listeners {
 /// When `ended` is cancelled, stops accepting and waits for the open connections to finish their
 /// requests.
 pub async fn serve(
-    Listeners { tcp, door, socket }: Listeners,
+    Listeners { tcp, door: acceptor, socket }: Listeners,
     services: GrpcRouter,
     threads: Vec<Handle>,
     ended: CancellationToken,
@@ -87,18 +87,21 @@ pub async fn serve(
         http1: http1(),
         ended: ended.clone(),
     };
+
     for thread in threads.iter().cycle() {
         tokio::select! {
             biased;
             () = ended.cancelled() => break,
             accepted = accept(&mut incoming) => match accepted {
-                Some(stream) => server.serve_tcp(stream, door.clone(), thread),
+                Some(stream) => server.serve_tcp(stream, acceptor.clone(), thread),
                 None => break,
             },
             stream = accept_unix(socket.as_ref()) => server.serve_unix(stream, thread),
         }
     }
-    drop((incoming, socket));
+
+    drop(incoming);
+    drop(socket);
     server.connections.shutdown().await;
 }
 
@@ -111,18 +114,19 @@ struct ApiServer {
 }
 
 impl ApiServer {
-    fn serve_tcp(&self, stream: TcpStream, door: Arc<ConnectionAcceptor>, thread: &Handle) {
+    fn serve_tcp(&self, stream: TcpStream, acceptor: Arc<ConnectionAcceptor>, thread: &Handle) {
         // This fails only if the client has already disconnected.
         let Ok(peer) = stream.peer_addr() else { return };
         self.spawn_connection(Peer::Address(peer.ip().to_canonical()), thread, async move {
             // Re-register the socket with the runtime of the thread that serves it.
             let stream = stream.into_std().and_then(TcpStream::from_std).ok()?;
+
             // hyper's keep-alive starts only after the first bytes, which a dead client never
             // sends.
             let has_data = tokio::time::timeout(KEEPALIVE_INTERVAL, has_first_byte(&stream))
                 .await
                 .unwrap_or(false);
-            if has_data { door.open(stream, peer).await } else { None }
+            if has_data { acceptor.open(stream, peer).await } else { None }
         });
     }
 
@@ -143,26 +147,41 @@ impl ApiServer {
         let services = self.services.for_peer(peer);
         // Any remaining permits are reserved for clients with few connections.
         let Some(permit) = services.connection_permit() else {
-            return debug!(%peer, "connection rejected: the connection limit is reached");
+            debug!(%peer, "connection rejected: the connection limit is reached");
+            return;
         };
-        let (watcher, http2, http1) =
-            (self.connections.watcher(), self.http2.clone(), self.http1.clone());
+
+        let watcher = self.connections.watcher();
+        let http2 = self.http2.clone();
+        let http1 = self.http1.clone();
         let ended = self.ended.clone();
         thread.spawn(async move {
             let _permit = permit;
+
             let established = tokio::select! {
                 biased;
                 () = ended.cancelled() => None,
                 established = establish(&services, handshake) => established,
             };
             let Some((stream, version)) = established else { return };
-            let (budget, stream) = (services.memory_budget(), TokioIo::new(stream));
+
+            let budget = services.memory_budget();
+            let stream = TokioIo::new(stream);
             let serving = match version {
-                HttpVersion::Http2 => Either::Left(watcher.watch(http2.serve_connection(stream, services))),
-                HttpVersion::Http1 => Either::Right(watcher.watch(http1.serve_connection(stream, services))),
+                HttpVersion::Http2 => {
+                    Either::Left(watcher.watch(http2.serve_connection(stream, services)))
+                }
+                HttpVersion::Http1 => {
+                    Either::Right(watcher.watch(http1.serve_connection(stream, services)))
+                }
             };
+
             tokio::select! {
-                served = serving => served.unwrap_or_else(|error| debug!(%error, "client connection closed with an error")),
+                result = serving => {
+                    if let Err(error) = result {
+                        debug!(%error, "client connection closed with an error");
+                    }
+                }
                 () = budget.overrun() => warn!(%peer, "closed a client connection because its \
                     unread responses exceed the memory limit"),
             }
@@ -177,12 +196,12 @@ async fn establish(
 ) -> Option<(FairReader<ClientStream>, HttpVersion)> {
     let stream = handshake.await?;
     services.record_credentials(&stream);
+
     let mut stream = services.fair_reader(stream);
-    let version =
-        tokio::time::timeout(KEEPALIVE_INTERVAL, http_version::detect_version(&mut stream))
-            .await
-            .ok()?
-            .ok()?;
+    let detection = http_version::detect_version(&mut stream);
+    let Ok(Ok(version)) = tokio::time::timeout(KEEPALIVE_INTERVAL, detection).await else {
+        return None;
+    };
     Some((stream, version))
 }
 
@@ -208,7 +227,8 @@ async fn accept(
             Ok(stream) => return Some(stream),
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                if !std::mem::replace(&mut is_logged, true) {
+                if !is_logged {
+                    is_logged = true;
                     warn!(%error, "cannot accept client connections; retrying");
                 }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

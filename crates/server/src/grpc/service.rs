@@ -75,7 +75,8 @@ impl GrpcService {
     /// Returns the message of a batch, and a function that creates the context for each of its calls.
     fn split_batch<M>(&self, request: Request<M>) -> (M, impl Fn() -> RequestContext) {
         let (metadata, mut extensions, message) = request.into_parts();
-        let (headers, credentials) = (metadata.into_headers(), extensions.remove::<Credentials>());
+        let headers = metadata.into_headers();
+        let credentials = extensions.remove::<Credentials>();
         let timeout = timeout(&headers);
         (message, move || self.0.request_context(&headers, timeout, credentials.clone()))
     }
@@ -91,8 +92,8 @@ impl LockService for GrpcService {
         request: Request<proto::AcquireRequest>,
     ) -> Result<Response<proto::AcquireResponse>, Status> {
         let (message, context) = self.split_request(request);
-        let (answer, grant) = self.0.acquire(message, context).await?;
-        let mut response = Response::new(answer);
+        let (result, grant) = self.0.acquire(message, context).await?;
+        let mut response = Response::new(result);
         if let Some(grant) = grant {
             response.extensions_mut().insert(PendingGrant::new(grant));
         }
@@ -151,27 +152,39 @@ impl LockService for GrpcService {
         &self,
         request: Request<Streaming<proto::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let ending = request.extensions().get::<HalfCloseFlag>().cloned();
+        let half_close = request.extensions().get::<HalfCloseFlag>().cloned();
         let (messages, context) = self.split_request(request);
-        let to_input = |message: Result<proto::SessionRequest, Status>| match message {
-            Ok(message) => SessionStreamInput::Message(message),
-            Err(status) => SessionStreamInput::Broken(match status.code() {
-                Code::OutOfRange => Some(too_long()),
-                // The request decoder has rejected a message.
-                Code::InvalidArgument => {
-                    Some(ApiError::new(ErrorCode::InvalidArgument, status.message().to_owned()))
-                }
-                Code::ResourceExhausted => Some(ApiError::exhausted(status.message().to_owned())),
-                _ => None,
-            }),
-        };
-        let is_orderly = move || ending.as_ref().is_some_and(HalfCloseFlag::is_orderly);
+
+        // A reset must not release the leases, because the client might still be using them.
         let end = stream::once(async move {
-            if is_orderly() { SessionStreamInput::Ended } else { SessionStreamInput::Broken(None) }
+            if half_close.as_ref().is_some_and(HalfCloseFlag::is_orderly) {
+                SessionStreamInput::Ended
+            } else {
+                SessionStreamInput::Broken(None)
+            }
         });
-        let responses = self.0.session(messages.map(to_input).chain(end), context)?;
+
+        let responses = self.0.session(messages.map(session_input).chain(end), context)?;
         Ok(Response::new(responses.map_err(Status::from as fn(ApiError) -> Status)))
     }
+}
+
+fn session_input(message: Result<proto::SessionRequest, Status>) -> SessionStreamInput {
+    let status = match message {
+        Ok(message) => return SessionStreamInput::Message(message),
+        Err(status) => status,
+    };
+
+    let error = match status.code() {
+        Code::OutOfRange => Some(too_long()),
+        // The request decoder has rejected a message.
+        Code::InvalidArgument => {
+            Some(ApiError::new(ErrorCode::InvalidArgument, status.message().to_owned()))
+        }
+        Code::ResourceExhausted => Some(ApiError::exhausted(status.message().to_owned())),
+        _ => None,
+    };
+    SessionStreamInput::Broken(error)
 }
 
 #[tonic::async_trait]
@@ -196,6 +209,7 @@ impl CallBatchService for GrpcService {
         if needs_single_group {
             self.0.check_single_group(&message.calls, &new_context)?;
         }
+
         let (results, grants) = self.0.call_batch(message, new_context).await?;
         let mut response = Response::new(results);
         response.extensions_mut().insert(PendingGrant::all(grants));

@@ -51,6 +51,7 @@ where
     if encoding(&request).is_some_and(|encoding| encoding != "identity") {
         return Err(request.map(Body::new));
     }
+
     let (parts, body) = request.into_parts();
     let fallback = match read(body).await {
         Ok(bytes) => match single_message(&bytes).map(M::decode) {
@@ -62,14 +63,14 @@ where
             }
             // For example a name that is not UTF-8, which some clients do not validate.
             Some(Err(error)) => {
-                return Ok(
-                    Status::invalid_argument(format!("{error}; nothing was done")).into_http()
-                );
+                let status = Status::invalid_argument(format!("{error}; nothing was done"));
+                return Ok(status.into_http());
             }
             None => ReplayBody { first: Some(bytes), failed: None, rest: None },
         },
         Err(fallback) => fallback,
     };
+
     Err(Request::from_parts(parts, Body::new(fallback)))
 }
 
@@ -100,6 +101,7 @@ where
                 });
             }
         }
+
         if read.needs_fallback() {
             return Err(ReplayBody {
                 first: Some(read.into_bytes()),
@@ -115,38 +117,41 @@ where
 /// frame.
 #[derive(Default)]
 pub struct BodyBuffer {
-    one: Bytes,
-    more: BytesMut,
+    first_frame: Bytes,
+    joined: BytesMut,
 }
 
 impl BodyBuffer {
     /// Appends the data of the next frame.
     pub fn push(&mut self, data: Bytes) {
         if self.bytes().is_empty() {
-            self.one = data;
+            self.first_frame = data;
         } else if !data.is_empty() {
-            if self.more.is_empty() {
-                self.more.extend_from_slice(&self.one);
+            if self.joined.is_empty() {
+                self.joined.extend_from_slice(&self.first_frame);
             }
-            self.more.extend_from_slice(&data);
+            self.joined.extend_from_slice(&data);
         }
     }
 
     fn bytes(&self) -> &[u8] {
-        if self.more.is_empty() { &self.one } else { &self.more }
+        if self.joined.is_empty() { &self.first_frame } else { &self.joined }
     }
 
     /// Returns whether the message is compressed or too long, and must therefore be handled by
     /// tonic.
     fn needs_fallback(&self) -> bool {
-        let length =
-            |bytes| split_frame_header(bytes).map_or(0, |(length, _)| length.unwrap_or(usize::MAX));
-        length(self.bytes()).max(self.bytes().len()) > MAX_MESSAGE_SIZE
+        let bytes = self.bytes();
+        match split_frame_header(bytes) {
+            Some((Some(length), _)) => length.max(bytes.len()) > MAX_MESSAGE_SIZE,
+            Some((None, _)) => true,
+            None => false,
+        }
     }
 
     /// Returns all collected bytes.
     pub fn into_bytes(self) -> Bytes {
-        if self.more.is_empty() { self.one } else { self.more.freeze() }
+        if self.joined.is_empty() { self.first_frame } else { self.joined.freeze() }
     }
 }
 
@@ -155,13 +160,15 @@ impl BodyBuffer {
 /// The length is `None` for a compressed message. Returns `None` if the header is incomplete.
 fn split_frame_header(bytes: &[u8]) -> Option<(Option<usize>, &[u8])> {
     let (&[compressed, a, b, c, d], message) = bytes.split_first_chunk::<FRAME_HEADER_LEN>()?;
-    Some(((compressed == 0).then(|| u32::from_be_bytes([a, b, c, d]) as usize), message))
+    let length =
+        if compressed == 0 { Some(u32::from_be_bytes([a, b, c, d]) as usize) } else { None };
+    Some((length, message))
 }
 
 /// Returns the payload if `bytes` is exactly one uncompressed gRPC message.
 fn single_message(bytes: &[u8]) -> Option<&[u8]> {
     let (length, message) = split_frame_header(bytes)?;
-    (length == Some(message.len())).then_some(message)
+    if length == Some(message.len()) { Some(message) } else { None }
 }
 
 /// Encodes a message with its gRPC frame header.
@@ -208,6 +215,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for ReplayBody<B> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first))));
         }
+
         match (self.failed.take(), &mut self.rest) {
             (Some(error), _) => Poll::Ready(Some(Err(error))),
             (None, Some(rest)) => Pin::new(rest).poll_frame(context),
@@ -253,18 +261,25 @@ impl HttpBody for ResponseBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(match self.get_mut() {
+        let (message, status) = match self.get_mut() {
             Self::Tonic(body) => return Pin::new(body).poll_frame(context),
-            Self::Plain { message: Some(message), .. } if message.len() > RESPONSE_CHUNK_SIZE => {
-                Some(Ok(Frame::data(message.split_to(RESPONSE_CHUNK_SIZE))))
-            }
-            Self::Plain { message: message @ Some(_), .. } => {
-                message.take().map(|message| Ok(Frame::data(message)))
-            }
-            Self::Plain { status, .. } => {
-                std::mem::take(status).then(|| Ok(Frame::trailers(ok_trailers())))
-            }
-        })
+            Self::Plain { message, status } => (message, status),
+        };
+
+        if let Some(message) = message
+            && message.len() > RESPONSE_CHUNK_SIZE
+        {
+            return Poll::Ready(Some(Ok(Frame::data(message.split_to(RESPONSE_CHUNK_SIZE)))));
+        }
+        if let Some(message) = message.take() {
+            return Poll::Ready(Some(Ok(Frame::data(message))));
+        }
+
+        if *status {
+            *status = false;
+            return Poll::Ready(Some(Ok(Frame::trailers(ok_trailers()))));
+        }
+        Poll::Ready(None)
     }
 
     fn is_end_stream(&self) -> bool {

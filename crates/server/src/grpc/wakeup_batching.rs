@@ -21,10 +21,11 @@ pub(super) struct RequestExecutor {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for RequestExecutor {
     fn execute(&self, call: F) {
-        match self.threads == 1 {
-            true => tokio::spawn(call),
-            false => tokio::spawn(with_batched_wakeups(call)),
-        };
+        if self.threads == 1 {
+            tokio::spawn(call);
+        } else {
+            tokio::spawn(with_batched_wakeups(call));
+        }
     }
 }
 
@@ -33,21 +34,22 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Request
 /// This must be the task's top-level future, because it captures the task's waker only once.
 async fn with_batched_wakeups(call: impl Future<Output = ()>) {
     let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    let (waker, mut call) =
-        (Waker::from(Arc::new(BatchingWaker { home: Handle::current(), task })), pin!(call));
+    let waker = Waker::from(Arc::new(BatchingWaker { runtime: Handle::current(), task }));
+    let mut call = pin!(call);
     poll_fn(|_| call.as_mut().poll(&mut Context::from_waker(&waker))).await;
 }
 
 struct BatchingWaker {
-    home: Handle,
+    /// The runtime that runs `task`.
+    runtime: Handle,
     task: Waker,
 }
 
 impl Wake for BatchingWaker {
     fn wake(self: Arc<Self>) {
         match Handle::try_current() {
-            Ok(here) if here.id() != self.home.id() => {
-                WakeBatch::current(&here).0.lock().push(self);
+            Ok(current) if current.id() != self.runtime.id() => {
+                WakeBatch::current(&current).0.lock().push(self);
             }
             _ => self.task.wake_by_ref(),
         }
@@ -64,24 +66,32 @@ impl WakeBatch {
     /// Returns the batch that is collecting wakeups on this thread, creating one if needed.
     ///
     /// A new batch stays open until the tasks that are ready now have run.
-    fn current(here: &Handle) -> Arc<Self> {
+    fn current(runtime: &Handle) -> Arc<Self> {
         thread_local!(static OPEN: RefCell<Weak<WakeBatch>> = const { RefCell::new(Weak::new()) });
-        OPEN.with_borrow(Weak::upgrade).unwrap_or_else(|| {
-            let batch = Arc::<Self>::default();
-            OPEN.set(Arc::downgrade(&batch));
-            let kept = batch.clone();
-            here.spawn(async move { drop(kept) });
-            batch
-        })
+        if let Some(batch) = OPEN.with_borrow(Weak::upgrade) {
+            return batch;
+        }
+
+        let batch = Arc::<Self>::default();
+        OPEN.set(Arc::downgrade(&batch));
+        let kept = batch.clone();
+        runtime.spawn(async move { drop(kept) });
+        batch
     }
 }
 
 impl Drop for WakeBatch {
     fn drop(&mut self) {
-        let all = self.0.get_mut();
-        while let Some(home) = all.first().map(|first| first.home.clone()) {
-            let there: Vec<_> = all.extract_if(.., |entry| entry.home.id() == home.id()).collect();
-            home.spawn(async move { there.iter().for_each(|entry| entry.task.wake_by_ref()) });
+        let pending = self.0.get_mut();
+        while let Some(first) = pending.first() {
+            let runtime = first.runtime.clone();
+            let wakers: Vec<_> =
+                pending.extract_if(.., |waker| waker.runtime.id() == runtime.id()).collect();
+            runtime.spawn(async move {
+                for waker in &wakers {
+                    waker.task.wake_by_ref();
+                }
+            });
         }
     }
 }
