@@ -40,7 +40,7 @@ struct Harness {
 
 impl Harness {
     fn new(has_others: bool) -> Self {
-        let keeper = LockStateMachine::new(
+        let machine = LockStateMachine::new(
             StateMachineConfig {
                 retry_timeout: RETRY_TIMEOUT,
                 proxy_count: 1 + usize::from(has_others),
@@ -48,7 +48,7 @@ impl Harness {
             1,
         );
         Self {
-            machine: keeper,
+            machine,
             now: Instant::now(),
             next_id: 1,
             keeps_place: false,
@@ -64,9 +64,9 @@ impl Harness {
     }
 
     fn connect(&mut self) {
-        let mut sends = MessageSendTimes::default();
-        sends.on_send(self.machine.next_seq(), self.now);
-        self.machine.on_session(self.now, sends, self.keeps_place);
+        let mut send_times = MessageSendTimes::default();
+        send_times.on_send(self.machine.next_seq(), self.now);
+        self.machine.on_session(self.now, send_times, self.keeps_place);
     }
 
     fn options(&self, wait: Duration) -> AcquireOptions {
@@ -80,16 +80,17 @@ impl Harness {
     }
 
     fn acquire(&mut self, options: AcquireOptions) -> (u64, oneshot::Receiver<AcquireResult>) {
-        let (answer, reply_rx) = oneshot::channel();
+        let (reply_tx, reply_rx) = oneshot::channel();
         let id = self.next_id;
         self.next_id += 1;
-        let [_call, place] = [(); 2].map(|()| self.permits.clone().try_acquire_owned().unwrap());
+        let [_call, lease_permit] =
+            [(); 2].map(|()| self.permits.clone().try_acquire_owned().unwrap());
         self.machine.acquire(
             id,
             options,
             [7; 16],
-            PendingCaller { reply: answer, _call_permit: _call },
-            place,
+            PendingCaller { reply: reply_tx, _call_permit: _call },
+            lease_permit,
         );
         (id, reply_rx)
     }
@@ -104,9 +105,9 @@ impl Harness {
     /// Returns the only message that is ready to send, and panics if there is not exactly one.
     #[track_caller]
     fn expect_one_message(&mut self) -> (u64, ClientMessage) {
-        let mut said = self.drain_outbound();
-        assert_eq!(said.len(), 1, "{said:?}");
-        said.remove(0)
+        let mut messages = self.drain_outbound();
+        assert_eq!(messages.len(), 1, "{messages:?}");
+        messages.remove(0)
     }
 
     #[track_caller]
@@ -212,8 +213,8 @@ fn only_first_ttl_covers_minimum_hold() {
         lock: LockOptions { min_hold: Some(ms(39_000)), ..lock_options() },
         ..harness.options(Duration::ZERO)
     });
-    let (seq, asked) = harness.expect_acquire();
-    assert_eq!(asked.request.unwrap().ttl, proto_duration(4 * TTL));
+    let (seq, acquire) = harness.expect_acquire();
+    assert_eq!(acquire.request.unwrap().ttl, proto_duration(4 * TTL));
     harness.receive(seq, granted(seq, "rl1_first", 39_000));
     let lower = proto::SessionRenew { lease: seq, ttl: proto_duration(TTL), downgrade: false };
     let (renewal, message) = harness.expect_one_message();
@@ -234,8 +235,8 @@ fn release_sends_the_minimum_hold_left_since_the_grant_unless_cleared() {
             lock: LockOptions { min_hold: Some(ms(9_000)), ..lock_options() },
             ..harness.options(Duration::ZERO)
         });
-        let (seq, asked) = harness.expect_acquire();
-        assert_eq!(asked.request.unwrap().mode(), proto::LockMode::All);
+        let (seq, acquire) = harness.expect_acquire();
+        assert_eq!(acquire.request.unwrap().mode(), proto::LockMode::All);
         harness.now += ms(1_000);
         harness.receive(seq, granted(seq, "rl1_first", 9_000));
         harness.now += ms(3_000);
@@ -527,8 +528,8 @@ fn sends_keep_alive_at_least_every_sixth_of_ttl() {
 fn timed_out_release_reports_the_error_of_the_proxy() {
     let mut harness = Harness::connected(true);
     let (id, ..) = harness.acquire_granted();
-    let (answer, mut reply_rx) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     let (request, message) = (harness.expect_one_message().0, "no quorum".to_owned());
     let failed = proto::SessionFailed { request, code: 14, message, ..Default::default() };
     harness.receive(request, ProxyMessage::Failed(failed));
@@ -544,9 +545,13 @@ fn timed_out_release_is_still_sent() {
     harness.machine.release(harness.now, id, None);
     // The connection accepts no messages until the release has timed out.
     harness.jump_time(RETRY_TIMEOUT);
-    let said = harness.drain_outbound();
+    let messages = harness.drain_outbound();
     let is_release = |message: &ClientMessage| matches!(message, ClientMessage::Release(release) if release.lease == lease);
-    assert_eq!(said.iter().filter(|(_, message)| is_release(message)).count(), 1, "{said:?}");
+    assert_eq!(
+        messages.iter().filter(|(_, message)| is_release(message)).count(),
+        1,
+        "{messages:?}"
+    );
 }
 
 #[test]
@@ -618,8 +623,8 @@ fn acquire_times_out_after_wait_plus_retry_timeout() {
     harness.advance_time(ms(14_900));
     assert!(reply_rx.try_recv().is_err());
     harness.advance_time(ms(200));
-    let answer = reply_rx.try_recv().unwrap();
-    assert!(matches!(answer, Err(AcquireError::Unavailable { .. })), "{answer:?}");
+    let result = reply_rx.try_recv().unwrap();
+    assert!(matches!(result, Err(AcquireError::Unavailable { .. })), "{result:?}");
     assert!(!harness.machine.is_idle(), "the unanswered attempt must be abandoned");
     harness.advance_time(RETRY_TIMEOUT);
     assert!(harness.machine.is_idle());
@@ -880,8 +885,8 @@ fn max_hold_is_enforced_across_adoption() {
 fn release_completes_on_session_or_unary_call() {
     let mut harness = Harness::connected(true);
     let (id, seq, _) = harness.acquire_granted();
-    let (answer, mut reply_rx) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     let (number, release) = harness.expect_one_message();
     assert_eq!(
         release,
@@ -892,8 +897,8 @@ fn release_completes_on_session_or_unary_call() {
 
     // The session breaks before the response. The first unary call fails, the second succeeds.
     let (id, ..) = harness.acquire_granted();
-    let (answer, mut reply_rx) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     harness.expect_one_message();
     harness.machine.on_disconnect();
     harness.connect();
@@ -911,8 +916,8 @@ fn release_completes_on_session_or_unary_call() {
 
     // No response ever arrives.
     let (id, ..) = harness.acquire_granted();
-    let (answer, mut reply_rx) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     harness.machine.on_disconnect();
     harness.advance_time(RETRY_TIMEOUT);
     assert!(reply_rx.try_recv().unwrap().is_err());
@@ -925,8 +930,8 @@ fn lease_expiring_during_release_counts_as_freed() {
     for (after, expected) in [(ms(8_999), Released::NotHeld), (ms(9_000), Released::Freed)] {
         let mut harness = Harness::connected(false);
         let (id, seq, _lease) = harness.acquire_granted();
-        let (answer, mut reply_rx) = oneshot::channel();
-        harness.machine.release(harness.now, id, Some(answer));
+        let (reply_tx, mut reply_rx) = oneshot::channel();
+        harness.machine.release(harness.now, id, Some(reply_tx));
         harness.expect_one_message();
         harness.now += after;
         let outcome = ReleaseOutcome::NotHeld.into();
@@ -948,8 +953,8 @@ fn not_held_counts_as_freed_only_after_unconfirmed_release() {
     for first in [in_doubt as fn(&mut Harness, u64), broken] {
         let mut harness = Harness::connected(true);
         let (id, ..) = harness.acquire_granted();
-        let (answer, mut reply_rx) = oneshot::channel();
-        harness.machine.release(harness.now, id, Some(answer));
+        let (reply_tx, mut reply_rx) = oneshot::channel();
+        harness.machine.release(harness.now, id, Some(reply_tx));
         let (number, _) = harness.expect_one_message();
         first(&mut harness, number);
         harness.advance_time(ms(1_000));
@@ -962,16 +967,16 @@ fn not_held_counts_as_freed_only_after_unconfirmed_release() {
     let (id, ..) = harness.acquire_granted();
     harness.machine.on_disconnect();
     harness.connect();
-    let (answer, mut reply_rx) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     assert!(harness.machine.next_unary_release().is_some());
     harness.machine.on_unary_release_done(harness.now, id, Ok(ReleaseOutcome::NotHeld));
     assert_eq!(reply_rx.try_recv().unwrap(), Ok(Released::NotHeld));
     // `NotHeld` is also reported if the lease had expired before the release was requested.
     let (id, ..) = harness.acquire_granted();
     harness.now += TTL;
-    let (answer, mut reply_rx) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     let (number, _) = harness.expect_one_message();
     harness.receive(number, failed(number, UNAVAILABLE));
     harness.advance_time(ms(500));
@@ -1014,8 +1019,8 @@ fn draining_proxy_gets_no_new_acquires() {
     assert!(harness.drain_outbound().is_empty());
     harness.machine.on_disconnect();
     harness.connect();
-    let said = harness.drain_outbound();
-    assert_eq!(said.len(), 2, "{said:?}");
+    let messages = harness.drain_outbound();
+    assert_eq!(messages.len(), 2, "{messages:?}");
     drop((waiting, new));
 }
 
@@ -1025,11 +1030,11 @@ fn draining_proxy_gets_no_new_acquires() {
 fn switch_waits_for_responses_from_draining_proxy() {
     let mut harness = Harness::connected(true);
     let (id, lease, _held) = harness.acquire_granted();
-    let (answer, mut released) = oneshot::channel();
-    harness.machine.release(harness.now, id, Some(answer));
+    let (reply_tx, mut released) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply_tx));
     let (number, _) = harness.expect_one_message();
     let (waiter, mut waiting) = harness.acquire(harness.options(ms(60_000)));
-    let (asked, _) = harness.expect_acquire();
+    let (acquire_seq, _) = harness.expect_acquire();
     harness.receive(number, ProxyMessage::Draining(proto::SessionDraining {}));
     assert!(harness.machine.needs_failover());
 
@@ -1038,22 +1043,22 @@ fn switch_waits_for_responses_from_draining_proxy() {
     let (later, _) = harness.acquire(harness.options(Duration::ZERO));
     harness.jump_time(TTL / 4);
     assert!(!harness.machine.can_switch());
-    let said = harness.drain_outbound();
+    let messages = harness.drain_outbound();
     assert!(
-        matches!(&said[..], [(_, ClientMessage::KeepAlive(_))]),
-        "expected only a keep-alive: {said:?}"
+        matches!(&messages[..], [(_, ClientMessage::KeepAlive(_))]),
+        "expected only a keep-alive: {messages:?}"
     );
     harness.receive(number, freed(lease));
     assert_eq!(released.try_recv().unwrap(), Ok(Released::Freed));
     assert!(!harness.machine.can_switch(), "an acquire is still in flight");
-    harness.receive(asked, failed(asked, UNAVAILABLE));
+    harness.receive(acquire_seq, failed(acquire_seq, UNAVAILABLE));
     assert!(harness.machine.can_switch());
     harness.machine.on_disconnect();
     harness.connect();
-    let said = harness.drain_outbound();
+    let messages = harness.drain_outbound();
     assert!(
-        matches!(&said[..], [(_, ClientMessage::Acquire(_)), (_, ClientMessage::Acquire(_))]),
-        "{said:?}"
+        matches!(&messages[..], [(_, ClientMessage::Acquire(_)), (_, ClientMessage::Acquire(_))]),
+        "{messages:?}"
     );
     assert!(waiting.try_recv().is_err());
     for id in [waiter, later] {
@@ -1066,19 +1071,19 @@ fn switch_waits_for_responses_from_draining_proxy() {
 fn cleanup_messages_are_sent_before_switch() {
     let mut harness = Harness::connected(true);
     let (id, waiting) = harness.acquire(harness.options(ms(60_000)));
-    let (asked, _) = harness.expect_acquire();
-    harness.receive(asked, ProxyMessage::Draining(proto::SessionDraining {}));
+    let (acquire_seq, _) = harness.expect_acquire();
+    harness.receive(acquire_seq, ProxyMessage::Draining(proto::SessionDraining {}));
     harness.machine.begin_switch();
     drop(waiting);
     harness.machine.release(harness.now, id, None);
     assert!(!harness.machine.can_switch() && harness.machine.has_outbound(harness.now));
-    let said = harness.drain_outbound();
+    let messages = harness.drain_outbound();
     assert!(
-        matches!(&said[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == asked),
-        "{said:?}"
+        matches!(&messages[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == acquire_seq),
+        "{messages:?}"
     );
     // The grant was already in flight. Like any release, its release goes to the next proxy.
-    harness.receive(asked, granted(asked, "rl1_a", 9_000));
+    harness.receive(acquire_seq, granted(acquire_seq, "rl1_a", 9_000));
     assert!(harness.machine.can_switch());
     harness.machine.on_disconnect();
     harness.connect();
@@ -1129,12 +1134,12 @@ fn shutdown_notifies_callers_and_sends_only_requested_releases() {
     harness.machine.close(harness.now);
     assert!(matches!(waiting.try_recv().unwrap(), Err(AcquireError::Closed)));
     assert!(held.is_lost(harness.now) && !harness.machine.is_settled());
-    let said = harness.drain_outbound();
+    let messages = harness.drain_outbound();
     assert_eq!(
-        said.iter().map(|(_, message)| message.clone()).collect::<Vec<_>>(),
+        messages.iter().map(|(_, message)| message.clone()).collect::<Vec<_>>(),
         [ClientMessage::Release(proto::SessionRelease { lease, ..Default::default() })]
     );
-    harness.receive(said[0].0, freed(lease));
+    harness.receive(messages[0].0, freed(lease));
     assert!(harness.machine.is_settled() && !harness.machine.is_idle());
     let (_, mut late) = harness.acquire(harness.options(Duration::ZERO));
     assert!(matches!(late.try_recv().unwrap(), Err(AcquireError::Closed)));
@@ -1184,15 +1189,15 @@ proptest! {
     #[test]
     fn no_lease_outlasts_its_reported_expiry(steps in steps(), has_others: bool) {
         let mut harness = Harness::connected(has_others);
-        let mut promises = ReportedExpiries::default();
-        let (mut asked, mut held, mut gone) = (Vec::new(), Vec::<(u64, Arc<LeaseState>)>::new(), BTreeSet::new());
+        let mut expiries = ReportedExpiries::default();
+        let (mut pending, mut held, mut gone) = (Vec::new(), Vec::<(u64, Arc<LeaseState>)>::new(), BTreeSet::new());
         // (sequence number, send time, entry ID)
         let mut sent: Vec<(u64, Instant, u64)> = Vec::new();
         for step in steps {
             match step {
                 TestStep::Acquire { wait, max_hold } => {
                     let name = format!("{}", harness.next_id);
-                    asked.push(harness.acquire(AcquireOptions { lock: LockOptions { name, max_hold: max_hold.map(ms), ..lock_options() }, ..harness.options(ms(wait)) }));
+                    pending.push(harness.acquire(AcquireOptions { lock: LockOptions { name, max_hold: max_hold.map(ms), ..lock_options() }, ..harness.options(ms(wait)) }));
                 }
                 TestStep::Release(which) if harness.next_id > 1 => {
                     let id = 1 + which as u64 % (harness.next_id - 1);
@@ -1212,8 +1217,8 @@ proptest! {
                 TestStep::Send => {
                     let now = harness.now;
                     for (seq, _) in harness.drain_outbound() {
-                        let about = harness.machine.entry_by_seq.get(&seq).copied().unwrap_or_default();
-                        sent.push((seq, now, about));
+                        let entry_id = harness.machine.entry_by_seq.get(&seq).copied().unwrap_or_default();
+                        sent.push((seq, now, entry_id));
                     }
                 }
                 TestStep::Receive { which, what, since, validity } => {
@@ -1228,15 +1233,15 @@ proptest! {
                     };
                     if what < 8 {
                         let end = at + ms(since + validity);
-                        let promise = promises.0.entry(id).or_insert(end);
-                        *promise = end.max(*promise);
+                        let expiry = expiries.0.entry(id).or_insert(end);
+                        *expiry = end.max(*expiry);
                     }
                     let (acked_seq, since_ack) = (seq, proto_duration(ms(since)));
                     let _ = harness.machine.on_message(harness.now, SessionResponse { acked_seq, since_ack, message: Some(message) });
                 }
                 TestStep::Advance(duration) => harness.advance_time(ms(duration)),
             }
-            asked.retain_mut(|(id, reply_rx)| match reply_rx.try_recv() {
+            pending.retain_mut(|(id, reply_rx)| match reply_rx.try_recv() {
                 Ok(Ok(state)) => {
                     held.push((*id, state));
                     false
@@ -1248,7 +1253,7 @@ proptest! {
             prop_assert!(harness.machine.next_timer().is_none_or(|next| next > harness.now), "an expired timer was not cleared");
             for (id, state) in &held {
                 prop_assert_eq!(state.name(), id.to_string());
-                prop_assert!(state.valid_until() <= promises.0[id]);
+                prop_assert!(state.valid_until() <= expiries.0[id]);
                 prop_assert!(gone.contains(id) || state.is_marked_lost() || state.lost_at() > harness.now);
             }
         }
@@ -1258,7 +1263,7 @@ proptest! {
         }
         harness.advance_time(RETRY_TIMEOUT);
         // A release is retried until just after the expiry of its lease.
-        let last_expiry = promises.0.values().max().copied().unwrap_or(harness.now);
+        let last_expiry = expiries.0.values().max().copied().unwrap_or(harness.now);
         harness.advance_time((last_expiry + RETRY_TIMEOUT / 10).saturating_duration_since(harness.now));
         prop_assert!(harness.machine.is_idle(), "{:?}", harness.machine);
         prop_assert!(harness.machine.timers.is_empty() && harness.machine.entry_by_seq.is_empty());

@@ -6,8 +6,8 @@ type Reply = oneshot::Receiver<Result<Released, ReleaseError>>;
 
 /// Starts a release whose first attempt, in the session, fails with `code`.
 fn fail_release(harness: &mut Harness, code: u32) -> (u64, Reply) {
-    let ((id, ..), (answer, reply)) = (harness.acquire_granted(), oneshot::channel());
-    harness.machine.release(harness.now, id, Some(answer));
+    let ((id, ..), (reply_tx, reply)) = (harness.acquire_granted(), oneshot::channel());
+    harness.machine.release(harness.now, id, Some(reply_tx));
     let (seq, _) = harness.expect_one_message();
     harness.receive(seq, failed(seq, code));
     (id, reply)
