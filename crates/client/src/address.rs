@@ -56,49 +56,69 @@ pub struct Proxy {
 
 const UNIX_SCHEME: &str = "unix:";
 
+/// Trims an address and lowercases its scheme, which is case-insensitive.
+fn normalize(address: &str) -> String {
+    let address = text::without_margin(address);
+    match address.split_once(':') {
+        Some((scheme, rest)) if rest.starts_with('/') => {
+            format!("{}:{rest}", scheme.to_ascii_lowercase())
+        }
+        _ => address.to_owned(),
+    }
+}
+
+/// Returns the full URL of a normalized address, or the reason why the address is invalid.
+fn full_url(address: &str) -> Result<String, String> {
+    if let Some(path) = address.strip_prefix(UNIX_SCHEME) {
+        let path = path.strip_prefix("//").unwrap_or(path);
+        if !path.starts_with('/') {
+            return Err("the Unix socket path must start with /".to_owned());
+        }
+        return Ok(format!("{UNIX_SCHEME}{path}"));
+    }
+
+    let url =
+        if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
+    let uri = Uri::from_str(&url).map_err(|error| error.to_string())?;
+    check_uri(&uri)?;
+    Ok(url)
+}
+
+fn check_uri(uri: &Uri) -> Result<(), &'static str> {
+    if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+        return Err("a proxy URL must not contain a username or password");
+    }
+    if uri.path_and_query().is_some_and(|rest| rest != "/") {
+        return Err("a proxy URL must not contain a path or query");
+    }
+
+    match (uri.scheme_str(), uri.host()) {
+        (Some("https"), _) if cfg!(not(feature = "tls")) => {
+            Err("this program was built without TLS support, so it cannot use https:// addresses")
+        }
+        (Some("http" | "https"), Some(host)) if !host.is_empty() => Ok(()),
+        (Some("http" | "https"), _) => Err("the URL has no host"),
+        _ => Err("the scheme must be http, https or unix"),
+    }
+}
+
+/// Reads a file with credentials. The error names the file.
+fn read_file(file: &Path, max_bytes: u64) -> Result<String, String> {
+    text::read_file(file, max_bytes).map_err(|reason| format!("{}: {reason}", file.display()))
+}
+
 impl Proxy {
     /// Parses a proxy address: an `http://` or `https://` URL, `unix:` followed by an absolute
     /// path, or a bare host with an optional port. The client and all CLI commands use this parser.
     pub fn parse(url: &str, credentials: &Arc<Credentials>) -> Result<Self, ConnectError> {
-        // A URL's scheme is case-insensitive.
-        let url = &match text::without_margin(url).split_once(':') {
-            Some((scheme, rest)) if rest.starts_with('/') => {
-                format!("{}:{rest}", scheme.to_ascii_lowercase())
-            }
-            _ => text::without_margin(url).to_owned(),
-        };
-        let redacted = text::without_credentials(url);
-        let invalid = |why: &str| {
+        let address = normalize(url);
+        let url = full_url(&address).map_err(|reason| {
+            let redacted = text::without_credentials(&address);
             ConnectError::Invalid(format!(
-                "{redacted}: {why}; expected a URL such as http://127.0.0.1:50051"
+                "{redacted}: {reason}; expected a URL such as http://127.0.0.1:50051"
             ))
-        };
-        let proxy = |url: String| Ok(Self { url, credentials: credentials.clone() });
-        if let Some(path) = url.strip_prefix(UNIX_SCHEME) {
-            let path = path.strip_prefix("//").unwrap_or(path);
-            return if path.starts_with('/') {
-                proxy(format!("{UNIX_SCHEME}{path}"))
-            } else {
-                Err(invalid("the Unix socket path must start with /"))
-            };
-        }
-        let full = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-        let uri: Uri =
-            full.parse().map_err(|error: <Uri as FromStr>::Err| invalid(&error.to_string()))?;
-        if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-            return Err(invalid("a proxy URL must not contain a username or password"));
-        }
-        if uri.path_and_query().is_some_and(|rest| rest != "/") {
-            return Err(invalid("a proxy URL must not contain a path or query"));
-        }
-        match (uri.scheme_str(), uri.host()) {
-            (Some("https"), _) if cfg!(not(feature = "tls")) => Err(invalid(
-                "this program was built without TLS support, so it cannot use https:// addresses",
-            )),
-            (Some("http" | "https"), Some(host)) if !host.is_empty() => proxy(full),
-            (Some("http" | "https"), _) => Err(invalid("the URL has no host")),
-            _ => Err(invalid("the scheme must be http, https or unix")),
-        }
+        })?;
+        Ok(Self { url, credentials: credentials.clone() })
     }
 
     /// Returns the socket path if this is a `unix:` address.
@@ -132,25 +152,30 @@ impl Proxy {
     fn with_tls(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
         /// The size limit of a PEM file. A system's whole CA bundle has about 250 KB.
         const MAX_PEM_BYTES: u64 = 4 * 1024 * 1024;
+
         let Credentials { ca_file, cert_file, key_file, server_name, .. } = &*self.credentials;
-        let read = |file: &Path| {
-            text::read_file(file, MAX_PEM_BYTES).map_err(|why| format!("{}: {why}", file.display()))
-        };
         let mut tls = match ca_file {
-            Some(file) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(file)?)),
+            Some(file) => {
+                let ca = read_file(file, MAX_PEM_BYTES)?;
+                ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca))
+            }
             None => ClientTlsConfig::new().with_native_roots(),
         };
+
         match (cert_file, key_file) {
             (Some(cert), Some(key)) => {
-                tls = tls.identity(Identity::from_pem(read(cert)?, read(key)?))
+                let cert = read_file(cert, MAX_PEM_BYTES)?;
+                let key = read_file(key, MAX_PEM_BYTES)?;
+                tls = tls.identity(Identity::from_pem(cert, key));
             }
             (None, None) => {}
             _ => {
-                return Err(
-                    "the client certificate and its private key must be configured together, but only one is set".to_owned()
-                );
+                let message = "the client certificate and its private key must be configured \
+                    together, but only one is set";
+                return Err(message.to_owned());
             }
         }
+
         if let Some(name) = server_name {
             tls = tls.domain_name(name);
         }
@@ -176,18 +201,20 @@ const MAX_TOKEN_FILE_BYTES: u64 = 16 << 10;
 
 impl Bearer {
     fn read(file: &Path) -> Result<AsciiMetadataValue, String> {
-        let invalid = |why: &str| format!("{}: {why}", file.display());
-        let text = text::read_file(file, MAX_TOKEN_FILE_BYTES).map_err(|why| invalid(&why))?;
+        let text = read_file(file, MAX_TOKEN_FILE_BYTES)?;
         let token = text::without_margin(&text);
         let is_valid = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-        let header = is_valid
-            .then(|| format!("Bearer {token}").parse::<AsciiMetadataValue>().ok())
-            .flatten();
-        let mut header = header.ok_or_else(|| {
-            invalid("the token file must contain exactly one token of printable ASCII characters without spaces")
-        })?;
-        header.set_sensitive(true);
-        Ok(header)
+        if is_valid && let Ok(mut header) = format!("Bearer {token}").parse::<AsciiMetadataValue>()
+        {
+            header.set_sensitive(true);
+            return Ok(header);
+        }
+
+        Err(format!(
+            "{}: the token file must contain exactly one token of printable ASCII characters \
+             without spaces",
+            file.display()
+        ))
     }
 }
 

@@ -112,16 +112,20 @@ impl ProxyRotation {
         if Some(self.last_tried) == self.current {
             self.last_tried = (self.last_tried + 1) % self.all.len();
         }
+
         let rounds = self.attempts / u32::try_from(self.all.len()).unwrap_or(u32::MAX);
         self.attempts = self.attempts.saturating_add(1);
-        let pause = match rounds {
-            0 => Duration::ZERO,
-            _ => (RECONNECT_BACKOFF.0 * 2_u32.pow(rounds.min(8) - 1))
-                .min(RECONNECT_BACKOFF.1)
-                .mul_f64(rand::random_range(0.5..=1.0)),
+        let backoff = if rounds == 0 {
+            Duration::ZERO
+        } else {
+            let (initial, max) = RECONNECT_BACKOFF;
+            let doubled = initial * 2_u32.pow(rounds.min(8) - 1);
+            doubled.min(max).mul_f64(rand::random_range(0.5..=1.0))
         };
-        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
-        (self.all[self.last_tried].clone(), pause.min(left), self.effective_timeout(shortest_left))
+
+        let max_backoff = shortest_left.unwrap_or(Duration::MAX) / 4;
+        let proxy = self.all[self.last_tried].clone();
+        (proxy, backoff.min(max_backoff), self.effective_timeout(shortest_left))
     }
 
     /// Returns the rest of the `SESSION_INTERVAL` of the proxy that `next` has selected.
@@ -172,6 +176,7 @@ impl BackgroundTask {
         self.switch_session_if_ready();
         self.open_session_if_needed();
         self.start_unary_releases();
+
         match self.next_event().await {
             BackgroundTaskEvent::Command(command) => self.on_command(command),
             BackgroundTaskEvent::Received(received) => self.on_received(received),
@@ -194,20 +199,33 @@ impl BackgroundTask {
 
     async fn next_event(&mut self) -> BackgroundTaskEvent {
         let has_outbound = self.session.is_some() && self.machine.has_outbound(clock::now());
-        let outbound = self.session.as_ref().filter(|_| has_outbound).map(Session::outbound);
-        let wake_at =
+        let outbound = match &self.session {
+            Some(session) if has_outbound => Some(session.outbound()),
+            _ => None,
+        };
+
+        let machine_deadline =
             if has_outbound { self.machine.next_timer() } else { self.machine.next_wakeup() };
-        let wake_at = wake_at
-            .into_iter()
-            .chain(self.successor.as_ref().map(|successor| successor.deadline))
-            .chain(self.shutdown.as_ref().and_then(|shutdown| shutdown.notice_end))
-            .min();
+        let switch_deadline = self.successor.as_ref().map(|successor| successor.deadline);
+        let notice_end = self.shutdown.as_ref().and_then(|shutdown| shutdown.notice_end);
+        let wake_at = [machine_deadline, switch_deadline, notice_end].into_iter().flatten().min();
+
         tokio::select! {
-            command = self.commands.recv(), if self.has_callers => BackgroundTaskEvent::Command(command),
-            received = recv_if_connected(&mut self.session) => BackgroundTaskEvent::Received(received),
-            opened = wait_for_open(&mut self.opening) => BackgroundTaskEvent::Opened(Box::new(opened)),
-            permit = reserve_send_permit(outbound), if has_outbound => BackgroundTaskEvent::SendReady(permit),
-            Some(done) = self.unary_releases.join_next() => BackgroundTaskEvent::CallDone(done.ok()),
+            command = self.commands.recv(), if self.has_callers => {
+                BackgroundTaskEvent::Command(command)
+            }
+            received = recv_if_connected(&mut self.session) => {
+                BackgroundTaskEvent::Received(received)
+            }
+            opened = wait_for_open(&mut self.opening) => {
+                BackgroundTaskEvent::Opened(Box::new(opened))
+            }
+            permit = reserve_send_permit(outbound), if has_outbound => {
+                BackgroundTaskEvent::SendReady(permit)
+            }
+            Some(done) = self.unary_releases.join_next() => {
+                BackgroundTaskEvent::CallDone(done.ok())
+            }
             () = sleep_until_if_set(wake_at) => BackgroundTaskEvent::Timer,
         }
     }
@@ -224,23 +242,25 @@ impl BackgroundTask {
         };
         if !is_wanted {
             self.opening = None;
-        } else if self.opening.is_none() {
-            let seq = self.machine.next_seq();
-            let now = clock::now();
-            let shortest_left = self.machine.min_time_left(now);
-            let (proxy, mut pause, open_timeout) = self.proxies.next(shortest_left);
-            if self.session.is_some() && !self.machine.is_draining() {
-                pause = pause.max(self.proxies.interval_left(now, shortest_left));
-            }
-
-            self.opening = Some(
-                async move {
-                    sleep(pause).await;
-                    Session::open(proxy, seq, open_timeout).await
-                }
-                .boxed(),
-            );
+            return;
         }
+        if self.opening.is_some() {
+            return;
+        }
+
+        let seq = self.machine.next_seq();
+        let now = clock::now();
+        let shortest_left = self.machine.min_time_left(now);
+        let (proxy, mut pause, open_timeout) = self.proxies.next(shortest_left);
+        if self.session.is_some() && !self.machine.is_draining() {
+            pause = pause.max(self.proxies.interval_left(now, shortest_left));
+        }
+
+        let opening = async move {
+            sleep(pause).await;
+            Session::open(proxy, seq, open_timeout).await
+        };
+        self.opening = Some(opening.boxed());
     }
 
     fn start_unary_releases(&mut self) {
@@ -256,18 +276,25 @@ impl BackgroundTask {
 
     fn on_command(&mut self, command: Option<Command>) {
         let now = clock::now();
+        let Some(command) = command else {
+            // All clients and leases were dropped. Finish the pending releases, then exit.
+            self.has_callers = false;
+            self.begin_shutdown(now);
+            return;
+        };
+
         match command {
-            Some(Command::Acquire { id, options, request_id, caller, lease_permit }) => {
+            Command::Acquire { id, options, request_id, caller, lease_permit } => {
                 self.machine.acquire(id, *options, request_id, caller, lease_permit);
             }
-            Some(Command::Release { id, skip_min_hold, reply }) => {
+            Command::Release { id, skip_min_hold, reply } => {
                 if skip_min_hold {
                     self.machine.clear_min_hold(id);
                 }
                 self.machine.release(now, id, reply);
             }
-            Some(Command::Downgrade { id, reply }) => self.machine.downgrade(id, reply),
-            Some(Command::Detach { id, reply }) => {
+            Command::Downgrade { id, reply } => self.machine.downgrade(id, reply),
+            Command::Detach { id, reply } => {
                 let detached = self.machine.detach(now, id);
                 if detached.is_ok() {
                     // A session cannot forget a lease, but a broken one neither renews nor releases it.
@@ -275,15 +302,10 @@ impl BackgroundTask {
                 }
                 let _ = reply.send(detached);
             }
-            Some(Command::Attach { id, options, state, lease_permit }) => {
+            Command::Attach { id, options, state, lease_permit } => {
                 self.machine.attach(id, *options, state, lease_permit)
             }
-            Some(Command::Close { done }) => self.begin_shutdown(now).waiters.push(done),
-            // All clients and leases were dropped. Finish the pending releases, then exit.
-            None => {
-                self.has_callers = false;
-                self.begin_shutdown(now);
-            }
+            Command::Close { done } => self.begin_shutdown(now).waiters.push(done),
         }
     }
 
@@ -295,7 +317,7 @@ impl BackgroundTask {
 
     fn on_received(&mut self, received: Result<SessionResponse, String>) {
         let now = clock::now();
-        let is_good = match received {
+        let is_usable = match received {
             // The token was rotated, so a new session has the permissions that this one has lost.
             Ok(response)
                 if is_denial(&response)
@@ -306,7 +328,8 @@ impl BackgroundTask {
             Ok(response) => self.machine.on_message(now, response).is_ok(),
             Err(_) => false,
         };
-        if !is_good {
+
+        if !is_usable {
             self.disconnect();
         } else if !self.machine.needs_failover() {
             self.proxies.attempts = 0;
@@ -321,18 +344,15 @@ impl BackgroundTask {
 
     fn on_opened(&mut self, opened: Result<(Session, MessageSendTimes), String>) {
         self.opening = None;
-        if let Ok((session, sends)) = opened {
-            let now = clock::now();
-            let by = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
-            self.proxies.opened_at.insert(self.proxies.last_tried, now);
-            self.machine.begin_switch();
-            self.successor = Some(ReplacementSession {
-                session,
-                send_times: sends,
-                proxy: self.proxies.last_tried,
-                deadline: by,
-            });
-        }
+        let Ok((session, send_times)) = opened else { return };
+
+        let now = clock::now();
+        let deadline = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
+        let proxy = self.proxies.last_tried;
+        self.proxies.opened_at.insert(proxy, now);
+
+        self.machine.begin_switch();
+        self.successor = Some(ReplacementSession { session, send_times, proxy, deadline });
     }
 
     /// Switches to the replacement session once the current session is no longer needed.
@@ -342,13 +362,11 @@ impl BackgroundTask {
     fn switch_session_if_ready(&mut self) {
         let now = clock::now();
         let may_leave = self.session.is_none() || self.machine.can_switch();
-        let Some(ReplacementSession { session, send_times: sends, proxy, .. }) =
-            self.successor.take_if(|next| may_leave || next.deadline <= now)
-        else {
-            return;
-        };
+        let ready = self.successor.take_if(|next| may_leave || next.deadline <= now);
+        let Some(ReplacementSession { session, send_times, proxy, .. }) = ready else { return };
+
         self.machine.on_disconnect();
-        self.machine.on_session(now, sends, session.keeps_place);
+        self.machine.on_session(now, send_times, session.keeps_place);
         self.session = Some(session);
         self.proxies.current = Some(proxy);
     }
@@ -365,11 +383,8 @@ impl BackgroundTask {
 
     fn on_timer(&mut self) {
         for _ in 0..MAX_READS_BEFORE_TIMERS {
-            let Some(received) =
-                self.session.as_mut().and_then(|session| session.next().now_or_never())
-            else {
-                break;
-            };
+            let Some(session) = &mut self.session else { break };
+            let Some(received) = session.next().now_or_never() else { break };
             self.on_received(received);
         }
 
@@ -385,16 +400,21 @@ impl BackgroundTask {
     /// If leases are still in use, drops the connection without a graceful close, so that they
     /// expire rather than being released.
     async fn finish_shutdown(&mut self) {
-        if let Some(session) = self.session.take().filter(|_| self.machine.is_idle()) {
+        if let Some(session) = self.session.take()
+            && self.machine.is_idle()
+        {
             let last = self.machine.close_message(clock::now());
             let _ = timeout(CLOSE_TIMEOUT, session.close(last)).await;
         }
+
         self.successor = None;
         self.machine.finish_close(clock::now());
         self.disconnect();
 
-        for done in self.shutdown.take().into_iter().flat_map(|shutdown| shutdown.waiters) {
-            let _ = done.send(());
+        if let Some(shutdown) = self.shutdown.take() {
+            for done in shutdown.waiters {
+                let _ = done.send(());
+            }
         }
     }
 }

@@ -34,7 +34,9 @@ impl Client {
         loop {
             let lease = request.clone().acquire().await?;
             let done = lease.run_block(work(lease.clone_guard())).await;
-            if let Some(done) = lease.release_after(done).await.ok().filter(|_| !request.repeats) {
+            if let Ok(done) = lease.release_after(done).await
+                && !request.repeats
+            {
                 return Ok(done);
             }
         }

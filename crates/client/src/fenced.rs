@@ -65,13 +65,14 @@ struct FencedRegisterState<T> {
 impl<T> FencedRegisterState<T> {
     /// Records that `token` was seen, or rejects it as stale if it is below `minimum`.
     fn check_and_record(&mut self, token: Token, minimum: Option<Token>) -> Result<(), StaleToken> {
-        match minimum {
-            Some(highest) if token < highest => Err(StaleToken { token, highest }),
-            _ => {
-                self.highest = self.highest.max(Some(token));
-                Ok(())
-            }
+        if let Some(highest) = minimum
+            && token < highest
+        {
+            return Err(StaleToken { token, highest });
         }
+
+        self.highest = self.highest.max(Some(token));
+        Ok(())
     }
 }
 
@@ -93,6 +94,7 @@ impl<T> FencedRegister<T> {
         state.check_and_record(token, highest)?;
         state.written = Some(token);
         let old = mem::replace(&mut state.value, value);
+
         // Dropping the old value runs the caller's code, so unlock the mutex first.
         drop(state);
         drop(old);

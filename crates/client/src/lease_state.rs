@@ -30,6 +30,17 @@ impl LeaseStatus {
     fn lost_at(&self) -> Instant {
         self.valid_until.checked_sub(self.notice).unwrap_or(self.valid_until)
     }
+
+    /// Returns why the lease is at risk or has expired, or `None` if no renewal is failing.
+    fn renewal_failure(&self) -> Option<String> {
+        match (&self.risk, &self.lost) {
+            (Some(risk), _) => Some(risk.clone()),
+            (None, Some(lost)) if lost.reason == LossReason::NotRenewed => {
+                Some(lost.detail.clone())
+            }
+            _ => None,
+        }
+    }
 }
 
 /// State of one lease, written by the client's background task and read by the application's
@@ -51,21 +62,22 @@ pub(super) struct LeaseState {
 impl LeaseState {
     pub(super) fn new(
         name: String,
-        (token, slot): (Option<Token>, u32),
+        token: Option<Token>,
+        slot: u32,
         notice: Duration,
-        hold_ends: Option<Instant>,
+        max_hold_deadline: Option<Instant>,
         lock_id: LockId,
         end: Instant,
     ) -> Self {
-        let valid_until = hold_ends.map_or(end, |hold_ends| hold_ends.min(end));
-        let known = watch::Sender::new(LeaseStatus {
+        let valid_until = max_hold_deadline.map_or(end, |deadline| deadline.min(end));
+        let status = watch::Sender::new(LeaseStatus {
             lock_id,
             valid_until,
             notice,
             risk: None,
             lost: None,
         });
-        Self { name, token, slot, max_hold_deadline: hold_ends, status: known }
+        Self { name, token, slot, max_hold_deadline, status }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -101,8 +113,11 @@ impl LeaseState {
     ///
     /// Called when the proxy starts renewing the lease for a different duration.
     pub(super) fn set_notice(&self, notice: Duration) {
-        self.status
-            .send_if_modified(|state| std::mem::replace(&mut state.notice, notice) != notice);
+        self.status.send_if_modified(|state| {
+            let is_changed = state.notice != notice;
+            state.notice = notice;
+            is_changed
+        });
     }
 
     /// Returns a future that calls `report` whenever the lease is at risk of expiring.
@@ -112,18 +127,18 @@ impl LeaseState {
     where
         R: Fn(&str, &str) + Clone + Send + 'static,
     {
-        let (mut states, name) = (self.status.subscribe(), self.name.clone());
+        let mut states = self.status.subscribe();
+        let name = self.name.clone();
+
         async move {
             let mut reported = None;
             while states.changed().await.is_ok() {
-                let risk = {
-                    let state = states.borrow_and_update();
-                    let unrenewed =
-                        state.lost.as_ref().filter(|lost| lost.reason == LossReason::NotRenewed);
-                    state.risk.clone().or(unrenewed.map(|lost| lost.detail.clone()))
-                };
-                if let Some(reason) = risk.clone().filter(|_| reported != risk) {
-                    let (report, name) = (report.clone(), name.clone());
+                let risk = states.borrow_and_update().renewal_failure();
+                if risk != reported
+                    && let Some(reason) = risk.clone()
+                {
+                    let report = report.clone();
+                    let name = name.clone();
                     // A panic in the application's function must not end later reports.
                     let _ = tokio::task::spawn_blocking(move || report(&name, &reason)).await;
                 }
@@ -135,11 +150,11 @@ impl LeaseState {
     /// Returns whether the lease is lost, first marking it lost if its deadline has passed.
     pub(super) fn is_lost(&self, now: Instant) -> bool {
         self.status.send_if_modified(|state| {
-            let over = state.lost.is_none() && now >= state.lost_at();
-            if over {
+            let has_expired = state.lost.is_none() && now >= state.lost_at();
+            if has_expired {
                 state.lost = Some(self.expiry_error(state));
             }
-            over
+            has_expired
         });
         self.status.borrow().lost.is_some()
     }
@@ -157,9 +172,8 @@ impl LeaseState {
     fn ends_at_max_hold(&self, state: &LeaseStatus) -> bool {
         // The proxy's drift margin makes the last grant end slightly before the maximum hold.
         let margin = if state.risk.is_none() { state.notice } else { Duration::ZERO };
-        self.max_hold_deadline.is_some_and(|hold_ends| {
-            hold_ends.saturating_duration_since(state.valid_until) <= margin
-        })
+        self.max_hold_deadline
+            .is_some_and(|deadline| deadline.saturating_duration_since(state.valid_until) <= margin)
     }
 
     fn expiry_error(&self, state: &LeaseStatus) -> Lost {
@@ -169,6 +183,7 @@ impl LeaseState {
                 detail: "the lease reached its maximum hold time (max_hold)".to_owned(),
             };
         }
+
         let detail =
             state.risk.clone().unwrap_or_else(|| "no proxy renewed the lease in time".to_owned());
         Lost { reason: LossReason::NotRenewed, detail }
@@ -179,10 +194,12 @@ impl LeaseState {
     /// Also clears the warning that the lease is about to expire. Never shortens the lease, and
     /// does nothing if the lease is already lost at `now`.
     pub(super) fn extend(&self, now: Instant, end: Instant) {
+        // Record a passed deadline first, because a lost lease must never become valid again.
         self.is_lost(now);
+
         self.status.send_modify(|state| {
             if state.lost.is_none() {
-                let end = self.max_hold_deadline.map_or(end, |hold_ends| hold_ends.min(end));
+                let end = self.max_hold_deadline.map_or(end, |deadline| deadline.min(end));
                 state.valid_until = state.valid_until.max(end);
                 state.risk = None;
             }
@@ -200,7 +217,11 @@ impl LeaseState {
     }
 
     pub(super) fn mark_lost(&self, lost: Lost) {
-        self.status.send_modify(|state| state.lost = state.lost.take().or(Some(lost)));
+        self.status.send_modify(|state| {
+            if state.lost.is_none() {
+                state.lost = Some(lost);
+            }
+        });
     }
 
     pub(super) fn mark_at_risk(&self, detail: String) {
@@ -223,6 +244,7 @@ impl LeaseState {
                 }
                 state.lost_at()
             };
+
             tokio::select! {
                 // Cannot fail: `self` owns the sender.
                 _ = states.changed() => {}

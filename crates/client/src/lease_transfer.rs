@@ -6,6 +6,8 @@ use redlock_proto::check_response::Outcome;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::still_held::Fencing;
 use redlock_proto::{CheckRequest, duration};
+use tokio::time::Instant;
+use tonic::{Response, Status};
 
 use crate::address::Calls;
 use crate::command::{AcquireOptions, Command, LockOptions};
@@ -35,18 +37,21 @@ impl Client {
                 "`at_most_every` cannot be set for an attached lease".to_owned(),
             ));
         }
+
         let options = options.to_options(clock::now(), "");
         let deadline = clock::now().checked_add(self.0.retry_timeout);
         let lease_permit = permit(&self.0.lease_permits, deadline, "max_leases").await?;
+
         let id = self.next_id();
         let found = match &self.0.fake {
             Some(fake) => fake.attach(lock_id, id, &options)?,
             None => self.check(lock_id, &options).await?,
         };
-        let Some((state, is_shared)) = found.filter(|(state, _)| !state.is_lost(clock::now()))
-        else {
+        let Some((state, is_shared)) = found else { return Ok(None) };
+        if state.is_lost(clock::now()) {
             return Ok(None);
-        };
+        }
+
         let lock = LockOptions {
             name: state.name().to_owned(),
             more_names: Vec::new(),
@@ -55,6 +60,7 @@ impl Client {
             is_shared,
             ..options.lock.clone()
         };
+
         let command =
             Command::Attach { id, options: Box::new(options), state: state.clone(), lease_permit };
         self.0.commands.send(command).map_err(|_| AcquireError::Closed)?;
@@ -67,32 +73,39 @@ impl Client {
         lock_id: &str,
         options: &AcquireOptions,
     ) -> Result<Option<(Arc<LeaseState>, bool)>, AcquireError> {
-        let check = |mut service: LockServiceClient<Calls>| {
-            let request = CheckRequest { lock_id: lock_id.to_owned() };
-            async move {
-                let sent = clock::now();
-                Ok(service.check(request).await?.map(|response| (sent, response.outcome)))
-            }
-        };
-        let (sent, Some(Outcome::Held(held))) = self.query(check).await? else { return Ok(None) };
-        let token = if let Some(Fencing::FencingToken(token)) = held.fencing {
-            Token::new(token)
-        } else {
-            None
+        let query = self.query(|service| timed_check(service, lock_id));
+        let (sent, Some(Outcome::Held(held))) = query.await? else { return Ok(None) };
+
+        let token = match held.fencing {
+            Some(Fencing::FencingToken(token)) => Token::new(token),
+            _ => None,
         };
         let slot =
             held.name.rsplit_once('#').and_then(|(_, slot)| slot.parse().ok()).unwrap_or_default();
-        let hold_ends =
+        let max_hold_deadline =
             options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
         let end = sent + duration(held.validity);
+
         let state = LeaseState::new(
             held.name,
-            (token, slot),
+            token,
+            slot,
             options.notice,
-            hold_ends,
+            max_hold_deadline,
             LockId::new(lock_id),
             end,
         );
         Ok(Some((Arc::new(state), held.shared.unwrap_or(options.lock.is_shared))))
     }
+}
+
+/// Calls `Check`, and returns the outcome with the send time, from which its validity counts.
+async fn timed_check(
+    mut service: LockServiceClient<Calls>,
+    lock_id: &str,
+) -> Result<Response<(Instant, Option<Outcome>)>, Status> {
+    let request = CheckRequest { lock_id: lock_id.to_owned() };
+    let sent = clock::now();
+    let response = service.check(request).await?;
+    Ok(response.map(|response| (sent, response.outcome)))
 }

@@ -162,8 +162,8 @@ impl ClientBuilder {
     /// Sets the PEM files with the client certificate and its private key, for proxies that use
     /// mutual TLS.
     pub fn identity_files(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        (self.credentials.cert_file, self.credentials.key_file) =
-            (Some(cert.into()), Some(key.into()));
+        self.credentials.cert_file = Some(cert.into());
+        self.credentials.key_file = Some(key.into());
         self
     }
 
@@ -247,30 +247,24 @@ impl ClientBuilder {
             .iter()
             .map(|url| Proxy::parse(url, &credentials))
             .collect::<Result<_, _>>()?;
+
         let settings =
             StateMachineConfig { retry_timeout: self.patience, proxy_count: proxies.len() };
-        let mut keeper = LockStateMachine::new(settings, random());
+        let mut machine = LockStateMachine::new(settings, random());
+
         let deadline = clock::now().checked_add(self.wait_for_proxy);
         loop {
             let mut failures = Vec::new();
             for (current, proxy) in proxies.iter().enumerate() {
-                match Session::open(proxy.clone(), keeper.next_seq(), self.open_timeout).await {
+                match Session::open(proxy.clone(), machine.next_seq(), self.open_timeout).await {
                     Err(reason) => failures.push(format!("{proxy}: {reason}")),
-                    Ok((session, sends)) => {
-                        keeper.on_session(clock::now(), sends, session.keeps_place);
-                        let open_timeout = self.open_timeout;
-                        let proxies = ProxyRotation {
-                            all: proxies,
-                            last_tried: current,
-                            current: Some(current),
-                            attempts: 0,
-                            opened_at: BTreeMap::new(),
-                            open_timeout,
-                        };
-                        return Ok(self.start(keeper, proxies, session));
+                    Ok((session, send_times)) => {
+                        machine.on_session(clock::now(), send_times, session.keeps_place);
+                        return Ok(self.start(machine, proxies, current, session));
                     }
                 }
             }
+
             let retry_at = next_proxy_round();
             if proxies.is_empty() || deadline.is_some_and(|deadline| retry_at >= deadline) {
                 return Err(ConnectError::Unreachable(failures.join("; ")));
@@ -279,11 +273,26 @@ impl ClientBuilder {
         }
     }
 
-    fn start(self, keeper: LockStateMachine, proxies: ProxyRotation, session: Session) -> Client {
+    /// Spawns the background task with an open `session` at the proxy with the index `current`.
+    fn start(
+        self,
+        machine: LockStateMachine,
+        all: Vec<Proxy>,
+        current: usize,
+        session: Session,
+    ) -> Client {
+        let proxies = ProxyRotation {
+            all: all.clone(),
+            last_tried: current,
+            current: Some(current),
+            attempts: 0,
+            opened_at: BTreeMap::new(),
+            open_timeout: self.open_timeout,
+        };
+
         let (sender, commands) = mpsc::unbounded_channel();
-        let all = proxies.all.clone();
-        let driver = BackgroundTask {
-            machine: keeper,
+        let task = BackgroundTask {
+            machine,
             commands,
             has_callers: true,
             proxies,
@@ -293,7 +302,8 @@ impl ClientBuilder {
             unary_releases: JoinSet::new(),
             shutdown: None,
         };
-        tokio::spawn(driver.run());
+
+        tokio::spawn(task.run());
         self.build(sender, all, None)
     }
 
@@ -303,11 +313,10 @@ impl ClientBuilder {
         all: Vec<Proxy>,
         fake: Option<testing::FakeConnection>,
     ) -> Client {
-        let bound = |max: usize| Arc::new(Semaphore::new(max.clamp(1, Semaphore::MAX_PERMITS)));
         Client(Arc::new(ClientInner {
             commands: sender,
-            call_permits: bound(self.max_calls),
-            lease_permits: bound(self.max_leases),
+            call_permits: new_semaphore(self.max_calls),
+            lease_permits: new_semaphore(self.max_leases),
             leases: LeaseRegistry::default(),
             next_id: AtomicU64::new(1),
             owner: self.owner,
@@ -318,6 +327,10 @@ impl ClientBuilder {
             fake,
         }))
     }
+}
+
+fn new_semaphore(permits: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(permits.clamp(1, Semaphore::MAX_PERMITS)))
 }
 
 type CommandSender = mpsc::UnboundedSender<Command>;
@@ -420,18 +433,21 @@ impl Client {
     }
 
     async fn acquire(self, request: LockRequest) -> Result<Lease, AcquireError> {
-        let (shared, now) = (&self.0, clock::now());
+        let shared = &self.0;
+        let now = clock::now();
         if request.is_reentrant
             && let Some(handle) = shared.leases.find(&request.lock, now)
         {
             return Ok(Lease::new(handle));
         }
+
         request.validate()?;
         let options = request.to_options(now, &shared.owner);
         let deadline =
             options.wait_deadline.and_then(|ends| ends.checked_add(shared.retry_timeout));
         let lease_permit = permit(&shared.lease_permits, deadline, "max_leases").await?;
         let call = permit(&shared.call_permits, deadline, "max_calls").await?;
+
         let (reply, reply_rx) = oneshot::channel();
         let mut pending =
             CancelOnDrop { id: self.next_id(), commands: shared.commands.clone(), is_done: false };
@@ -444,6 +460,7 @@ impl Client {
             lease_permit,
         };
         shared.commands.send(command).map_err(|_| AcquireError::Closed)?;
+
         let reply = reply_rx.await.unwrap_or(Err(AcquireError::Closed));
         pending.is_done = true;
         Ok(self.register(pending.id, &request.lock, reply?))
@@ -458,15 +475,14 @@ impl Client {
         if let Some(RenewalHook(hook)) = self.0.renewal_hook.clone() {
             tokio::spawn(state.report_risks(move |name, reason| hook(name, reason)));
         }
-        let (commands, registry) = (self.0.commands.clone(), self.0.leases.clone());
-        let (reentry_key, has_min_hold) = (reentry::key(lock), lock.min_hold.is_some());
+
         let handle = Arc::new(LeaseHandle {
             id,
             state,
-            commands,
-            registry,
-            reentry_key,
-            has_min_hold,
+            commands: self.0.commands.clone(),
+            registry: self.0.leases.clone(),
+            reentry_key: reentry::key(lock),
+            has_min_hold: lock.min_hold.is_some(),
             is_work_unfinished: false.into(),
         });
         self.0.leases.insert(lock, &handle);
@@ -489,7 +505,11 @@ async fn permit(
             biased;
             permit = permit => permit,
             () = clock::sleep_until(until) => {
-                return Err(AcquireError::Busy { message: format!("this client has reached its {limit_name} limit; raise it or use fewer locks at once"), retry_after: None });
+                let message = format!(
+                    "this client has reached its {limit_name} limit; raise it or use fewer locks \
+                     at once"
+                );
+                return Err(AcquireError::Busy { message, retry_after: None });
             }
         },
     };

@@ -122,7 +122,7 @@ pub struct Contended {
 impl From<proto::Contended> for Contended {
     fn from(contended: proto::Contended) -> Self {
         Self {
-            owner: Some(contended.owner).filter(|owner| !owner.is_empty()),
+            owner: if contended.owner.is_empty() { None } else { Some(contended.owner) },
             retry_after: duration(contended.retry_after),
             place_in_line: contended.place_in_line,
             expected_wait: contended.expected_wait.map(|wait| duration(Some(wait))),

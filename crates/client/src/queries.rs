@@ -28,24 +28,27 @@ impl Client {
     /// or has only an ordinary lease. Call it after [`AcquireError::Contended`] to explain the
     /// refusal.
     pub async fn hold(&self, name: impl Into<String>) -> Result<Option<Hold>, AcquireError> {
-        let holder = self.holder(name.into()).await?.filter(|holder| holder.hold_left.is_some());
-        Ok(holder.map(|holder| Hold { left: duration(holder.hold_left), reason: holder.reason }))
+        let Some(holder) = self.holder(name.into()).await? else { return Ok(None) };
+        if holder.hold_left.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Hold { left: duration(holder.hold_left), reason: holder.reason }))
     }
 
     pub(super) async fn holder(&self, name: String) -> Result<Option<Holder>, AcquireError> {
         if let Some(fake) = &self.0.fake {
             return fake.holder(&name);
         }
+
         let request = GetRequest { name, ..Default::default() };
-        let get = |mut service: LockServiceClient<Calls>| {
+        let query = self.query(|mut service| {
             let request = request.clone();
             async move { service.get(request).await }
-        };
-        Ok(if let Some(State::Held(holder)) = self.query(get).await?.state {
-            Some(holder)
-        } else {
-            None
-        })
+        });
+        match query.await?.state {
+            Some(State::Held(holder)) => Ok(Some(holder)),
+            _ => Ok(None),
+        }
     }
 
     /// Makes a unary call at each proxy in turn, until one answers or the retry timeout
@@ -57,7 +60,8 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let (shared, deadline) = (&self.0, clock::now() + self.0.retry_timeout);
+        let shared = &self.0;
+        let deadline = clock::now() + shared.retry_timeout;
         loop {
             let mut failures = Vec::new();
             for proxy in &shared.proxies {
@@ -65,6 +69,7 @@ impl Client {
                     Ok(response) => return Ok(response),
                     Err(status) => status,
                 };
+
                 let message = status.message().to_owned();
                 match status.code() {
                     Code::InvalidArgument => return Err(AcquireError::Invalid(message)),
@@ -74,6 +79,7 @@ impl Client {
                     _ => failures.push(format!("{proxy}: {message}")),
                 }
             }
+
             let retry_at = next_proxy_round();
             if retry_at >= deadline {
                 return Err(AcquireError::unavailable(failures.join("; "), None));

@@ -235,13 +235,13 @@ impl LockRequest {
                 "ttl and max_hold must be at least {MIN_TTL:?}"
             )));
         }
-        if lock.min_hold.is_some()
-            && (lock.is_shared || lock.is_subtree || !lock.more_names.is_empty())
-        {
+
+        let is_plain = !lock.is_shared && !lock.is_subtree && lock.more_names.is_empty();
+        if lock.min_hold.is_some() && !is_plain {
             // The proxy would grant the lock and reject only the release, leaving it held.
-            let why = "`at_most_every` requires an exclusive lock on one name; do not combine it with `shared`, `and` or \
-                 `subtree`";
-            return Err(AcquireError::Invalid(why.to_owned()));
+            let message = "`at_most_every` requires an exclusive lock on one name; do not combine \
+                it with `shared`, `and` or `subtree`";
+            return Err(AcquireError::Invalid(message.to_owned()));
         }
         Ok(())
     }
@@ -249,15 +249,20 @@ impl LockRequest {
     pub(super) fn to_options(&self, now: Instant, default_owner: &str) -> AcquireOptions {
         let ttl = self.lock.ttl;
         let notice = self.notice.unwrap_or_else(|| (ttl / 20).min(Duration::from_millis(500)));
+        let max_notice = ttl.min(self.lock.max_hold.unwrap_or(Duration::MAX)) / 2;
+
+        // The first TTL covers the minimum hold, plus clock drift, even if this process dies.
+        let first_ttl = match self.lock.min_hold {
+            Some(period) => ttl.max(period.saturating_add(period / 100 + CLOCK_CORRECTION_MARGIN)),
+            None => ttl,
+        };
+
         AcquireOptions {
             lock: self.lock.clone(),
-            // The first TTL covers the minimum hold, plus clock drift, even if this process dies.
-            first_ttl: self.lock.min_hold.map_or(ttl, |keep| {
-                ttl.max(keep.saturating_add(keep / 100 + CLOCK_CORRECTION_MARGIN))
-            }),
+            first_ttl,
             wait_deadline: now.checked_add(self.wait),
             owner: self.owner.clone().unwrap_or_else(|| default_owner.to_owned()),
-            notice: notice.min(ttl.min(self.lock.max_hold.unwrap_or(Duration::MAX)) / 2),
+            notice: notice.min(max_notice),
         }
     }
 }

@@ -60,6 +60,7 @@ impl MessageSendTimes {
         if acked > self.last_seq {
             return None;
         }
+
         let not_later = self.entries.partition_point(|(seq, _)| *seq <= acked);
         let (_, sent) = *self.entries.get(not_later.checked_sub(1)?)?;
         Some(offset_send_time(sent, since_ack, now))
@@ -82,31 +83,31 @@ mod tests {
 
     #[test]
     fn validity_counts_from_the_message_that_was_received() {
-        let (mut sends, start) = (MessageSendTimes::default(), Instant::now());
+        let (mut send_times, start) = (MessageSendTimes::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        sends.on_send(3, at(0));
-        sends.on_send(7, at(100));
-        assert_eq!(sends.validity_start(3, Duration::from_millis(20), at(150)), Some(at(20)));
-        assert_eq!(sends.validity_start(7, Duration::ZERO, at(150)), Some(at(100)));
-        assert_eq!(sends.validity_start(7, Duration::from_millis(30), at(150)), Some(at(130)));
+        send_times.on_send(3, at(0));
+        send_times.on_send(7, at(100));
+        assert_eq!(send_times.validity_start(3, Duration::from_millis(20), at(150)), Some(at(20)));
+        assert_eq!(send_times.validity_start(7, Duration::ZERO, at(150)), Some(at(100)));
+        assert_eq!(send_times.validity_start(7, Duration::from_millis(30), at(150)), Some(at(130)));
         assert_eq!(
-            sends.validity_start(7, Duration::from_secs(9), at(150)),
+            send_times.validity_start(7, Duration::from_secs(9), at(150)),
             Some(at(150)),
             "not later than now"
         );
-        assert_eq!(sends.validity_start(8, Duration::ZERO, at(150)), None, "never sent");
+        assert_eq!(send_times.validity_start(8, Duration::ZERO, at(150)), None, "never sent");
         assert_eq!(
-            sends.validity_start(3, Duration::ZERO, at(150)),
+            send_times.validity_start(3, Duration::ZERO, at(150)),
             Some(at(0)),
             "older than a previously acknowledged message"
         );
         assert_eq!(
-            sends.validity_start(5, Duration::ZERO, at(150)),
+            send_times.validity_start(5, Duration::ZERO, at(150)),
             Some(at(0)),
             "falls back to the preceding message"
         );
         assert_eq!(
-            sends.validity_start(0, Duration::ZERO, at(150)),
+            send_times.validity_start(0, Duration::ZERO, at(150)),
             None,
             "precedes the first message"
         );
@@ -118,18 +119,18 @@ mod tests {
         fn validity_never_starts_after_the_send_time(
             steps in proptest::collection::vec((1_u64..5, 0_u64..50, prop::option::weighted(0.01, 0_u64..9_000)), 1..6_000)
         ) {
-            let (mut sends, start) = (MessageSendTimes::default(), Instant::now());
+            let (mut send_times, start) = (MessageSendTimes::default(), Instant::now());
             let (mut all, mut seq, mut now) = (Vec::new(), 0, start);
             for (step, wait, back) in steps {
                 seq += step;
                 now += Duration::from_millis(wait);
-                sends.on_send(seq, now);
+                send_times.on_send(seq, now);
                 all.push((seq, now));
-                prop_assert!(sends.entries.len() <= MAX_ENTRIES);
+                prop_assert!(send_times.entries.len() <= MAX_ENTRIES);
                 let Some(back) = back else { continue };
                 let acked = seq.saturating_sub(back);
                 let Some((_, sent)) = all.iter().rev().find(|(seq, _)| *seq <= acked) else { continue };
-                let base = sends.validity_start(acked, Duration::ZERO, now);
+                let base = send_times.validity_start(acked, Duration::ZERO, now);
                 prop_assert!(base.is_some_and(|base| base <= *sent));
             }
         }

@@ -76,10 +76,13 @@ async fn dial(uri: &Uri, path: Option<&Path>) -> io::Result<(Box<dyn ByteStream>
     if path.is_some() {
         return Err(io::ErrorKind::Unsupported.into());
     }
+
     let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-    let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(default_port));
+    let host = uri.host().unwrap_or_default();
+    let port = uri.port_u16().unwrap_or(default_port);
     let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
     stream.set_nodelay(true)?;
+
     let stream = stream.into_std()?;
     let socket = SocketGuard::Tcp(stream.try_clone()?);
     Ok((Box::new(TcpStream::from_std(stream)?), socket))
@@ -117,15 +120,18 @@ impl Session {
     async fn try_open(proxy: Proxy, seq: u64) -> Result<(Self, MessageSendTimes), ErrorMessage> {
         let token = proxy.token();
         let (calls, socket) = connect(&proxy).await?;
+
         let (outbound, mut unsent) = mpsc::channel(OUTBOUND_CAPACITY);
-        let mut sends = MessageSendTimes::default();
+        let mut send_times = MessageSendTimes::default();
         let message = Some(ClientMessage::Open(SessionOpen {
             explicit_close: true,
             ..SessionOpen::default()
         }));
-        sends.on_send(seq, clock::now());
+        send_times.on_send(seq, clock::now());
         // Cannot fail: the channel is still empty.
         let _ = outbound.try_send(SessionRequest { seq, message });
+
+        // The stream must never end, because a proxy may release all leases after a half-close.
         let requests = futures::stream::poll_fn(move |context| match unsent.poll_recv(context) {
             Poll::Ready(Some(message)) => Poll::Ready(Some(message)),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
@@ -134,6 +140,7 @@ impl Session {
             .session(requests)
             .await
             .map_err(|status| status_reason(&status))?;
+
         let mut session = Self {
             _socket: socket,
             channel: calls,
@@ -143,13 +150,13 @@ impl Session {
             token,
             keeps_place: false,
         };
-        match session.next().await?.message {
-            Some(ProxyMessage::Opened(opened)) => {
-                Ok((Self { keeps_place: opened.keeps_place, ..session }, sends))
-            }
-            _ => Err("protocol error: the proxy's first session message was not SessionOpened"
-                .to_owned()),
-        }
+
+        let Some(ProxyMessage::Opened(opened)) = session.next().await?.message else {
+            let message = "protocol error: the proxy's first session message was not SessionOpened";
+            return Err(message.to_owned());
+        };
+        session.keeps_place = opened.keeps_place;
+        Ok((session, send_times))
     }
 
     /// Receives the next message, or returns the reason why the session ended. Cancel safe.
@@ -200,11 +207,13 @@ fn status_reason(status: &Status) -> ErrorMessage {
 ///
 /// An automatic reconnect would create a connection that the guard does not control.
 async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
-    let made = Arc::new(Mutex::new(None));
-    let slot = made.clone();
+    // The outer `Option` stays `Some` after the guard is taken, which rejects a second connection.
+    let first_socket = Arc::new(Mutex::new(None));
+    let slot = first_socket.clone();
     let path = proxy.socket().map(Path::to_owned);
     let connector = tower::service_fn(move |uri: Uri| {
-        let (slot, path) = (slot.clone(), path.clone());
+        let slot = slot.clone();
+        let path = path.clone();
         async move {
             let (stream, socket) = dial(&uri, path.as_deref()).await?;
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
@@ -215,6 +224,7 @@ async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
             Ok(TokioIo::new(stream))
         }
     });
+
     let endpoint = proxy.endpoint()?;
     let endpoint = endpoint
         .http2_keep_alive_interval(PING_INTERVAL)
@@ -222,9 +232,12 @@ async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
         .keep_alive_while_idle(true);
     let channel =
         endpoint.connect_with_connector(connector).await.map_err(|error| reason(&error))?;
+
     let socket =
-        made.lock().unwrap_or_else(PoisonError::into_inner).as_mut().and_then(Option::take);
-    Ok((proxy.calls(channel)?, socket.ok_or("the connection to the proxy was not established")?))
+        first_socket.lock().unwrap_or_else(PoisonError::into_inner).as_mut().and_then(Option::take);
+    let calls = proxy.calls(channel)?;
+    let socket = socket.ok_or("the connection to the proxy was not established")?;
+    Ok((calls, socket))
 }
 
 /// Releases a lease with a unary call.
@@ -235,7 +248,9 @@ pub(super) async fn release(
 ) -> Result<ReleaseOutcome, ReleaseFailure> {
     let call = async { LockServiceClient::new(calls).release(request).await };
     let response = timeout(time_limit, call).await.map_err(|_| ReleaseFailure::InDoubt)?;
-    match response.map_err(|status| release_failure(&status))?.into_inner().outcome() {
+    let response = response.map_err(|status| release_failure(&status))?;
+
+    match response.into_inner().outcome() {
         ReleaseOutcome::Unspecified => Err(ReleaseFailure::InDoubt),
         outcome => Ok(outcome),
     }
@@ -268,10 +283,11 @@ pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         let (calls, _socket) = connect(proxy).await.map_err(Status::unavailable)?;
         call(LockServiceClient::new(calls)).await
     };
-    let response = timeout(time_limit, call).await;
-    let response = response
-        .unwrap_or_else(|_| Err(Status::unavailable(format!("no response within {time_limit:?}"))));
-    Ok(response?.into_inner())
+
+    match timeout(time_limit, call).await {
+        Ok(response) => Ok(response?.into_inner()),
+        Err(_) => Err(Status::unavailable(format!("no response within {time_limit:?}"))),
+    }
 }
 
 #[cfg(test)]

@@ -94,10 +94,10 @@ impl Lease {
         if Arc::strong_count(&*self.handle) > 1 {
             return self.run_until_lost(work).await;
         }
-        let mark =
-            |is_unfinished| self.handle.is_work_unfinished.store(is_unfinished, Ordering::Relaxed);
-        mark(true);
-        self.run_until_lost(work.inspect(|_| mark(false))).await
+
+        let is_unfinished = &self.handle.is_work_unfinished;
+        is_unfinished.store(true, Ordering::Relaxed);
+        self.run_until_lost(work.inspect(|_| is_unfinished.store(false, Ordering::Relaxed))).await
     }
 
     /// Runs `work` until it completes or the lease is lost.
@@ -196,8 +196,9 @@ impl Lease {
     /// A lease is at risk while less than half of its validity is left and renewal has not
     /// succeeded. It may still be renewed.
     pub fn at_risk(&self) -> impl Future<Output = String> + Send + use<> {
-        self.state().clone().wait_for(|state| {
-            state.lost.as_ref().map(|lost| lost.detail.clone()).or(state.risk.clone())
+        self.state().clone().wait_for(|state| match &state.lost {
+            Some(lost) => Some(lost.detail.clone()),
+            None => state.risk.clone(),
         })
     }
 
@@ -234,6 +235,7 @@ impl Lease {
         if !self.handle.registry.begin_detach(&self.handle) {
             return Err(DetachError::Reentered(self));
         }
+
         self.repeat_command(|id, reply| Command::Detach { id, reply })
             .await
             .map_err(DetachError::Lost)?;
@@ -260,6 +262,7 @@ impl Lease {
                     return Ok(());
                 },
             }
+
             clock::sleep_until(clock::now() + COMMAND_RETRY_INTERVAL).await;
         }
     }
@@ -283,12 +286,13 @@ impl Lease {
     }
 
     async fn release_inner(self, skip_min_hold: bool) -> Result<Released, ReleaseError> {
-        let Some(hold) = Arc::into_inner(self.handle).and_then(Arc::into_inner) else {
+        let Some(handle) = Arc::into_inner(self.handle).and_then(Arc::into_inner) else {
             return Ok(Released::Shared);
         };
+
         let (reply, reply_rx) = oneshot::channel();
-        hold.send_release(skip_min_hold, Some(reply));
-        drop(hold);
+        handle.send_release(skip_min_hold, Some(reply));
+        drop(handle);
         reply_rx.await.unwrap_or_else(|_| Err(ReleaseError("the client was shut down".to_owned())))
     }
 }

@@ -24,12 +24,26 @@ struct Entry {
     readers: Vec<Weak<Arc<LeaseHandle>>>,
 }
 
+impl Entry {
+    fn covers(&self, request: &LockOptions) -> bool {
+        let covers_mode = request.is_shared || !self.is_shared;
+        covers_mode && self.slots <= request.slots.max(1)
+    }
+}
+
 /// Returns the lookup key for a lock request. Two requests have the same key if they have the same
 /// lock names and the same `subtree` option.
 pub(crate) fn key(lock: &LockOptions) -> String {
     // Names cannot contain a newline, so it is a safe separator.
-    let more = lock.more_names.iter().map(|name| format!("\n{name}"));
-    format!("{}{}{}", lock.name, more.collect::<String>(), if lock.is_subtree { "\n" } else { "" })
+    let mut key = lock.name.clone();
+    for name in &lock.more_names {
+        key.push('\n');
+        key.push_str(name);
+    }
+    if lock.is_subtree {
+        key.push('\n');
+    }
+    key
 }
 
 impl LeaseRegistry {
@@ -42,12 +56,17 @@ impl LeaseRegistry {
     /// The lease must be on the same lock names. A shared lease matches only a shared request, and
     /// a semaphore lease matches only a request with at least as many slots.
     pub(crate) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
-        let covers = |entry: &&Entry| {
-            (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1)
-        };
         // Unlock the mutex before the handle can be dropped, because its `Drop` locks it too.
-        let handle = self.map().get(&key(request)).filter(covers)?.handle.upgrade()?;
-        (!handle.state.is_lost(now)).then_some(handle)
+        let handle = {
+            let map = self.map();
+            let entry = map.get(&key(request))?;
+            if !entry.covers(request) {
+                return None;
+            }
+            entry.handle.upgrade()?
+        };
+
+        if handle.state.is_lost(now) { None } else { Some(handle) }
     }
 
     pub(crate) fn insert(&self, lock: &LockOptions, handle: &Arc<LeaseHandle>) {
@@ -77,9 +96,11 @@ impl LeaseRegistry {
         else {
             return acquires == 1;
         };
+
         let caller = Arc::downgrade(handle);
         entry.readers.retain(|reader| reader.strong_count() > 0 && !reader.ptr_eq(&caller));
         entry.readers.push(caller);
+
         let has_no_writer = entry.readers.len() == acquires;
         entry.is_shared |= has_no_writer;
         has_no_writer

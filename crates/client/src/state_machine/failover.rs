@@ -13,31 +13,40 @@ impl LockStateMachine {
     /// and to retry the pending acquires.
     ///
     /// Leases that expire first are moved first.
-    pub(crate) fn on_session(&mut self, now: Instant, sends: MessageSendTimes, keeps_place: bool) {
+    pub(crate) fn on_session(
+        &mut self,
+        now: Instant,
+        send_times: MessageSendTimes,
+        keeps_place: bool,
+    ) {
         self.session = Some(SessionState {
-            send_times: sends,
+            send_times,
             last_sent: now,
             last_received: now,
             is_draining: false,
             keeps_place,
             awaited_before_switch: None,
         });
+
         let mut detached: Vec<(Instant, u64)> = Vec::new();
-        let mut wanted = Vec::new();
+        let mut queued_acquires = Vec::new();
         for (id, entry) in &mut self.entries {
             match (&mut entry.phase, &entry.state) {
                 (LockPhase::Detached { retry_at }, Some(state)) => {
                     *retry_at = None;
                     detached.push((state.lost_at(), *id));
                 }
-                (LockPhase::AcquireQueued { retry_at: None }, _) => wanted.push(*id),
+                (LockPhase::AcquireQueued { retry_at: None }, _) => queued_acquires.push(*id),
                 _ => {}
             }
         }
+
         detached.sort_unstable();
         self.adopt_queue.extend(detached.iter().map(|(_, id)| id));
-        self.outbox.extend(wanted.into_iter().map(QueuedMessage::Acquire));
-        detached.into_iter().for_each(|(_, id)| self.update_timer(id));
+        self.outbox.extend(queued_acquires.into_iter().map(QueuedMessage::Acquire));
+        for (_, id) in detached {
+            self.update_timer(id);
+        }
     }
 
     /// Prepares to switch to a new session by recording which locks still await a response on the
@@ -61,15 +70,16 @@ impl LockStateMachine {
     /// outstanding responses. Only the response to a release shows whether the lease was held until
     /// the end.
     pub(crate) fn can_switch(&self) -> bool {
-        let Some(session) =
-            self.session.as_ref().filter(|session| session.is_draining && self.overdue.is_empty())
-        else {
+        let Some(session) = &self.session else { return true };
+        if !session.is_draining || !self.overdue.is_empty() {
             return true;
-        };
-        let is_awaited =
-            |id: &u64| self.entries.get(id).is_some_and(|entry| is_in_flight(entry.phase));
-        !self.outbox.iter().any(QueuedMessage::is_cleanup)
-            && !session.awaited_before_switch.iter().flatten().any(is_awaited)
+        }
+        if self.outbox.iter().any(QueuedMessage::is_cleanup) {
+            return false;
+        }
+
+        let awaited = session.awaited_before_switch.iter().flatten();
+        !awaited.filter_map(|id| self.entries.get(id)).any(|entry| is_in_flight(entry.phase))
     }
 
     /// Handles the loss of the session. The outcome of every request in flight is unknown.
@@ -80,6 +90,7 @@ impl LockStateMachine {
         self.adopt_queue.clear();
         self.adopting.clear();
         self.overdue.clear();
+
         for id in self.entries.keys().copied().collect::<Vec<_>>() {
             self.detach_entry(id);
         }
@@ -89,6 +100,7 @@ impl LockStateMachine {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         // Dropping the reply channel makes the caller retry the downgrade.
         entry.downgrade = None;
+
         let is_wanted = entry.release.is_none();
         match entry.phase {
             LockPhase::Acquiring { .. } => {
@@ -130,9 +142,8 @@ impl LockStateMachine {
     ///
     /// The time is measured until a lease would be declared lost.
     pub(crate) fn min_time_left(&self, now: Instant) -> Option<Duration> {
-        let wanted = self.entries.values().filter(|entry| entry.release.is_none());
-        let held =
-            wanted.filter_map(|entry| entry.state.as_ref()).filter(|state| !state.is_lost(now));
+        let leases = self.entries.values().filter_map(|entry| entry.unreleased_lease());
+        let held = leases.filter(|state| !state.is_lost(now));
         held.map(|state| state.lost_at().saturating_duration_since(now)).min()
     }
 }

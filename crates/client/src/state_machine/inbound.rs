@@ -14,8 +14,8 @@ use crate::outcome::{AcquireError, Contended, LockId, LossReason, Lost, ReleaseE
 use crate::send_times::offset_send_time;
 
 use super::{
-    DEFAULT_RETRY_DELAY, LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage,
-    ReleaseFailure,
+    DEFAULT_RETRY_DELAY, LockEntry, LockPhase, LockStateMachine, PendingDowngrade,
+    ProtocolViolation, QueuedMessage, ReleaseFailure,
 };
 
 /// Numeric gRPC status code, as sent in `SessionFailed.code`.
@@ -42,30 +42,28 @@ impl LockStateMachine {
     ) -> Result<(), ProtocolViolation> {
         let Some(session) = &mut self.session else { return Ok(()) };
         session.last_received = now;
+
         let since_ack = duration(response.since_ack);
-        let base = session.send_times.validity_start(response.acked_seq, since_ack, now);
-        let end_of = |validity| base.and_then(|base| base.checked_add(duration(validity)));
+        let start = session.send_times.validity_start(response.acked_seq, since_ack, now);
+
         match response.message {
             Some(ProxyMessage::Granted(granted)) => {
-                // After a long wait, `MessageSendTimes` may have discarded the request's send time. The
-                // entry stores the exact time until the response arrives.
-                let sent = self
-                    .entry_by_seq
-                    .get(&granted.lease)
-                    .and_then(|id| self.entries.get(id)?.sent_at(response.acked_seq));
-                let end = match sent {
-                    Some(sent) => offset_send_time(sent, since_ack, now)
-                        .checked_add(duration(granted.validity)),
-                    None => end_of(granted.validity),
+                // After a long wait, `MessageSendTimes` may have discarded the request's send time.
+                // The entry stores the exact time until the response arrives.
+                let entry = self.entry_for_seq(granted.lease);
+                let start = match entry.and_then(|entry| entry.sent_at(response.acked_seq)) {
+                    Some(sent) => Some(offset_send_time(sent, since_ack, now)),
+                    None => start,
                 };
-                let end = end.ok_or(ProtocolViolation(
+
+                let end = validity_end(start, granted.validity).ok_or(ProtocolViolation(
                     "the proxy granted a lock in reply to a message that this client never sent",
                 ))?;
                 self.on_granted(now, end, granted);
             }
             Some(ProxyMessage::Renewed(renewed)) => {
-                if let (Some(id), Some(end)) =
-                    (self.entry_by_seq.get(&renewed.lease).copied(), end_of(renewed.validity))
+                if let Some(&id) = self.entry_by_seq.get(&renewed.lease)
+                    && let Some(end) = validity_end(start, renewed.validity)
                 {
                     self.fit_notice(now, id, duration(renewed.validity));
                     self.on_renewed(now, id, end);
@@ -73,16 +71,15 @@ impl LockStateMachine {
                 }
             }
             Some(ProxyMessage::AtRisk(risk)) => {
-                if let Some(state) = self
-                    .entry_by_seq
-                    .get(&risk.lease)
-                    .and_then(|id| self.entries.get(id)?.state.as_ref())
+                if let Some(entry) = self.entry_for_seq(risk.lease)
+                    && let Some(state) = &entry.state
                 {
                     state.mark_at_risk(risk.detail);
                 }
             }
             Some(ProxyMessage::Lost(lost)) => {
-                self.on_lost(now, end_of(lost.validity).unwrap_or(now), &lost)
+                let end = validity_end(start, lost.validity).unwrap_or(now);
+                self.on_lost(now, end, &lost);
             }
             Some(ProxyMessage::Released(response)) => {
                 self.on_released(now, response.lease, response.outcome())
@@ -97,7 +94,9 @@ impl LockStateMachine {
             }
             Some(ProxyMessage::Failed(failed)) => self.on_failed(now, &failed),
             Some(ProxyMessage::Draining(_)) => {
-                self.session.iter_mut().for_each(|session| session.is_draining = true)
+                if let Some(session) = &mut self.session {
+                    session.is_draining = true;
+                }
             }
             // `SessionOpened` is handled when the session is opened, in `session.rs`.
             Some(ProxyMessage::Opened(_)) | None => {}
@@ -105,32 +104,43 @@ impl LockStateMachine {
         Ok(())
     }
 
+    /// Returns the entry that a sequence number or lease number of this session refers to.
+    fn entry_for_seq(&self, seq: u64) -> Option<&LockEntry> {
+        let id = self.entry_by_seq.get(&seq)?;
+        self.entries.get(id)
+    }
+
     fn on_granted(&mut self, now: Instant, end: Instant, granted: proto::SessionGranted) {
-        let entry = self
-            .entry_by_seq
-            .get(&granted.lease)
-            .and_then(|id| Some((*id, self.entries.get_mut(id)?)));
-        match entry {
-            Some((id, entry)) if matches!(entry.phase, LockPhase::Acquiring { seq, .. } if seq == granted.lease) =>
-            {
+        let Some(entry) = self.entry_for_seq(granted.lease) else {
+            self.enqueue(QueuedMessage::ReleaseOrphan(granted.lease));
+            return;
+        };
+
+        let id = self.entry_by_seq[&granted.lease];
+        match entry.phase {
+            LockPhase::Acquiring { seq, .. } if seq == granted.lease => {
                 self.on_first_grant(now, id, end, granted);
             }
-            Some((id, entry)) if matches!(entry.phase, LockPhase::Adopting { seq, .. } if seq == granted.lease) =>
-            {
-                if let Some(state) = &entry.state {
-                    state.set_lock_id(LockId::new(&granted.lock_id));
-                }
-                entry.adopt_attempts = 0;
-                entry.phase = LockPhase::Held { lease: granted.lease, overdue_at: None };
-                self.adopting.remove(&granted.lease);
-                let is_releasing = entry.release.is_some();
-                self.on_renewed(now, id, end);
-                if is_releasing {
-                    self.enqueue(QueuedMessage::Release(id));
-                }
+            LockPhase::Adopting { seq, .. } if seq == granted.lease => {
+                self.on_adopted(now, id, end, &granted);
             }
-            Some(_) => {}
-            None => self.enqueue(QueuedMessage::ReleaseOrphan(granted.lease)),
+            _ => {}
+        }
+    }
+
+    fn on_adopted(&mut self, now: Instant, id: u64, end: Instant, granted: &proto::SessionGranted) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        if let Some(state) = &entry.state {
+            state.set_lock_id(LockId::new(&granted.lock_id));
+        }
+        entry.adopt_attempts = 0;
+        entry.phase = LockPhase::Held { lease: granted.lease, overdue_at: None };
+        self.adopting.remove(&granted.lease);
+
+        let is_releasing = entry.release.is_some();
+        self.on_renewed(now, id, end);
+        if is_releasing {
+            self.enqueue(QueuedMessage::Release(id));
         }
     }
 
@@ -146,30 +156,38 @@ impl LockStateMachine {
             Some(Fencing::FencingToken(number)) => Token::new(number),
             Some(Fencing::NoToken(_)) | None => None,
         };
+
         // The period counts from the grant. Time spent waiting for the lock is no part of it.
         entry.period_end = entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
-        let hold_ends = entry.options.lock.max_hold.and_then(|max_hold| now.checked_add(max_hold));
+        let max_hold_deadline =
+            entry.options.lock.max_hold.and_then(|max_hold| now.checked_add(max_hold));
         let lock_id = LockId::new(&granted.lock_id);
         let state = LeaseState::new(
             entry.options.lock.name.clone(),
-            (token, granted.slot),
+            token,
+            granted.slot,
             entry.options.notice,
-            hold_ends,
+            max_hold_deadline,
             lock_id,
             end,
         );
+
         let defect = if token.is_none() && !entry.options.lock.best_effort_token {
             Some("the proxy granted the lock without the required fencing token")
+        } else if state.is_lost(now) {
+            Some("the lease was already about to expire when the grant arrived; use a longer TTL")
         } else {
-            state.is_lost(now).then_some(
-                "the lease was already about to expire when the grant arrived; use a longer TTL",
-            )
+            None
         };
-        if let Some(why) = defect.filter(|_| entry.caller.is_some()) {
+        if let Some(reason) = defect
+            && entry.caller.is_some()
+        {
             self.enqueue(QueuedMessage::ReleaseOrphan(granted.lease));
             self.entry_by_seq.remove(&granted.lease);
-            return self.back_off(now, id, AcquireError::unavailable(why.to_owned(), None), None);
+            let error = AcquireError::unavailable(reason.to_owned(), None);
+            return self.back_off(now, id, error, None);
         }
+
         let state = Arc::new(state);
         entry.state = Some(state.clone());
         entry.phase =
@@ -179,6 +197,7 @@ impl LockStateMachine {
             // The caller has cancelled the acquire. From here on, that is the release of a lease.
             return self.release(now, id, None);
         }
+
         entry.min_hold_until = entry.period_end;
         let needs_ttl_reduction =
             entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
@@ -186,6 +205,7 @@ impl LockStateMachine {
             // If the caller has gone in the meantime, its drop guard releases the lease.
             let _ = caller.reply.send(Ok(state));
         }
+
         if needs_ttl_reduction {
             self.enqueue(QueuedMessage::ReduceTtl(id));
         }
@@ -202,24 +222,28 @@ impl LockStateMachine {
         let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else {
             return;
         };
-        let (ttl, notice) = (options.lock.ttl, options.notice);
+
         // Renewals also get shorter towards the maximum hold, where the whole period is needed.
         let is_ending = state
             .max_hold_deadline()
             .is_some_and(|deadline| deadline < now + validity + validity / 2);
-        if !is_ending {
-            state.set_notice(if validity < ttl / 2 + notice / 2 {
-                notice.mul_f64(validity.div_duration_f64(ttl))
-            } else {
-                notice
-            });
+        if is_ending {
+            return;
         }
+
+        let ttl = options.lock.ttl;
+        let mut notice = options.notice;
+        if validity < ttl / 2 + notice / 2 {
+            notice = notice.mul_f64(validity.div_duration_f64(ttl));
+        }
+        state.set_notice(notice);
     }
 
     fn on_renewed(&mut self, now: Instant, id: u64, end: Instant) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let Some(state) = &entry.state else { return };
         state.extend(now, end);
+
         if let LockPhase::Held { lease, .. } = entry.phase {
             entry.phase = LockPhase::Held { lease, overdue_at: renewal_overdue_at(now, state) };
             self.overdue.remove(&id);
@@ -232,11 +256,11 @@ impl LockStateMachine {
     /// A renewal confirms the downgrade if the proxy received the downgrade request before
     /// renewing, that is, if the request's sequence number is at most `acked`.
     fn complete_downgrade(&mut self, id: u64, acked: u64) {
-        let opening = self.entries.get_mut(&id).map(|entry| &mut entry.downgrade);
-        let done = opening
-            .and_then(|opening| opening.take_if(|(seq, _)| seq.is_some_and(|seq| seq <= acked)));
-        if let Some((_, reply)) = done {
-            let _ = reply.send(Ok(()));
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let confirmed =
+            entry.downgrade.take_if(|downgrade| downgrade.seq.is_some_and(|seq| seq <= acked));
+        if let Some(downgrade) = confirmed {
+            let _ = downgrade.reply.send(Ok(()));
         }
     }
 
@@ -245,6 +269,7 @@ impl LockStateMachine {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let Some(state) = entry.state.clone() else { return };
         state.shorten(end);
+
         if matches!(entry.phase, LockPhase::Releasing { .. }) {
             return match lost.reason() {
                 SessionLossReason::NotHeld => {
@@ -254,6 +279,7 @@ impl LockStateMachine {
                 _ => self.queue_unary_release(id),
             };
         }
+
         let final_reason = match lost.reason() {
             SessionLossReason::NotHeld | SessionLossReason::Unspecified => {
                 Some(LossReason::NotHeld)
@@ -264,6 +290,7 @@ impl LockStateMachine {
             // An adoption, here or at another proxy, may still save the lease.
             SessionLossReason::NoQuorum | SessionLossReason::NoKeepAlive => None,
         };
+
         match final_reason {
             Some(reason) => {
                 state.mark_lost(Lost { reason, detail: lost.detail.clone() });
@@ -331,11 +358,15 @@ impl LockStateMachine {
         let Some(id) = self.pending_acquire(response.acquire) else { return };
         let contended = Contended::from(response.contended.unwrap_or_default());
         let retry_at = now + self.retry_delay(Some(contended.retry_after));
+
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.progress.failures = 0;
         // An earlier attempt that held the lock would have made this one succeed.
         entry.progress.is_in_doubt = false;
-        let (error, deadline) = (AcquireError::Contended(contended), entry.options.wait_deadline);
+
+        let error = AcquireError::Contended(contended);
+        let deadline = entry.options.wait_deadline;
+
         if entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now) {
             // Any delay would let a later waiter pass.
             return self.retry(id, None, error.to_string());
@@ -346,12 +377,14 @@ impl LockStateMachine {
     /// Returns the ID of the entry whose pending acquire was sent with sequence number `seq`.
     pub(super) fn pending_acquire(&self, seq: u64) -> Option<u64> {
         let id = self.entry_by_seq.get(&seq)?;
-        matches!(self.entries.get(id)?.phase, LockPhase::Acquiring { seq: sent, .. } if sent == seq)
-            .then_some(*id)
+        match self.entries.get(id)?.phase {
+            LockPhase::Acquiring { seq: sent, .. } if sent == seq => Some(*id),
+            _ => None,
+        }
     }
 
     fn is_releasing(&self, seq: u64) -> bool {
-        let entry = self.entry_by_seq.get(&seq).and_then(|id| self.entries.get(id));
+        let entry = self.entry_for_seq(seq);
         entry.is_some_and(|entry| matches!(entry.phase, LockPhase::Releasing { .. }))
     }
 
@@ -360,44 +393,23 @@ impl LockStateMachine {
         if let Some(id) = self.pending_acquire(failed.request) {
             return self.on_acquire_failed(now, id, failed, after);
         }
-        let is_downgrade = |entry: &&mut LockEntry| matches!(&entry.downgrade, Some((Some(seq), _)) if *seq == failed.request);
-        if let Some((_, reply)) =
-            self.entries.values_mut().find(is_downgrade).and_then(|entry| entry.downgrade.take())
-        {
+
+        if let Some(downgrade) = self.take_downgrade(failed.request) {
             // FAILED_PRECONDITION is treated as "already shared", as after an earlier downgrade.
-            let _ = reply.send(if failed.code == FAILED_PRECONDITION { Ok(()) } else { Err(()) });
+            let result = if failed.code == FAILED_PRECONDITION { Ok(()) } else { Err(()) };
+            let _ = downgrade.reply.send(result);
             return;
         }
+
         let Some(id) = self.entry_by_seq.get(&failed.request).copied() else { return };
         let Some(entry) = self.entries.get_mut(&id) else { return };
         match entry.phase {
             LockPhase::Adopting { .. }
                 if failed.code == INVALID_ARGUMENT || is_auth_error(failed.code) =>
             {
-                if let Some(state) = &entry.state {
-                    let mut detail = failed.message.clone();
-                    if is_auth_error(failed.code) {
-                        detail = format!(
-                            "the proxy no longer permits this client to hold the lock: {detail}"
-                        );
-                    }
-                    state.mark_lost(Lost { reason: LossReason::Refused, detail });
-                }
-                self.set_phase(id, LockPhase::Detached { retry_at: None });
-                self.reset_adoptions(id);
+                self.on_adoption_refused(id, failed);
             }
-            LockPhase::Adopting { .. } => {
-                let has_time = entry.state.as_ref().is_some_and(|state| {
-                    state.mark_at_risk(failed.message.clone());
-                    now + entry.options.lock.ttl / BUSY_FAILOVER_TTL_DIVISOR < state.lost_at()
-                });
-                // Stay with an overloaded proxy while there is time. A failover would make the next
-                // proxy adopt all leases at once.
-                let is_urgent = !has_time || entry.release.is_some();
-                let may_leave = is_urgent && self.settings.has_other_proxies();
-                let stay_on_proxy = failed.code == RESOURCE_EXHAUSTED && !may_leave;
-                self.retry_adoption(now, id, after, stay_on_proxy);
-            }
+            LockPhase::Adopting { .. } => self.on_adoption_failed(now, id, failed, after),
             LockPhase::Releasing { .. } => {
                 entry.last_error = Some(failed.message.clone());
                 let failure = match failed.code {
@@ -410,6 +422,52 @@ impl LockStateMachine {
         }
     }
 
+    /// Removes and returns the pending downgrade that was sent with sequence number `seq`.
+    fn take_downgrade(&mut self, seq: u64) -> Option<PendingDowngrade> {
+        self.entries
+            .values_mut()
+            .find_map(|entry| entry.downgrade.take_if(|downgrade| downgrade.seq == Some(seq)))
+    }
+
+    /// Marks a lease as lost after an adoption error that no retry can fix.
+    fn on_adoption_refused(&mut self, id: u64, failed: &proto::SessionFailed) {
+        let Some(entry) = self.entries.get(&id) else { return };
+        if let Some(state) = &entry.state {
+            let mut detail = failed.message.clone();
+            if is_auth_error(failed.code) {
+                detail =
+                    format!("the proxy no longer permits this client to hold the lock: {detail}");
+            }
+            state.mark_lost(Lost { reason: LossReason::Refused, detail });
+        }
+
+        self.set_phase(id, LockPhase::Detached { retry_at: None });
+        self.reset_adoptions(id);
+    }
+
+    /// Retries an adoption after a transient error.
+    fn on_adoption_failed(
+        &mut self,
+        now: Instant,
+        id: u64,
+        failed: &proto::SessionFailed,
+        after: Option<Duration>,
+    ) {
+        let Some(entry) = self.entries.get(&id) else { return };
+        if let Some(state) = &entry.state {
+            state.mark_at_risk(failed.message.clone());
+        }
+
+        // Stay with an overloaded proxy while there is time. A failover would make the next proxy
+        // adopt all leases at once.
+        let margin = entry.options.lock.ttl / BUSY_FAILOVER_TTL_DIVISOR;
+        let has_time = entry.state.as_ref().is_some_and(|state| now + margin < state.lost_at());
+        let is_urgent = !has_time || entry.release.is_some();
+        let may_leave = is_urgent && self.settings.has_other_proxies();
+        let stay_on_proxy = failed.code == RESOURCE_EXHAUSTED && !may_leave;
+        self.retry_adoption(now, id, after, stay_on_proxy);
+    }
+
     fn on_acquire_failed(
         &mut self,
         now: Instant,
@@ -417,9 +475,10 @@ impl LockStateMachine {
         failed: &proto::SessionFailed,
         after: Option<Duration>,
     ) {
-        let is_draining = self.session.as_ref().is_some_and(|session| session.is_draining);
+        let is_draining = self.is_draining();
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let message = failed.message.clone();
+
         match failed.code {
             // The proxy is shutting down, so retry in the next session without a delay.
             CANCELLED | UNAVAILABLE if is_draining && entry.release.is_none() => {
@@ -456,14 +515,18 @@ impl LockStateMachine {
     fn on_invalid_acquire(&mut self, now: Instant, id: u64, message: String) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let progress = &mut entry.progress;
-        let is_about_period = match progress.uses_long_hold {
-            true => message.starts_with("mode"),
-            false => message.starts_with("ttl") && entry.options.first_ttl > entry.options.lock.ttl,
+
+        // `SessionFailed` names the invalid field only at the start of its message.
+        let is_about_period = if progress.uses_long_hold {
+            message.starts_with("mode")
+        } else {
+            message.starts_with("ttl") && entry.options.first_ttl > entry.options.lock.ttl
         };
+
         let error = match progress.rejection.take() {
             None if is_about_period && entry.release.is_none() => {
-                (progress.uses_long_hold, progress.rejection) =
-                    (!progress.uses_long_hold, Some(message.clone()));
+                progress.uses_long_hold = !progress.uses_long_hold;
+                progress.rejection = Some(message.clone());
                 return self.retry(id, None, message);
             }
             Some(first) if is_about_period && progress.uses_long_hold => {
@@ -481,6 +544,7 @@ impl LockStateMachine {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let factor = 2_u32.saturating_pow(entry.progress.failures);
         entry.progress.failures = entry.progress.failures.saturating_add(1);
+
         let deadline = entry.reply_deadline(self.settings.retry_timeout);
         let delay = after.unwrap_or(DEFAULT_RETRY_DELAY).saturating_mul(factor);
         let retry_at = now + self.retry_delay(Some(delay));
@@ -522,12 +586,22 @@ impl LockStateMachine {
         if let Some(caller) = entry.caller.take() {
             let _ = caller.reply.send(Err(error));
         }
+
         if entry.progress.is_in_doubt && !entry.progress.is_abandoning {
             self.retry(id, None, message);
             return self.release(now, id, None);
         }
         self.finish(id, Ok(Released::NotHeld));
     }
+}
+
+/// Returns when a validity that counts from `start` ends. Returns `None` if `start` is unknown or
+/// the result overflows.
+fn validity_end(
+    start: Option<Instant>,
+    validity: Option<prost_types::Duration>,
+) -> Option<Instant> {
+    start?.checked_add(duration(validity))
 }
 
 /// Returns whether a response reports that the session lacks a permission or is not authenticated.
@@ -551,7 +625,11 @@ fn is_auth_error(code: u32) -> bool {
 /// proxy's own expiry warning to arrive first, and early enough to complete a failover.
 /// Returns `None` if the lease lasts until its maximum hold, so that no renewal is expected.
 fn renewal_overdue_at(now: Instant, state: &LeaseState) -> Option<Instant> {
+    if state.lasts_until_max_hold() {
+        return None;
+    }
+
     let validity = state.valid_until().saturating_duration_since(now);
     let left = state.lost_at().saturating_duration_since(now);
-    (!state.lasts_until_max_hold()).then(|| now + (validity * 17 / 32).min(left * 3 / 4))
+    Some(now + (validity * 17 / 32).min(left * 3 / 4))
 }

@@ -131,9 +131,12 @@ enum LockPhase {
 }
 
 /// A pending request to downgrade an exclusive lock to a shared lock.
-///
-/// Holds the sequence number of the request's message (`None` until sent) and the reply channel.
-type PendingDowngrade = (Option<u64>, oneshot::Sender<Result<(), ()>>);
+#[derive(Debug)]
+struct PendingDowngrade {
+    /// The sequence number of the request's message, or `None` until it is sent.
+    seq: Option<u64>,
+    reply: oneshot::Sender<Result<(), ()>>,
+}
 
 /// State of one lock, from the acquire until the release.
 #[derive(Debug)]
@@ -179,9 +182,15 @@ impl LockEntry {
         }
     }
 
+    /// Returns the lease, or `None` before the grant and once its release has been requested.
+    fn unreleased_lease(&self) -> Option<&LeaseState> {
+        if self.release.is_some() { None } else { self.state.as_deref() }
+    }
+
     /// Returns when both the lease and its `at_most_every` period end, or `None` before the grant.
     fn stored_until(&self) -> Option<Instant> {
-        Some(self.state.as_ref()?.valid_until()).max(self.period_end)
+        let valid_until = self.state.as_ref()?.valid_until();
+        Some(self.period_end.map_or(valid_until, |period_end| period_end.max(valid_until)))
     }
 
     /// Returns whether the work's result has yet to decide about a running `at_most_every` period.
@@ -203,6 +212,14 @@ impl LockEntry {
         self.options.wait_deadline?.checked_add(retry_timeout)
     }
 
+    /// Returns whether a shutdown has no acquire or release of this lock to wait for.
+    fn is_settled(&self) -> bool {
+        match &self.release {
+            Some(release) => release.reply_deadline.is_none(),
+            None => self.state.is_some(),
+        }
+    }
+
     fn next_deadline(&self, retry_timeout: Duration) -> Option<Instant> {
         let by_phase = match self.phase {
             LockPhase::AcquireQueued { retry_at }
@@ -214,13 +231,16 @@ impl LockEntry {
             | LockPhase::Releasing { overdue_at, .. } => overdue_at,
             LockPhase::UnaryReleasing => None,
         };
-        let reply_deadline = self.caller.as_ref().and_then(|_| self.reply_deadline(retry_timeout));
-        let held = self.state.as_ref().filter(|_| self.release.is_none());
-        let lease_deadline = held.map(|state| match state.is_marked_lost() {
-            true => self.forced_release_at(state),
-            false => state.lost_at(),
-        });
+
+        let reply_deadline =
+            if self.caller.is_some() { self.reply_deadline(retry_timeout) } else { None };
+        let lease_deadline = match self.unreleased_lease() {
+            Some(state) if state.is_marked_lost() => Some(self.forced_release_at(state)),
+            Some(state) => Some(state.lost_at()),
+            None => None,
+        };
         let release_deadline = self.release.as_ref().map(PendingRelease::next_deadline);
+
         [by_phase, reply_deadline, lease_deadline, release_deadline].into_iter().flatten().min()
     }
 }
@@ -331,12 +351,15 @@ impl LockStateMachine {
             let _ = caller.reply.send(Err(AcquireError::Closed));
             return;
         }
+
         // The caller's `max_hold` option also caps the first TTL.
         let uses_long_hold = options.lock.min_hold.is_some()
             && options.lock.max_hold.is_some_and(|max| max < options.first_ttl);
         let entry = self.insert_entry(id, options, lease_permit);
-        (entry.request_id, entry.caller, entry.progress.uses_long_hold) =
-            (request_id, Some(caller), uses_long_hold);
+        entry.request_id = request_id;
+        entry.caller = Some(caller);
+        entry.progress.uses_long_hold = uses_long_hold;
+
         self.enqueue(QueuedMessage::Acquire(id));
         self.update_timer(id);
     }
@@ -355,8 +378,11 @@ impl LockStateMachine {
                 detail: "the client was shut down".to_owned(),
             });
         }
+
         let entry = self.insert_entry(id, options, permit);
-        (entry.state, entry.phase) = (Some(state), LockPhase::Detached { retry_at: None });
+        entry.state = Some(state);
+        entry.phase = LockPhase::Detached { retry_at: None };
+
         self.enqueue(QueuedMessage::Adopt(id));
         self.update_timer(id);
     }
@@ -367,13 +393,13 @@ impl LockStateMachine {
     /// Fails unless the lease is valid and held in a session, because its lock ID could otherwise
     /// be about to change.
     pub(super) fn detach(&mut self, now: Instant, id: EntryId) -> Result<(), ()> {
-        let entry = self.entries.get(&id).filter(|entry| {
-            matches!(entry.phase, LockPhase::Held { .. }) && entry.release.is_none()
-        });
-        entry
-            .and_then(|entry| entry.state.as_ref())
-            .filter(|state| !state.is_lost(now))
-            .ok_or(())?;
+        let Some(entry) = self.entries.get(&id) else { return Err(()) };
+        let LockPhase::Held { .. } = entry.phase else { return Err(()) };
+        let Some(state) = entry.unreleased_lease() else { return Err(()) };
+        if state.is_lost(now) {
+            return Err(());
+        }
+
         self.finish(id, Ok(Released::NotHeld));
         Ok(())
     }
@@ -408,15 +434,15 @@ impl LockStateMachine {
     /// Queues a request to downgrade an exclusive lock to a shared lock. Replies with `Err` if the
     /// lease is not currently held in a session.
     pub(super) fn downgrade(&mut self, id: EntryId, reply: oneshot::Sender<Result<(), ()>>) {
-        let held =
-            self.entries.get_mut(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }));
-        match held {
-            Some(entry) => {
-                // A shared lease has no minimum hold, and a proxy rejects a release that requests one.
-                (entry.downgrade, entry.min_hold_until) = (Some((None, reply)), None);
-                self.enqueue(QueuedMessage::Downgrade(id));
-            }
-            None => drop(reply.send(Err(()))),
+        if let Some(entry) = self.entries.get_mut(&id)
+            && let LockPhase::Held { .. } = entry.phase
+        {
+            entry.downgrade = Some(PendingDowngrade { seq: None, reply });
+            // A shared lease has no minimum hold, and a proxy rejects a release that requests one.
+            entry.min_hold_until = None;
+            self.enqueue(QueuedMessage::Downgrade(id));
+        } else {
+            let _ = reply.send(Err(()));
         }
     }
 
@@ -425,7 +451,7 @@ impl LockStateMachine {
         self.is_closed = true;
         for id in self.entries.keys().copied().collect::<Vec<_>>() {
             let Some(entry) = self.entries.get_mut(&id) else { continue };
-            if let Some(state) = entry.state.as_ref().filter(|_| entry.release.is_none()) {
+            if let Some(state) = entry.unreleased_lease() {
                 state.mark_lost(Lost {
                     reason: LossReason::Closed,
                     detail: "the client was shut down".to_owned(),
@@ -440,27 +466,23 @@ impl LockStateMachine {
     }
 
     fn shorten_abandon(&mut self, now: Instant, id: EntryId) {
-        if let Some(LockEntry {
-            phase: LockPhase::AcquireQueued { .. },
-            release: Some(release),
-            options,
-            ..
-        }) = self.entries.get_mut(&id)
-            && options.lock.min_hold.is_none()
-        {
-            release.reply_deadline =
-                release.reply_deadline.min(Some(now + ABANDON_TIMEOUT_AT_CLOSE));
-            self.update_timer(id);
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let LockPhase::AcquireQueued { .. } = entry.phase else { return };
+        let Some(release) = &mut entry.release else { return };
+        if entry.options.lock.min_hold.is_some() {
+            return;
         }
+
+        if let Some(deadline) = release.reply_deadline {
+            release.reply_deadline = Some(deadline.min(now + ABANDON_TIMEOUT_AT_CLOSE));
+        }
+        self.update_timer(id);
     }
 
     /// Returns whether all requested releases and cancellations have completed or timed out.
     pub(super) fn is_settled(&self) -> bool {
-        let is_settled = |entry: &LockEntry| match &entry.release {
-            Some(release) => release.reply_deadline.is_none(),
-            None => entry.state.is_some(),
-        };
-        self.entries.values().all(is_settled) && (self.outbox.is_empty() || self.session.is_none())
+        let has_unsent_messages = self.session.is_some() && !self.outbox.is_empty();
+        self.entries.values().all(LockEntry::is_settled) && !has_unsent_messages
     }
 
     /// Returns the longest notice of the leases with an undecided period, or `None` without any.
@@ -499,6 +521,7 @@ impl LockStateMachine {
             self.entry_by_seq.remove(&number);
             self.adopting.remove(&number);
         }
+
         entry.phase = phase;
         self.overdue.remove(&id);
         if phase == (LockPhase::AcquireQueued { retry_at: None }) {
@@ -517,12 +540,14 @@ impl LockStateMachine {
             self.timers.remove(&(instant, id));
         }
         self.overdue.remove(&id);
+
         if let Some(count) = self.ttls.get_mut(&entry.options.lock.ttl) {
             *count -= 1;
             if *count == 0 {
                 self.ttls.remove(&entry.options.lock.ttl);
             }
         }
+
         let Some(release) = entry.release else { return };
         let outcome = match outcome {
             // The lease was valid, so an earlier attempt freed it or it expired after use.
@@ -543,11 +568,14 @@ impl LockStateMachine {
         if next == entry.timer {
             return;
         }
+
         if let Some(old) = entry.timer {
             self.timers.remove(&(old, id));
         }
         entry.timer = next;
-        self.timers.extend(next.map(|next| (next, id)));
+        if let Some(next) = next {
+            self.timers.insert((next, id));
+        }
     }
 
     /// Returns a randomized delay before the next retry, based on the proxy's suggestion `after`.
@@ -559,9 +587,11 @@ impl LockStateMachine {
             .random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        let pause =
-            after.unwrap_or(DEFAULT_RETRY_DELAY).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
-        pause / 2 + pause.mul_f64((self.random >> 33) as f64 / f64::from(1_u32 << 31)) / 2
+        let fraction = (self.random >> 33) as f64 / f64::from(1_u32 << 31);
+
+        let (min, max) = RETRY_DELAY_RANGE;
+        let delay = after.unwrap_or(DEFAULT_RETRY_DELAY).clamp(min, max);
+        delay / 2 + delay.mul_f64(fraction) / 2
     }
 }
 

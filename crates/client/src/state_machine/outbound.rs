@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::command::AcquireOptions;
 
-use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
+use super::{LockEntry, LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
 /// Longest time that one acquire request may wait for a lock. Longer waits are split into several
 /// requests.
@@ -41,8 +41,11 @@ const KEEP_ALIVES_PER_TTL: u32 = 8;
 
 impl LockStateMachine {
     pub(super) fn enqueue(&mut self, queued: QueuedMessage) {
+        if self.session.is_none() {
+            return;
+        }
+
         match queued {
-            _ if self.session.is_none() => {}
             QueuedMessage::Adopt(id) => self.adopt_queue.push_back(id),
             queued => self.outbox.push_back(queued),
         }
@@ -66,8 +69,11 @@ impl LockStateMachine {
             let at = self.outbox.iter().position(QueuedMessage::is_cleanup)?;
             return self.outbox.remove(at);
         }
-        let adopt = if self.may_adopt() { self.adopt_queue.pop_front() } else { None };
-        adopt.map(QueuedMessage::Adopt).or_else(|| self.outbox.pop_front())
+
+        if self.may_adopt() {
+            return self.adopt_queue.pop_front().map(QueuedMessage::Adopt);
+        }
+        self.outbox.pop_front()
     }
 
     pub(crate) fn next_seq(&mut self) -> u64 {
@@ -87,9 +93,10 @@ impl LockStateMachine {
     }
 
     pub(crate) fn has_outbound(&self, now: Instant) -> bool {
-        let has_queued = match self.is_switching_session() {
-            true => self.outbox.iter().any(QueuedMessage::is_cleanup),
-            false => !self.outbox.is_empty() || self.may_adopt(),
+        let has_queued = if self.is_switching_session() {
+            self.outbox.iter().any(QueuedMessage::is_cleanup)
+        } else {
+            !self.outbox.is_empty() || self.may_adopt()
         };
         has_queued || self.keep_alive_due().is_some_and(|due| due <= now)
     }
@@ -104,8 +111,11 @@ impl LockStateMachine {
                 return Some(self.record_send(message, now));
             }
         }
-        let is_due = self.keep_alive_due().is_some_and(|due| due <= now);
-        is_due.then(|| self.record_send(ClientMessage::KeepAlive(proto::SessionKeepAlive {}), now))
+
+        if now < self.keep_alive_due()? {
+            return None;
+        }
+        Some(self.record_send(ClientMessage::KeepAlive(proto::SessionKeepAlive {}), now))
     }
 
     /// Returns the `SessionClose` message that ends the session gracefully.
@@ -132,99 +142,73 @@ impl LockStateMachine {
             QueuedMessage::Acquire(id) => self.acquire_message(id, seq, now),
             QueuedMessage::Adopt(id) => self.adopt_message(id, seq, now),
             QueuedMessage::Release(id) => self.release_message(id, seq, now),
-            QueuedMessage::Cancel(acquire) => self
-                .entry_by_seq
-                .contains_key(&acquire)
-                .then_some(ClientMessage::Cancel(proto::SessionCancel { acquire })),
-            QueuedMessage::Downgrade(id) => {
-                let entry = self.entries.get_mut(&id)?;
-                let LockPhase::Held { lease, .. } = entry.phase else { return None };
-                entry.downgrade.as_mut()?.0 = Some(seq);
-                Some(ClientMessage::Renew(proto::SessionRenew {
-                    lease,
-                    ttl: None,
-                    downgrade: true,
-                }))
+            QueuedMessage::Cancel(acquire) => {
+                if !self.entry_by_seq.contains_key(&acquire) {
+                    return None;
+                }
+                Some(ClientMessage::Cancel(proto::SessionCancel { acquire }))
             }
-            QueuedMessage::ReduceTtl(id) => {
-                let entry = self.entries.get(&id)?;
-                let LockPhase::Held { lease, .. } = entry.phase else { return None };
-                Some(ClientMessage::Renew(proto::SessionRenew {
-                    lease,
-                    ttl: Some(proto_duration(entry.options.lock.ttl)),
-                    downgrade: false,
-                }))
-            }
+            QueuedMessage::Downgrade(id) => self.downgrade_message(id, seq),
+            QueuedMessage::ReduceTtl(id) => self.reduce_ttl_message(id),
             QueuedMessage::ReleaseOrphan(lease) => {
                 Some(ClientMessage::Release(proto::SessionRelease { lease, ..Default::default() }))
             }
         }
     }
 
+    fn downgrade_message(&mut self, id: u64, seq: u64) -> Option<ClientMessage> {
+        let entry = self.entries.get_mut(&id)?;
+        let LockPhase::Held { lease, .. } = entry.phase else { return None };
+
+        entry.downgrade.as_mut()?.seq = Some(seq);
+        Some(ClientMessage::Renew(proto::SessionRenew { lease, ttl: None, downgrade: true }))
+    }
+
+    fn reduce_ttl_message(&self, id: u64) -> Option<ClientMessage> {
+        let entry = self.entries.get(&id)?;
+        let LockPhase::Held { lease, .. } = entry.phase else { return None };
+
+        let ttl = Some(proto_duration(entry.options.lock.ttl));
+        Some(ClientMessage::Renew(proto::SessionRenew { lease, ttl, downgrade: false }))
+    }
+
     fn acquire_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
-        let session = self.session.as_ref().filter(|session| !session.is_draining)?;
-        let entry = self
-            .entries
-            .get_mut(&id)
-            .filter(|entry| entry.phase == LockPhase::AcquireQueued { retry_at: None })?;
-        let options = &entry.options;
-        let (progress, abandon) = (&mut entry.progress, entry.release.is_some());
-        progress.is_abandoning = abandon;
-        let slice = match session.keeps_place {
-            false => MAX_WAIT,
-            true if self.settings.has_other_proxies() && progress.first_sent.is_none() => {
-                FIRST_WAIT_SLICE
-            }
-            true => WAIT_SLICE,
+        let session = self.session.as_ref()?;
+        if session.is_draining {
+            return None;
+        }
+        let entry = self.entries.get_mut(&id)?;
+        let LockPhase::AcquireQueued { retry_at: None } = entry.phase else { return None };
+
+        let slice = if !session.keeps_place {
+            MAX_WAIT
+        } else if self.settings.has_other_proxies() && entry.progress.first_sent.is_none() {
+            FIRST_WAIT_SLICE
+        } else {
+            WAIT_SLICE
         };
-        let left =
-            options.wait_deadline.map_or(Duration::MAX, |ends| ends.saturating_duration_since(now));
+        let left = match entry.options.wait_deadline {
+            Some(deadline) => deadline.saturating_duration_since(now),
+            None => Duration::MAX,
+        };
+
+        let abandon = entry.release.is_some();
         let wait = if abandon { Duration::ZERO } else { left.min(slice) };
+        let further_wait = if left > slice && !abandon {
+            Some((left - slice).min(proto::UNLIMITED_WAIT))
+        } else {
+            None
+        };
+        let waited = entry.progress.first_sent.map(|first_sent| now - first_sent);
+        let request = acquire_request(entry, WaitTimes { waited, wait, further_wait }, abandon);
+        let max_hold = entry.options.lock.max_hold.map(proto_duration);
+
+        entry.progress.is_abandoning = abandon;
+        entry.progress.first_sent.get_or_insert(now);
         // The margin allows for a proxy whose clock runs faster.
-        progress.continues_at = (left > slice).then(|| now + slice - slice / 10);
-        let waited = progress.first_sent.map(|first| proto_duration(now - first));
-        progress.first_sent.get_or_insert(now);
-        let hold_for = options.lock.min_hold.filter(|_| progress.uses_long_hold);
-        let token = match options.lock.best_effort_token {
-            true => proto::TokenRequirement::BestEffort,
-            false => proto::TokenRequirement::Required,
-        };
-        let request = proto::AcquireRequest {
-            name: options.lock.name.clone(),
-            ttl: Some(proto_duration(if hold_for.is_some() {
-                options.lock.ttl
-            } else {
-                options.first_ttl
-            })),
-            wait: Some(proto_duration(wait)),
-            owner: options.owner.clone(),
-            mode: if hold_for.is_some() { proto::LockMode::Hold } else { mode(options) }.into(),
-            token: token.into(),
-            request_id: entry.request_id.to_vec().into(),
-            attempt: entry.attempt,
-            // A lease with less validity than the notice period would be lost on arrival.
-            min_validity: Some(proto_duration(
-                (options.notice + Duration::from_millis(1)).min(options.lock.ttl),
-            )),
-            slots: options.lock.slots,
-            reason: options.lock.reason.clone(),
-            // A takeover needs a wait, which may be over by the time of a retry.
-            take_over: options.lock.takes_over && (waited.is_none() || !wait.is_zero()) && !abandon,
-            deadlock: if options.lock.while_holding.is_empty() {
-                0
-            } else {
-                proto::DeadlockPolicy::Refuse.into()
-            },
-            while_holding: options.lock.while_holding.clone(),
-            more_names: options.lock.more_names.clone(),
-            subtree: options.lock.is_subtree,
-            hold_for: hold_for.map(proto_duration),
-            waited,
-            further_wait: (left > slice && !abandon)
-                .then(|| proto_duration((left - slice).min(proto::UNLIMITED_WAIT))),
-            abandon,
-        };
-        let max_hold = options.lock.max_hold.map(proto_duration);
+        entry.progress.continues_at =
+            if left > slice { Some(now + slice - slice / 10) } else { None };
+
         entry.phase = LockPhase::Acquiring {
             seq,
             sent: now,
@@ -236,23 +220,20 @@ impl LockStateMachine {
     }
 
     fn adopt_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
-        let entry = self
-            .entries
-            .get_mut(&id)
-            .filter(|entry| entry.phase == LockPhase::Detached { retry_at: None })?;
+        let entry = self.entries.get_mut(&id)?;
+        let LockPhase::Detached { retry_at: None } = entry.phase else { return None };
         let state = entry.state.as_ref()?;
         if state.is_lost(now) && entry.release.is_none() {
             return None;
         }
+
         entry.adopt_attempts += 1;
-        entry.phase = LockPhase::Adopting {
-            seq,
-            sent: now,
-            overdue_at: Some(match entry.release {
-                Some(_) => now + self.settings.response_timeout(),
-                None => midpoint(now, state.lost_at()),
-            }),
+        let overdue_at = match entry.release {
+            Some(_) => now + self.settings.response_timeout(),
+            None => midpoint(now, state.lost_at()),
         };
+        entry.phase = LockPhase::Adopting { seq, sent: now, overdue_at: Some(overdue_at) };
+
         let left = state
             .max_hold_deadline()
             .map(|ends| ends.saturating_duration_since(now).max(MIN_MAX_HOLD));
@@ -262,6 +243,7 @@ impl LockStateMachine {
             attempt: entry.adopt_attempts,
             max_hold: left.map(proto_duration),
         };
+
         self.entry_by_seq.insert(seq, id);
         self.adopting.insert(seq);
         self.update_timer(id);
@@ -271,17 +253,79 @@ impl LockStateMachine {
     fn release_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
         let entry = self.entries.get_mut(&id)?;
         let LockPhase::Held { lease, .. } = entry.phase else { return None };
+
         entry.phase = LockPhase::Releasing {
             lease,
             seq,
             overdue_at: Some(now + self.settings.response_timeout()),
         };
+
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
         Some(ClientMessage::Release(proto::SessionRelease {
             lease,
             keep_for: self.keep_for(now, id),
         }))
+    }
+}
+
+/// The parts of a caller's wait before, during and after one acquire request.
+struct WaitTimes {
+    /// `None` for the first request.
+    waited: Option<Duration>,
+    wait: Duration,
+    /// `None` if this request covers the rest of the wait.
+    further_wait: Option<Duration>,
+}
+
+/// Builds the request for the current attempt of `entry`.
+fn acquire_request(entry: &LockEntry, times: WaitTimes, abandon: bool) -> proto::AcquireRequest {
+    let options = &entry.options;
+    let lock = &options.lock;
+
+    let hold_for = if entry.progress.uses_long_hold { lock.min_hold } else { None };
+    let ttl = if hold_for.is_some() { lock.ttl } else { options.first_ttl };
+    let mode = if hold_for.is_some() { proto::LockMode::Hold } else { mode(options) };
+
+    let token = if lock.best_effort_token {
+        proto::TokenRequirement::BestEffort
+    } else {
+        proto::TokenRequirement::Required
+    };
+    let deadlock = if lock.while_holding.is_empty() {
+        proto::DeadlockPolicy::Unspecified
+    } else {
+        proto::DeadlockPolicy::Refuse
+    };
+
+    // A lease with less validity than the notice period would be lost on arrival.
+    let min_validity = (options.notice + Duration::from_millis(1)).min(lock.ttl);
+
+    // A takeover needs a wait, which may be over by the time of a retry.
+    let is_wait_over = times.waited.is_some() && times.wait.is_zero();
+    let take_over = lock.takes_over && !is_wait_over && !abandon;
+
+    proto::AcquireRequest {
+        name: lock.name.clone(),
+        ttl: Some(proto_duration(ttl)),
+        wait: Some(proto_duration(times.wait)),
+        owner: options.owner.clone(),
+        mode: mode.into(),
+        token: token.into(),
+        request_id: entry.request_id.to_vec().into(),
+        attempt: entry.attempt,
+        min_validity: Some(proto_duration(min_validity)),
+        slots: lock.slots,
+        reason: lock.reason.clone(),
+        take_over,
+        deadlock: deadlock.into(),
+        while_holding: lock.while_holding.clone(),
+        more_names: lock.more_names.clone(),
+        subtree: lock.is_subtree,
+        hold_for: hold_for.map(proto_duration),
+        waited: times.waited.map(proto_duration),
+        further_wait: times.further_wait.map(proto_duration),
+        abandon,
     }
 }
 

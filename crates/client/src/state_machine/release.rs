@@ -65,13 +65,18 @@ impl LockStateMachine {
             }
             return;
         };
+
         entry.caller = None;
         let is_first = entry.release.is_none();
-        entry.last_error.take_if(|_| is_first);
+        if is_first {
+            entry.last_error = None;
+        }
+
         // A renewal whose response was lost may have extended the lease, so retry a little longer.
         let timeout = self.settings.retry_timeout;
         let retry_deadline =
             entry.stored_until().map_or(now + timeout, |end| end.max(now) + timeout / 10);
+
         let was_valid = entry.state.as_ref().is_some_and(|state| !state.is_lost(now));
         let lease_expiry = entry.state.as_ref().map_or(now, |state| state.valid_until());
         let release = entry.release.get_or_insert_with(|| PendingRelease {
@@ -83,10 +88,14 @@ impl LockStateMachine {
             is_in_doubt: false,
             replies: Vec::new(),
         });
+
         if is_first || reply.is_some() {
             release.reply_deadline.get_or_insert(release.retry_deadline.min(now + timeout));
         }
-        release.replies.extend(reply);
+        if let Some(reply) = reply {
+            release.replies.push(reply);
+        }
+
         if is_first {
             self.start_release(now, id);
         }
@@ -96,13 +105,16 @@ impl LockStateMachine {
     /// Returns how much longer entry `id` must stay unavailable after its release, or `None` if it
     /// can be freed immediately.
     pub(crate) fn keep_for(&self, now: Instant, id: EntryId) -> Option<prost_types::Duration> {
-        self.entries.get(&id)?.min_hold_until?.checked_duration_since(now).map(proto_duration)
+        let min_hold_until = self.entries.get(&id)?.min_hold_until?;
+        min_hold_until.checked_duration_since(now).map(proto_duration)
     }
 
     /// Cancels the minimum hold period (`at_most_every`) of entry `id`, so that a release frees the
     /// lock immediately.
     pub(crate) fn clear_min_hold(&mut self, id: EntryId) {
-        self.entries.get_mut(&id).into_iter().for_each(|entry| entry.min_hold_until = None);
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.min_hold_until = None;
+        }
     }
 
     fn start_release(&mut self, now: Instant, id: EntryId) {
@@ -114,6 +126,7 @@ impl LockStateMachine {
             let limit = now + self.settings.response_timeout();
             *overdue_at = Some(overdue_at.map_or(limit, |at| at.min(limit)));
         }
+
         match entry.phase {
             // An earlier attempt may hold the lock, so the next one abandons it.
             LockPhase::AcquireQueued { .. } if entry.progress.is_in_doubt => {}
@@ -147,15 +160,12 @@ impl LockStateMachine {
         if self.is_switching_session() {
             return None;
         }
+
         while let Some(id) = self.unary_release_queue.pop_front() {
-            let Some(entry) = self
-                .entries
-                .get_mut(&id)
-                .filter(|entry| entry.phase == LockPhase::UnaryReleaseQueued { retry_at: None })
-            else {
-                continue;
-            };
+            let Some(entry) = self.entries.get_mut(&id) else { continue };
+            let LockPhase::UnaryReleaseQueued { retry_at: None } = entry.phase else { continue };
             let Some(state) = &entry.state else { continue };
+
             entry.phase = LockPhase::UnaryReleasing;
             let lock_id = state.lock_id();
             self.update_timer(id);
@@ -188,18 +198,19 @@ impl LockStateMachine {
         if let ReleaseFailure::Invalid(message) = failure {
             return self.finish(id, Err(ReleaseError(message)));
         }
-        let Some(release) = self.entries.get_mut(&id).and_then(|entry| entry.release.as_mut())
-        else {
-            return;
-        };
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let Some(release) = &mut entry.release else { return };
+
         release.is_in_doubt |= failure == ReleaseFailure::InDoubt;
         let factor = 2_u32.saturating_pow(release.failures);
         release.failures = release.failures.saturating_add(1);
+
         // The first retry stays at this proxy, whose error may be brief.
-        let needs_failover = (2..=self.settings.proxy_count.max(2))
-            .contains(&(release.failures as usize))
+        let first_round = 2..=self.settings.proxy_count.max(2);
+        let needs_failover = first_round.contains(&(release.failures as usize))
             || release.failures.is_multiple_of(ATTEMPTS_PER_FAILOVER)
             || self.overdue.contains(&id);
+
         let delay = after.unwrap_or(DEFAULT_RETRY_DELAY).saturating_mul(factor);
         let retry_at = Some(now + self.retry_delay(Some(delay)));
         self.set_phase(id, LockPhase::UnaryReleaseQueued { retry_at });
@@ -214,18 +225,20 @@ impl LockStateMachine {
     /// Fails the callers of an overdue release, and ends its retries once the lock is free anyway.
     pub(super) fn on_release_timer(&mut self, now: Instant, id: EntryId) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        let Some(release) = entry.release.as_mut().filter(|release| release.next_deadline() <= now)
-        else {
+        let Some(release) = &mut entry.release else { return };
+        if now < release.next_deadline() {
             return;
-        };
+        }
+
         let error = ReleaseError(entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned()));
         if now < release.retry_deadline {
             release.reply_deadline = None;
-            return release
-                .replies
-                .drain(..)
-                .for_each(|reply| drop(reply.send(Err(error.clone()))));
+            for reply in release.replies.drain(..) {
+                let _ = reply.send(Err(error.clone()));
+            }
+            return;
         }
+
         // The release was never sent. Send it anyway, or the proxy would keep renewing.
         if let LockPhase::Held { lease, .. } = entry.phase {
             self.enqueue(QueuedMessage::ReleaseOrphan(lease));
@@ -246,11 +259,9 @@ impl LockStateMachine {
     /// A lease that expired while its release was in flight counts as freed, because it was valid
     /// for as long as its holder used it.
     pub(super) fn complete_release(&mut self, now: Instant, id: EntryId, outcome: ReleaseOutcome) {
-        if self
-            .entries
-            .get(&id)
-            .and_then(|entry| entry.release.as_ref())
-            .is_some_and(|release| release.lease_expiry <= now)
+        if let Some(entry) = self.entries.get(&id)
+            && let Some(release) = &entry.release
+            && release.lease_expiry <= now
         {
             self.mark_release_in_doubt(id);
         }

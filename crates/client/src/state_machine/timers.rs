@@ -25,8 +25,8 @@ impl LockStateMachine {
 
     /// Handles the timers that are due.
     pub(crate) fn on_timer(&mut self, now: Instant) {
-        while let Some((instant, id)) =
-            self.timers.first().copied().filter(|(instant, _)| *instant <= now)
+        while let Some(&(instant, id)) = self.timers.first()
+            && instant <= now
         {
             self.timers.remove(&(instant, id));
             if let Some(entry) = self.entries.get_mut(&id) {
@@ -46,9 +46,9 @@ impl LockStateMachine {
 
     fn on_entry_timer(&mut self, now: Instant, id: EntryId) {
         self.on_release_timer(now, id);
+
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if entry.caller.is_some()
-            && entry.reply_deadline(self.settings.retry_timeout).is_some_and(|by| by <= now)
+        if entry.caller.is_some() && is_due(entry.reply_deadline(self.settings.retry_timeout), now)
         {
             let error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
             if let Some(caller) = entry.caller.take() {
@@ -56,12 +56,15 @@ impl LockStateMachine {
             }
             return self.release(now, id, None);
         }
-        if let Some(state) = entry.state.as_ref().filter(|_| entry.release.is_none()) {
-            // An expired lease can be released even if its holder is still running.
-            if state.is_lost(now) && entry.forced_release_at(state) <= now {
-                return self.release(now, id, None);
-            }
+
+        // An expired lease can be released even if its holder is still running.
+        if let Some(state) = entry.unreleased_lease()
+            && state.is_lost(now)
+            && entry.forced_release_at(state) <= now
+        {
+            return self.release(now, id, None);
         }
+
         self.on_phase_timer(now, id);
         self.update_timer(id);
     }
@@ -73,28 +76,28 @@ impl LockStateMachine {
             .as_ref()
             .map(|state| midpoint(now, state.lost_at()))
             .filter(|next_overdue_at| *next_overdue_at > now);
-        let is_due = |instant: Option<Instant>| instant.is_some_and(|instant| instant <= now);
+
         match &mut entry.phase {
-            LockPhase::AcquireQueued { retry_at } if is_due(*retry_at) => {
+            LockPhase::AcquireQueued { retry_at } if is_due(*retry_at, now) => {
                 *retry_at = None;
                 self.enqueue(QueuedMessage::Acquire(id));
             }
-            LockPhase::Detached { retry_at } if is_due(*retry_at) => {
+            LockPhase::Detached { retry_at } if is_due(*retry_at, now) => {
                 *retry_at = None;
                 self.enqueue(QueuedMessage::Adopt(id));
             }
-            LockPhase::UnaryReleaseQueued { retry_at } if is_due(*retry_at) => {
+            LockPhase::UnaryReleaseQueued { retry_at } if is_due(*retry_at, now) => {
                 *retry_at = None;
                 self.unary_release_queue.push_back(id);
             }
             LockPhase::Held { overdue_at, .. } | LockPhase::Adopting { overdue_at, .. }
-                if is_due(*overdue_at) =>
+                if is_due(*overdue_at, now) =>
             {
                 *overdue_at = next_overdue_at;
                 self.request_failover(id);
             }
             LockPhase::Acquiring { overdue_at, .. } | LockPhase::Releasing { overdue_at, .. }
-                if is_due(*overdue_at) =>
+                if is_due(*overdue_at, now) =>
             {
                 *overdue_at = Some(now + self.settings.response_timeout());
                 self.request_failover(id);
@@ -102,4 +105,8 @@ impl LockStateMachine {
             _ => {}
         }
     }
+}
+
+fn is_due(deadline: Option<Instant>, now: Instant) -> bool {
+    deadline.is_some_and(|deadline| deadline <= now)
 }

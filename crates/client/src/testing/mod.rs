@@ -52,7 +52,10 @@ struct ServiceState {
 
 /// One client's connection to a [`FakeService`].
 #[derive(Clone, Debug)]
-pub(crate) struct FakeConnection(FakeService, u64);
+pub(crate) struct FakeConnection {
+    service: FakeService,
+    client: u64,
+}
 
 impl FakeService {
     /// Returns a new client of this service. Must be called within a Tokio runtime.
@@ -60,7 +63,7 @@ impl FakeService {
         let (sender, commands) = mpsc::unbounded_channel();
         let mut state = self.state();
         state.last_client += 1;
-        let connection = FakeConnection(self.clone(), state.last_client);
+        let connection = FakeConnection { service: self.clone(), client: state.last_client };
         tokio::spawn(connection.clone().serve(commands));
         Client::builder(Vec::<String>::new()).build(sender, Vec::new(), Some(connection))
     }
@@ -92,12 +95,12 @@ impl FakeService {
 
 impl FakeConnection {
     fn key(&self, id: u64) -> LeaseKey {
-        LeaseKey { client: self.1, id }
+        LeaseKey { client: self.client, id }
     }
 
     pub(crate) fn holder(&self, name: &str) -> Result<Option<Holder>, AcquireError> {
         validation::check_name(name).map_err(AcquireError::Invalid)?;
-        self.0.state().table.holder(name)
+        self.service.state().table.holder(name)
     }
 
     pub(crate) fn attach(
@@ -106,49 +109,52 @@ impl FakeConnection {
         id: u64,
         options: &AcquireOptions,
     ) -> Result<Option<(Arc<LeaseState>, bool)>, AcquireError> {
-        self.0.state().table.attach(lock_id, self.key(id), options)
+        self.service.state().table.attach(lock_id, self.key(id), options)
     }
 
     async fn serve(self, mut commands: mpsc::UnboundedReceiver<Command>) {
         let mut is_closed = false;
         loop {
-            let has_waiters = self.0.state().table.serve_waiters(self.1);
+            let has_waiters = self.service.state().table.serve_waiters(self.client);
             let command = tokio::select! {
                 command = commands.recv() => command,
                 () = clock::sleep_until(clock::now() + POLL_INTERVAL), if has_waiters => continue,
             };
-            let ServiceState { table, max_ttl, .. } = &mut *self.0.state();
+
+            let ServiceState { table, max_ttl, .. } = &mut *self.service.state();
             match command {
                 None => return,
                 Some(Command::Attach { .. }) => {}
                 Some(Command::Acquire { caller, .. }) if is_closed => {
-                    drop(caller.reply.send(Err(AcquireError::Closed)))
+                    let _ = caller.reply.send(Err(AcquireError::Closed));
                 }
                 Some(Command::Acquire { id, options, caller, .. }) => {
                     match validation::check(&options, *max_ttl) {
                         Ok(()) => table.enqueue(self.key(id), *options, caller),
                         Err(problem) => {
-                            drop(caller.reply.send(Err(AcquireError::Invalid(problem))))
+                            let _ = caller.reply.send(Err(AcquireError::Invalid(problem)));
                         }
                     }
                 }
                 Some(Command::Release { id, skip_min_hold, reply }) => {
                     let released = table.release(self.key(id), skip_min_hold);
-                    reply.into_iter().for_each(|reply| drop(reply.send(Ok(released))));
+                    if let Some(reply) = reply {
+                        let _ = reply.send(Ok(released));
+                    }
                 }
                 Some(Command::Downgrade { id, reply }) => {
-                    reply.send(table.downgrade(self.key(id))).unwrap_or_default()
+                    let _ = reply.send(table.downgrade(self.key(id)));
                 }
                 Some(Command::Detach { id, reply }) => {
-                    reply.send(table.detach(self.key(id))).unwrap_or_default()
+                    let _ = reply.send(table.detach(self.key(id)));
                 }
                 Some(Command::Close { done }) => {
-                    table.close(self.1);
+                    table.close(self.client);
                     is_closed = true;
-                    if !table.has_undecided_period(self.1) {
+                    if !table.has_undecided_period(self.client) {
                         commands.close();
                     }
-                    done.send(()).unwrap_or_default();
+                    let _ = done.send(());
                 }
             }
         }

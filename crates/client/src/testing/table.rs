@@ -29,6 +29,13 @@ enum Mode {
     Subtree,
 }
 
+impl Mode {
+    /// Returns whether a lock in this mode blocks a lock in mode `below` on a descendant path.
+    fn blocks_descendant(self, below: Self) -> bool {
+        self == Self::Subtree || (self == Self::Exclusive && below == Self::Subtree)
+    }
+}
+
 /// The names that a lease locks, and their mode.
 #[derive(Debug)]
 struct Scope {
@@ -54,16 +61,21 @@ impl Scope {
     }
 
     fn conflicts_with(&self, other: &Self) -> bool {
-        let blocks_below = |top: Mode, below: Mode| {
-            top == Mode::Subtree || (top == Mode::Exclusive && below == Mode::Subtree)
-        };
-        self.names.iter().flat_map(|ours| other.names.iter().map(move |theirs| (ours, theirs))).any(
-            |(ours, theirs)| {
-                (ours == theirs && (self.mode, other.mode) != (Mode::Shared, Mode::Shared))
-                    || (is_below(theirs, ours) && blocks_below(self.mode, other.mode))
-                    || (is_below(ours, theirs) && blocks_below(other.mode, self.mode))
-            },
-        )
+        let both_shared = self.mode == Mode::Shared && other.mode == Mode::Shared;
+        self.names.iter().any(|ours| {
+            other.names.iter().any(|theirs| {
+                (ours == theirs && !both_shared)
+                    || (is_below(theirs, ours) && self.mode.blocks_descendant(other.mode))
+                    || (is_below(ours, theirs) && other.mode.blocks_descendant(self.mode))
+            })
+        })
+    }
+
+    fn holds(&self, name: &str) -> bool {
+        // A subtree lock is also a shared holder of each ancestor.
+        self.names
+            .iter()
+            .any(|own| own == name || (self.mode == Mode::Subtree && is_below(own, name)))
     }
 }
 
@@ -97,6 +109,14 @@ impl FakeLease {
             }
             Phase::Released => false,
         }
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        self.options.lock.name == name || self.scope.names.iter().any(|own| own == name)
+    }
+
+    fn has_key(&self, key: LeaseKey) -> bool {
+        matches!(self.phase, Phase::Held(own) | Phase::Undecided(own, _) if own == key)
     }
 
     fn blocks(&self, wanted: &Scope) -> bool {
@@ -151,12 +171,14 @@ fn new_state(
     slot: u32,
     lock_id: &str,
 ) -> Arc<LeaseState> {
-    let hold_ends = options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
+    let max_hold_deadline =
+        options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
     Arc::new(LeaseState::new(
         name,
-        (token, slot),
+        token,
+        slot,
         options.notice,
-        hold_ends,
+        max_hold_deadline,
         LockId::new(lock_id),
         clock::now() + UNLIMITED,
     ))
@@ -183,29 +205,22 @@ impl LockTable {
     }
 
     pub(super) fn lose(&mut self, name: &str) {
-        let has_name = |lease: &mut FakeLease| {
-            lease.options.lock.name == name || lease.scope.names.iter().any(|own| own == name)
-        };
-        for lease in self.leases.extract_if(.., has_name) {
+        for lease in self.leases.extract_if(.., |lease| lease.has_name(name)) {
             lease.state.mark_lost(lost(LossReason::NotHeld, "the test has ended the lease"));
         }
     }
 
     pub(super) fn holder(&self, name: &str) -> Result<Option<Holder>, AcquireError> {
         self.check_available()?;
-        // A subtree lock is also a shared holder of each ancestor.
-        let holds = |lease: &&FakeLease| {
-            lease.scope.names.iter().any(|own| {
-                own == name || (lease.scope.mode == Mode::Subtree && is_below(own, name))
-            })
+        let Some(lease) = self.leases.iter().find(|lease| lease.scope.holds(name)) else {
+            return Ok(None);
         };
-        Ok(self.leases.iter().find(holds).map(|lease| Holder {
+
+        let hold_left = lease.hold_until.and_then(|end| end.checked_duration_since(clock::now()));
+        Ok(Some(Holder {
             owner: lease.options.owner.clone(),
             reason: lease.options.lock.reason.clone(),
-            hold_left: lease
-                .hold_until
-                .and_then(|until| until.checked_duration_since(clock::now()))
-                .map(proto_duration),
+            hold_left: hold_left.map(proto_duration),
             ..Holder::default()
         }))
     }
@@ -234,17 +249,26 @@ impl LockTable {
         self.waiters.iter().any(|waiter| waiter.key.client == client)
     }
 
+    /// Returns a lease that keeps `lock` from being granted in `slot`.
+    fn blocker(&self, lock: &LockOptions, slot: u32) -> Option<&FakeLease> {
+        let wanted = Scope::new(lock, slot);
+        self.leases.iter().find(|lease| lease.blocks(&wanted))
+    }
+
+    /// Returns the first slot in which `lock` can be granted, or `None` if the request must wait.
+    fn free_slot(&self, lock: &LockOptions) -> Option<u32> {
+        if self.waiters.iter().any(|waiter| waiter.has_priority_over(lock)) {
+            return None;
+        }
+        (0..lock.slots.max(1)).find(|slot| self.blocker(lock, *slot).is_none())
+    }
+
     fn try_acquire(&mut self, key: LeaseKey, options: &AcquireOptions) -> AcquireResult {
         self.check_available()?;
         let lock = &options.lock;
-        let blocker = |slot: u32| {
-            let wanted = Scope::new(lock, slot);
-            self.leases.iter().find(|lease| lease.blocks(&wanted))
-        };
-        let must_wait = self.waiters.iter().any(|waiter| waiter.has_priority_over(lock));
-        let Some(slot) = (0..lock.slots.max(1)).find(|slot| !must_wait && blocker(*slot).is_none())
-        else {
-            let owner = blocker(0)
+        let Some(slot) = self.free_slot(lock) else {
+            let owner = self
+                .blocker(lock, 0)
                 .map(|lease| lease.options.owner.clone())
                 .filter(|owner| !owner.is_empty());
             return Err(AcquireError::Contended(Contended {
@@ -253,6 +277,7 @@ impl LockTable {
                 ..Contended::default()
             }));
         };
+
         self.last_token += 1;
         let state = new_state(
             options,
@@ -262,13 +287,19 @@ impl LockTable {
             &format!("fake-{}", self.last_token),
         );
         let hold_until = lock.min_hold.and_then(|period| clock::now().checked_add(period));
-        let (phase, scope, options) = (Phase::Held(key), Scope::new(lock, slot), options.clone());
-        self.leases.push(FakeLease { phase, scope, options, state: state.clone(), hold_until });
+
+        self.leases.push(FakeLease {
+            phase: Phase::Held(key),
+            scope: Scope::new(lock, slot),
+            options: options.clone(),
+            state: state.clone(),
+            hold_until,
+        });
         Ok(state)
     }
 
     fn held(&mut self, key: LeaseKey) -> Result<&mut FakeLease, ()> {
-        self.leases.iter_mut().find(|lease| matches!(lease.phase, Phase::Held(own) | Phase::Undecided(own, _) if own == key)).ok_or(())
+        self.leases.iter_mut().find(|lease| lease.has_key(key)).ok_or(())
     }
 
     /// Releases a lease, or cancels its request.
@@ -276,7 +307,9 @@ impl LockTable {
         self.waiters.retain(|waiter| waiter.key != key);
         let Ok(lease) = self.held(key) else { return Released::NotHeld };
         lease.phase = Phase::Released;
-        lease.hold_until.take_if(|_| skip_min_hold);
+        if skip_min_hold {
+            lease.hold_until = None;
+        }
         Released::Freed
     }
 
@@ -285,7 +318,8 @@ impl LockTable {
     pub(super) fn downgrade(&mut self, key: LeaseKey) -> Result<(), ()> {
         let lease = self.held(key)?;
         if lease.scope.mode == Mode::Exclusive {
-            (lease.scope.mode, lease.hold_until) = (Mode::Shared, None);
+            lease.scope.mode = Mode::Shared;
+            lease.hold_until = None;
         }
         Ok(())
     }
@@ -298,7 +332,8 @@ impl LockTable {
     }
 
     pub(super) fn detach(&mut self, key: LeaseKey) -> Result<(), ()> {
-        self.held(key).map(FakeLease::stop_renewing)
+        self.held(key)?.stop_renewing();
+        Ok(())
     }
 
     pub(super) fn attach(
@@ -312,27 +347,29 @@ impl LockTable {
             .leases
             .iter_mut()
             .find(|lease| lease.is_live(clock::now()) && lease.state.lock_id().as_str() == lock_id);
-        Ok(found.map(|lease| {
-            let old = &lease.state;
-            old.mark_lost(lost(LossReason::NotHeld, "another client has attached the lease"));
-            lease.state =
-                new_state(options, old.name().to_owned(), old.token(), old.slot(), lock_id);
-            (lease.phase, lease.options.lock.ttl) = (Phase::Held(key), options.lock.ttl);
-            (lease.state.clone(), lease.scope.mode == Mode::Shared)
-        }))
+        let Some(lease) = found else { return Ok(None) };
+
+        let old = &lease.state;
+        old.mark_lost(lost(LossReason::NotHeld, "another client has attached the lease"));
+
+        lease.state = new_state(options, old.name().to_owned(), old.token(), old.slot(), lock_id);
+        lease.phase = Phase::Held(key);
+        lease.options.lock.ttl = options.lock.ttl;
+        Ok(Some((lease.state.clone(), lease.scope.mode == Mode::Shared)))
     }
 
     /// Ends a client's pending requests and marks its leases as lost. Their locks stay held until
     /// the leases expire.
     pub(super) fn close(&mut self, client: u64) {
         self.waiters.retain(|waiter| waiter.key.client != client);
-        for lease in self
-            .leases
-            .iter_mut()
-            .filter(|lease| matches!(lease.phase, Phase::Held(key) if key.client == client))
-        {
-            lease.state.mark_lost(lost(LossReason::Closed, "the client was shut down"));
-            lease.stop_renewing();
+
+        for lease in &mut self.leases {
+            if let Phase::Held(key) = lease.phase
+                && key.client == client
+            {
+                lease.state.mark_lost(lost(LossReason::Closed, "the client was shut down"));
+                lease.stop_renewing();
+            }
         }
     }
 }

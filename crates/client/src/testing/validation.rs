@@ -34,23 +34,30 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     )
 }
 
+fn check_names(names: &[&String]) -> Result<(), String> {
+    let total_bytes: usize = names.iter().map(|name| name.len()).sum();
+    require(names.len() <= 64 && total_bytes <= 16 << 10, "use at most 64 names and 16 KiB")?;
+
+    for name in names {
+        check_name(name)?;
+    }
+
+    let distinct: HashSet<_> = names.iter().collect();
+    require(distinct.len() == names.len(), "one of the names is listed twice")
+}
+
 /// Validates an acquire request. `max_ttl` is the longest accepted TTL, or `None` for a proxy's
 /// default.
 pub(super) fn check(options: &AcquireOptions, max_ttl: Option<Duration>) -> Result<(), String> {
-    let (lock, max_ttl) = (&options.lock, max_ttl.unwrap_or(DEFAULT_MAX_TTL));
-    let names = || std::iter::once(&lock.name).chain(&lock.more_names);
-    require(
-        names().count() <= 64 && names().map(String::len).sum::<usize>() <= 16 << 10,
-        "use at most 64 names and 16 KiB",
-    )?;
-    names().try_for_each(|name| check_name(name))?;
-    require(
-        HashSet::<&String>::from_iter(names()).len() == names().count(),
-        "one of the names is listed twice",
-    )?;
+    let lock = &options.lock;
+    let names: Vec<&String> = std::iter::once(&lock.name).chain(&lock.more_names).collect();
+    check_names(&names)?;
+
     check_text("reason", &lock.reason, 256)?;
     check_text("owner", &options.owner, 128)?;
     require(!options.owner.contains(';'), "owner: must not contain `;`")?;
+
+    let max_ttl = max_ttl.unwrap_or(DEFAULT_MAX_TTL);
     require(
         lock.ttl <= max_ttl,
         &format!("ttl: {:?} exceeds {max_ttl:?} (limits.max_ttl; see `set_max_ttl`)", lock.ttl),
@@ -59,13 +66,15 @@ pub(super) fn check(options: &AcquireOptions, max_ttl: Option<Duration>) -> Resu
         lock.min_hold <= Some(MAX_HOLD),
         "at_most_every: the period exceeds 35 days (limits.max_hold)",
     )?;
+
     if lock.is_subtree {
         require(
-            names().all(|name| is_path(name)),
+            names.iter().all(|name| is_path(name)),
             "name: a subtree lock needs a path, such as `//a/b`",
         )?;
         require(!lock.is_shared, "a subtree lock cannot be shared")?;
     }
+
     if lock.slots > 1 {
         let is_plain = !lock.is_shared && !lock.is_subtree && lock.more_names.is_empty();
         require(
