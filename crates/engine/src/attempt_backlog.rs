@@ -56,10 +56,12 @@ impl AttemptBacklog {
     /// Returns `Err` with the expected wait if that wait exceeds half of `left`, because the
     /// attempt needs the other half to run.
     pub fn join(&mut self, weight: u32, left: Option<Duration>) -> Result<u32, Duration> {
-        let (before, expected) = (self.waiting, self.wait_per_unit.saturating_mul(self.waiting));
+        let before = self.waiting;
+        let expected = self.wait_per_unit.saturating_mul(before);
         if left.is_some_and(|left| expected > left / 2) {
             return Err(expected);
         }
+
         self.waiting += weight;
         Ok(before)
     }

@@ -23,6 +23,7 @@ impl Backoff {
     pub fn delay(&self, failures: u32, random: u64) -> Duration {
         let doubled = self.base.saturating_mul(1 << failures.saturating_sub(1).min(16));
         let ceiling = doubled.min(self.cap).max(Duration::from_nanos(2));
+
         let half = ceiling / 2;
         let span = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX - 1);
         half + Duration::from_nanos(random % (span + 1))

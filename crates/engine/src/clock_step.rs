@@ -93,19 +93,24 @@ impl ClockStepDetector {
             self.restart(fresh);
             return ClockCheckResult::Runs;
         };
+
         let max_drift_us = self.drift_us(sample.received.saturating_sub(known.at));
         let expected = ClockOffsetBounds {
             low_us: known.low_us - max_drift_us,
             high_us: known.high_us + max_drift_us,
             at: sample.received,
         };
-        if low_us > expected.high_us + TOLERANCE_US || high_us < expected.low_us - TOLERANCE_US {
+
+        let stepped_forward = low_us > expected.high_us + TOLERANCE_US;
+        let stepped_back = high_us < expected.low_us - TOLERANCE_US;
+        if stepped_forward || stepped_back {
             let by_us = midpoint(fresh) - midpoint(expected);
+            let limit_us = if by_us > 0 { i64::MAX } else { i64::MIN };
             self.restart(fresh);
-            return ClockCheckResult::Stepped {
-                by_us: i64::try_from(by_us).unwrap_or(if by_us > 0 { i64::MAX } else { i64::MIN }),
-            };
+            return ClockCheckResult::Stepped { by_us: i64::try_from(by_us).unwrap_or(limit_us) };
         }
+
+        // Intersecting the bounds makes many small steps add up to a detected one.
         let both = ClockOffsetBounds {
             low_us: low_us.max(expected.low_us),
             high_us: high_us.min(expected.high_us),
@@ -114,12 +119,14 @@ impl ClockStepDetector {
         // If the ranges are disjoint but within the tolerance, keep the earlier bounds.
         self.bounds = Some(if both.low_us <= both.high_us { both } else { expected });
         self.update_rate(fresh);
+
         ClockCheckResult::Runs
     }
 
     fn restart(&mut self, fresh: ClockOffsetBounds) {
-        (self.bounds, self.anchor, self.rate) =
-            (Some(fresh), Some((fresh.at, midpoint(fresh))), None);
+        self.bounds = Some(fresh);
+        self.anchor = Some((fresh.at, midpoint(fresh)));
+        self.rate = None;
     }
 
     fn drift_us(&self, span: Duration) -> i128 {

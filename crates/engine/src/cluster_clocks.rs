@@ -46,6 +46,44 @@ struct NodeClock {
     step: Option<ClockStep>,
 }
 
+impl NodeClock {
+    /// Adds an apparent step that `sample` shows. `previous` is when the sample before it was
+    /// requested.
+    fn add_unconfirmed_step(
+        &mut self,
+        by_us: i64,
+        sample: ClockSample,
+        previous: Option<Duration>,
+    ) {
+        // The step can have happened at any time since the previous sample.
+        let gap = sample.received.saturating_sub(previous.unwrap_or(sample.received));
+        let gap_ms = u64::try_from(gap.as_millis()).unwrap_or(u64::MAX);
+        let from_ms = (sample.node_us / 1_000).saturating_sub(gap_ms);
+
+        let mut step = UnconfirmedClockStep { by_us, since: sample.received, from_ms };
+        if let Some(earlier) = self.unconfirmed {
+            step.by_us = by_us.saturating_add(earlier.by_us);
+            step.since = earlier.since;
+        }
+        self.unconfirmed = Some(step);
+    }
+
+    /// Attributes the unconfirmed step, if there is one, to the node's clock.
+    fn confirm_step(&mut self) {
+        let Some(step) = self.unconfirmed.take() else { return };
+        debug_assert!(step.by_us > 0, "only forward steps are recorded");
+
+        let earlier_us = self.step.map_or(0, |earlier| earlier.by_us);
+        let by_us = earlier_us.saturating_add(step.by_us.unsigned_abs());
+        self.step = Some(ClockStep { by_us, from_ms: step.from_ms });
+    }
+
+    /// Returns whether a sample shows if this clock shares the step that was detected at `began`.
+    fn has_replied_since(&self, began: Duration) -> bool {
+        self.unconfirmed.is_some() || self.sampled.is_some_and(|sent| sent >= began)
+    }
+}
+
 /// An apparent forward jump of a node's clock whose cause is not yet known. Either that clock
 /// really jumped, or the proxy's host was suspended.
 #[derive(Clone, Copy, Debug)]
@@ -84,25 +122,22 @@ impl ClusterClocks {
     /// any apparent clock jumps were real.
     pub fn add_sample(&mut self, node: NodeIndex, sample: ClockSample) {
         let clock = &mut self.nodes[node];
-        let before = clock.sampled.replace(sample.sent);
-        let ClockCheckResult::Stepped { by_us: by_us @ 1.. } = clock.detector.add_sample(sample)
-        else {
-            return self.resolve_steps(sample.received);
-        };
-        // A node's first sample after a known suspend shows that suspend, not a new step.
-        let late = |last_suspend: UnconfirmedClockStep| {
-            before.is_some_and(|sent| sent < last_suspend.since)
-                && (by_us - last_suspend.by_us).abs() <= SAME_STEP_TOLERANCE_US
-        };
-        if clock.unconfirmed.is_some() || !self.last_suspend.is_some_and(late) {
-            let earlier = clock.unconfirmed.map_or(0, |unconfirmed| unconfirmed.by_us);
-            let since = clock.unconfirmed.map_or(sample.received, |unconfirmed| unconfirmed.since);
-            let unseen = sample.received.saturating_sub(before.unwrap_or(sample.received));
-            let from_ms = (sample.node_us / 1_000)
-                .saturating_sub(u64::try_from(unseen.as_millis()).unwrap_or(u64::MAX));
-            clock.unconfirmed =
-                Some(UnconfirmedClockStep { by_us: by_us.saturating_add(earlier), since, from_ms });
+        let previous = clock.sampled.replace(sample.sent);
+
+        // A backward step is harmless, because keys only last longer.
+        if let ClockCheckResult::Stepped { by_us } = clock.detector.add_sample(sample)
+            && by_us > 0
+        {
+            // A node's first sample after a known suspend shows that suspend, not a new step.
+            let shows_suspend = self.last_suspend.is_some_and(|suspend| {
+                previous.is_some_and(|sent| sent < suspend.since)
+                    && (by_us - suspend.by_us).abs() <= SAME_STEP_TOLERANCE_US
+            });
+            if clock.unconfirmed.is_some() || !shows_suspend {
+                clock.add_unconfirmed_step(by_us, sample, previous);
+            }
         }
+
         self.resolve_steps(sample.received);
     }
 
@@ -111,46 +146,56 @@ impl ClusterClocks {
     ///
     /// Does nothing until all nodes have been sampled again or two seconds have passed.
     pub fn resolve_steps(&mut self, now: Duration) {
-        let unconfirmed_steps = self.nodes.iter().filter_map(|clock| clock.unconfirmed);
-        let Some(began) = unconfirmed_steps.clone().map(|unconfirmed| unconfirmed.since).min()
-        else {
-            return;
-        };
-        let sizes = unconfirmed_steps.map(|unconfirmed| unconfirmed.by_us);
-        let (least, most) =
-            sizes.fold((i64::MAX, i64::MIN), |(least, most), us| (least.min(us), most.max(us)));
-        let has_replied = |clock: &NodeClock| {
-            clock.unconfirmed.is_some() || clock.sampled.is_some_and(|sent| sent >= began)
-        };
+        let Some(began) = self.unconfirmed_steps().map(|step| step.since).min() else { return };
+
         // Wait for unreachable nodes too, because a suspend may have broken their connections.
         let mut sampled_nodes = self.nodes.iter().filter(|clock| clock.sampled.is_some());
-        if !sampled_nodes.all(has_replied) && now.saturating_sub(began) < ALL_NODES_TIMEOUT {
+        let all_replied = sampled_nodes.all(|clock| clock.has_replied_since(began));
+        if !all_replied && now.saturating_sub(began) < ALL_NODES_TIMEOUT {
             return;
         }
-        let all = self
-            .nodes
-            .iter()
-            .filter(|clock| has_replied(clock))
-            .all(|clock| clock.unconfirmed.is_some());
-        let stepped = self.nodes.iter().filter(|clock| clock.unconfirmed.is_some()).count();
-        // A single clock is not enough evidence for a suspend.
-        let alike =
-            stepped > 1 && self.quorum.reached(stepped) && most - least <= SAME_STEP_TOLERANCE_US;
-        let host_was_suspended = all && alike && !mutant!("own-sleep-is-not-noticed");
-        if host_was_suspended {
+
+        if let Some(by_us) = self.suspend_length_us(began) {
             self.suspend_count += 1;
-            self.last_suspend = Some(UnconfirmedClockStep { by_us: least, since: now, from_ms: 0 });
+            self.last_suspend = Some(UnconfirmedClockStep { by_us, since: now, from_ms: 0 });
+            for clock in &mut self.nodes {
+                clock.unconfirmed = None;
+            }
+        } else {
+            for clock in &mut self.nodes {
+                clock.confirm_step();
+            }
         }
-        for clock in self.nodes.iter_mut() {
-            let Some(UnconfirmedClockStep { by_us, from_ms, .. }) =
-                clock.unconfirmed.take().filter(|_| !host_was_suspended)
-            else {
-                continue;
-            };
-            let earlier = clock.step.map_or(0, |step| step.by_us);
-            clock.step =
-                Some(ClockStep { by_us: earlier.saturating_add(by_us.unsigned_abs()), from_ms });
+    }
+
+    fn unconfirmed_steps(&self) -> impl Iterator<Item = UnconfirmedClockStep> {
+        self.nodes.iter().filter_map(|clock| clock.unconfirmed)
+    }
+
+    /// Returns for how many microseconds the proxy's host was suspended, or `None` if a suspend
+    /// does not explain the steps detected since `began`.
+    fn suspend_length_us(&self, began: Duration) -> Option<i64> {
+        if mutant!("own-sleep-is-not-noticed") {
+            return None;
         }
+
+        let mut replied = self.nodes.iter().filter(|clock| clock.has_replied_since(began));
+        if replied.any(|clock| clock.unconfirmed.is_none()) {
+            return None;
+        }
+
+        // A single clock is not enough evidence for a suspend.
+        let stepped = self.unconfirmed_steps().count();
+        if stepped < 2 || !self.quorum.reached(stepped) {
+            return None;
+        }
+
+        let min_us = self.unconfirmed_steps().map(|step| step.by_us).min()?;
+        let max_us = self.unconfirmed_steps().map(|step| step.by_us).max()?;
+        if max_us - min_us > SAME_STEP_TOLERANCE_US {
+            return None;
+        }
+        Some(min_us)
     }
 
     /// Forgets the node's clock jump if a recovery of the node started after the jump.
@@ -164,14 +209,20 @@ impl ClusterClocks {
     /// Forgets the node's clock jumps when a different Redis process answers at its address. The
     /// new process might run on another host.
     pub fn on_new_process(&mut self, node: NodeIndex) {
-        (self.nodes[node].unconfirmed, self.nodes[node].step) = (None, None);
+        let clock = &mut self.nodes[node];
+        clock.unconfirmed = None;
+        clock.step = None;
     }
 
     /// Returns whether the node's clock might have jumped forward. If so, its replies must not
     /// count as votes.
     pub fn is_untrusted(&self, node: NodeIndex) -> bool {
+        if mutant!("clock-guard-ignored") {
+            return false;
+        }
+
         let clock = &self.nodes[node];
-        (clock.unconfirmed.is_some() || clock.step.is_some()) && !mutant!("clock-guard-ignored")
+        clock.unconfirmed.is_some() || clock.step.is_some()
     }
 
     /// Returns whether the node's clock shows a jump that is not confirmed yet.

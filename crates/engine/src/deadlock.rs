@@ -35,8 +35,9 @@ impl DeadlockCycle {
     ///
     /// All proxies choose the same waiter.
     pub fn victim(&self) -> Option<&DeadlockParticipant> {
-        let who = self.0.iter().filter(|member| member.waiter.refuses);
-        who.max_by_key(|member| (member.waiter.since_ms, &member.proxy, member.holds.lease.0))
+        let candidates = self.0.iter().filter(|member| member.waiter.refuses);
+        candidates
+            .max_by_key(|member| (member.waiter.since_ms, &member.proxy, member.holds.lease.0))
     }
 }
 
@@ -61,6 +62,16 @@ struct WaitForGraphVertex<'a> {
     waiter: &'a ReportedWaiter,
     wants: &'a LockName,
     state: VisitState,
+}
+
+impl WaitForGraphVertex<'_> {
+    fn is_done(&self) -> bool {
+        self.state == VisitState::Done
+    }
+
+    fn conflicts_with(&self, lease: &HeldLease) -> bool {
+        self.waiter.mode == HoldMode::Exclusive || lease.mode == HoldMode::Exclusive
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,29 +103,31 @@ type SearchPathEntry<'a> = (usize, Option<&'a HeldLease>);
 
 impl<'a> WaitForGraph<'a> {
     fn new(reports: &'a [WaitReport]) -> Self {
-        let queues = reports
-            .iter()
-            .flat_map(|report| report.lines.iter().map(|queue| (&*report.proxy, queue)));
-        let node = |proxy, waiter, wants| WaitForGraphVertex {
-            proxy,
-            waiter,
-            wants,
-            state: VisitState::New,
-        };
-        let nodes: Vec<WaitForGraphVertex<'a>> = queues
-            .flat_map(|(proxy, queue)| {
-                queue.first.iter().map(move |waiter| node(proxy, waiter, &queue.name))
-            })
-            // A semaphore waiter accepts any slot, so no single holder blocks it.
-            .filter(|node| !node.waiter.holds.is_empty() && !node.waiter.any_slot)
-            .collect();
+        let mut nodes = Vec::new();
+        for report in reports {
+            for queue in &report.lines {
+                for waiter in &queue.first {
+                    // A semaphore waiter accepts any slot, so no single holder blocks it.
+                    if waiter.holds.is_empty() || waiter.any_slot {
+                        continue;
+                    }
+                    nodes.push(WaitForGraphVertex {
+                        proxy: &report.proxy,
+                        waiter,
+                        wants: &queue.name,
+                        state: VisitState::New,
+                    });
+                }
+            }
+        }
+
         let mut holders: HashMap<&LockName, LockHolders<'_>> = HashMap::new();
         for (at, node) in nodes.iter().enumerate() {
-            node.waiter
-                .holds
-                .iter()
-                .for_each(|holds| holders.entry(&holds.name).or_default().all.push((at, holds)));
+            for lease in &node.waiter.holds {
+                holders.entry(&lease.name).or_default().all.push((at, lease));
+            }
         }
+
         Self { nodes, holders }
     }
 
@@ -122,26 +135,26 @@ impl<'a> WaitForGraph<'a> {
     ///
     /// Skips callers that the cycle search has finished with.
     fn next_blocker(&mut self, at: usize) -> Option<(usize, &'a HeldLease)> {
-        let WaitForGraphVertex { waiter, wants, .. } = self.nodes[at];
-        let is_done = |at: usize| self.nodes[at].state == VisitState::Done;
-        let LockHolders { from, all } = self.holders.get_mut(wants)?;
-        while all.get(*from).is_some_and(|(holder, _)| is_done(*holder)) {
+        let waiter = &self.nodes[at];
+        let LockHolders { from, all } = self.holders.get_mut(waiter.wants)?;
+        while all.get(*from).is_some_and(|(holder, _)| self.nodes[*holder].is_done()) {
             *from += 1;
         }
-        let excludes = |holds: &HeldLease| {
-            waiter.mode == HoldMode::Exclusive || holds.mode == HoldMode::Exclusive
-        };
-        all[*from..].iter().find(|(holder, holds)| !is_done(*holder) && excludes(holds)).copied()
+
+        let mut remaining = all[*from..].iter().copied();
+        remaining
+            .find(|(holder, lease)| !self.nodes[*holder].is_done() && waiter.conflicts_with(lease))
     }
 
     /// Runs a depth-first search from `start` and returns the first cycle that it finds.
     fn find_cycle_from(&mut self, start: usize) -> Option<DeadlockCycle> {
         let mut path: Vec<SearchPathEntry<'a>> = vec![(start, None)];
         while let Some((at, _)) = path.last().copied() {
-            if self.nodes[at].state == VisitState::Done {
+            if self.nodes[at].is_done() {
                 path.pop();
                 continue;
             }
+
             self.nodes[at].state = VisitState::OnPath;
             let Some((next, holds)) = self.next_blocker(at) else {
                 self.nodes[at].state = VisitState::Done;
@@ -152,28 +165,38 @@ impl<'a> WaitForGraph<'a> {
                 path.push((next, Some(holds)));
                 continue;
             }
+
             // `next` is already on the path, so the rest of the path is a cycle.
             let begin = path.iter().position(|(at, _)| *at == next).unwrap_or_default();
             path[begin].1 = Some(holds);
-            let cycle = self.cycle(&path[begin..]);
-            path.iter().for_each(|(at, _)| self.nodes[*at].state = VisitState::New);
-            path[begin..].iter().for_each(|(at, _)| self.nodes[*at].state = VisitState::Done);
-            return Some(cycle);
+            let (lead_in, cycle) = path.split_at(begin);
+
+            // The waiters that led to this cycle can still be part of another one.
+            self.set_state(lead_in, VisitState::New);
+            self.set_state(cycle, VisitState::Done);
+
+            let participants = cycle.iter().filter_map(|entry| self.participant(*entry));
+            return Some(DeadlockCycle(participants.collect()));
         }
         None
     }
 
-    fn cycle(&self, steps: &[SearchPathEntry<'a>]) -> DeadlockCycle {
-        let member = |(at, holds): &SearchPathEntry<'a>| {
-            let WaitForGraphVertex { proxy, waiter, wants, .. } = self.nodes[*at];
-            Some(DeadlockParticipant {
-                proxy: proxy.to_owned(),
-                waiter: waiter.clone(),
-                wants: wants.clone(),
-                holds: (*holds)?.clone(),
-            })
-        };
-        DeadlockCycle(steps.iter().filter_map(member).collect())
+    fn set_state(&mut self, path: &[SearchPathEntry<'a>], state: VisitState) {
+        for (at, _) in path {
+            self.nodes[*at].state = state;
+        }
+    }
+
+    fn participant(&self, (at, holds): SearchPathEntry<'a>) -> Option<DeadlockParticipant> {
+        debug_assert!(holds.is_some(), "each waiter in a cycle blocks the previous one");
+
+        let WaitForGraphVertex { proxy, waiter, wants, .. } = self.nodes[at];
+        Some(DeadlockParticipant {
+            proxy: proxy.to_owned(),
+            waiter: waiter.clone(),
+            wants: wants.clone(),
+            holds: holds?.clone(),
+        })
     }
 }
 

@@ -65,11 +65,17 @@ impl fmt::Display for TokenBlockEnd {
 ///
 /// The result saturates if a node reports a corrupt number. No token is issued from such a block.
 pub fn next_block(latest: u64, now_us: u64) -> u64 {
-    let begins = if latest == 0 && !mutant!("counter-begins-at-zero") { now_us } else { latest };
-    if mutant!("blocks-overlap") {
-        return begins + BLOCK_SIZE / 2;
+    let mut start = if latest == 0 { now_us } else { latest };
+    if mutant!("counter-begins-at-zero") {
+        start = latest;
     }
-    begins.div_ceil(BLOCK_SIZE).saturating_add(1).saturating_mul(BLOCK_SIZE)
+    if mutant!("blocks-overlap") {
+        return start + BLOCK_SIZE / 2;
+    }
+
+    let end = start.div_ceil(BLOCK_SIZE).saturating_add(1).saturating_mul(BLOCK_SIZE);
+    debug_assert!(end >= latest.saturating_add(BLOCK_SIZE), "token blocks never overlap");
+    end
 }
 
 /// Limits how often a proxy reserves a new block of fencing tokens: ten in a burst, then one every
@@ -97,15 +103,18 @@ impl TokenReservationLimiter {
     /// available.
     pub fn take(&mut self, now: Duration) -> Result<(), Duration> {
         while self.left < Self::BURST && now.saturating_sub(self.since) >= Self::REFILL_INTERVAL {
-            (self.left, self.since) = (self.left + 1, self.since + Self::REFILL_INTERVAL);
+            self.left += 1;
+            self.since += Self::REFILL_INTERVAL;
         }
         if self.left == Self::BURST {
             self.since = now;
         }
-        self.left = self
-            .left
-            .checked_sub(1)
-            .ok_or((self.since + Self::REFILL_INTERVAL).saturating_sub(now))?;
+
+        if self.left == 0 {
+            let next_refill = self.since + Self::REFILL_INTERVAL;
+            return Err(next_refill.saturating_sub(now));
+        }
+        self.left -= 1;
         Ok(())
     }
 }
@@ -187,15 +196,19 @@ impl QuorumTokenRound {
         vote: Option<MembershipProof>,
     ) -> Option<TokenRoundAction> {
         if let Some(number) = self.raising[node].take() {
-            let vote = vote.filter(|vote| self.numbers.is_same_incarnation(node, vote));
-            self.numbers.record(node, vote.map(|_| number), vote);
+            if vote.is_some_and(|vote| self.numbers.is_same_incarnation(node, &vote)) {
+                self.numbers.record(node, Some(number), vote);
+            } else {
+                self.numbers.record(node, None, None);
+            }
         }
+
         if self.done {
             return None;
         }
         match self.advance() {
             TokenRoundAction::Raise(nodes) if nodes.is_empty() => None,
-            count => Some(count),
+            action => Some(action),
         }
     }
 
@@ -203,19 +216,24 @@ impl QuorumTokenRound {
         if !self.numbers.has_quorum(Option::is_some) {
             return self.end(TokenRoundAction::Failed);
         }
+
         let highest = self.numbers.replies().flatten().copied().max().unwrap_or_default();
         let mut target = self.target.unwrap_or(highest);
         if mutant!("missing-raise") {
             return self.end(TokenRoundAction::Token(target));
         }
+
         // A late grant can have a higher number. It becomes the target only if the quorum needs it.
         if !self.numbers.has_quorum(|number| number.is_some_and(|number| number <= target)) {
             target = highest;
         }
         self.target = Some(target);
+
+        // Every later grant then includes a node whose counter is at least this high.
         if self.numbers.has_quorum(|number| *number == Some(target)) {
             return self.end(TokenRoundAction::Token(target));
         }
+
         let mut raise = Vec::new();
         for (node, raising) in self.raising.iter_mut().enumerate() {
             if raising.is_none() && self.numbers[node].is_some_and(|number| number < target) {
@@ -226,9 +244,9 @@ impl QuorumTokenRound {
         TokenRoundAction::Raise(raise)
     }
 
-    fn end(&mut self, count: TokenRoundAction) -> TokenRoundAction {
+    fn end(&mut self, action: TokenRoundAction) -> TokenRoundAction {
         self.done = true;
-        count
+        action
     }
 }
 

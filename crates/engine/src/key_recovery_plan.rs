@@ -26,8 +26,11 @@ const MAX_VALUE_BYTES: usize = 255;
 /// The result also covers leases granted under a node list with one node more or fewer, so resync
 /// does not need to know whether the list is changing.
 pub(super) fn threshold(sources: usize, quorum: Quorum) -> usize {
-    let copies =
-        if mutant!("resync-ignores-previous-list") { quorum.size() } else { quorum.min_copies() };
+    let mut copies = quorum.min_copies();
+    if mutant!("resync-ignores-previous-list") {
+        copies = quorum.size();
+    }
+
     (copies + sources).saturating_sub(quorum.listed()).max(1)
 }
 
@@ -45,8 +48,11 @@ pub(super) struct RecoveryThresholds {
 
 /// Returns the stored value, unless it is binary or might have been truncated.
 pub(super) fn complete_text(stored: &StoredLock) -> Option<&str> {
-    std::str::from_utf8(stored.value.as_deref().filter(|value| value.len() <= MAX_VALUE_BYTES)?)
-        .ok()
+    let value = stored.value.as_deref()?;
+    if value.len() > MAX_VALUE_BYTES {
+        return None;
+    }
+    std::str::from_utf8(value).ok()
 }
 
 /// A lock value found during a node's recovery, and the healthy nodes that store it.
@@ -82,10 +88,16 @@ impl ObservedLockValue {
         stored.value.as_ref()?;
         let text = complete_text(stored).filter(|text| !is_guard(text.as_bytes()));
         let lease = text.and_then(LockValue::parse);
+
+        let left_ms = match stored.left_ms {
+            Some(left_ms) => left_ms,
+            None if lease.as_ref().is_some_and(|lease| !lease.is_bare()) => endless_ms,
+            // A foreign key that never expires is application data.
+            None => return None,
+        };
+
         Some(Self {
-            left_ms: stored
-                .left_ms
-                .or(lease.as_ref().filter(|lease| !lease.is_bare()).map(|_| endless_ms))?,
+            left_ms,
             value: text.map(Arc::from),
             is_shared: stored.sharers > 0,
             identity: lease.as_ref().map(LockValue::identity),
@@ -110,7 +122,11 @@ impl ObservedLockValue {
     ///
     /// This is the lease secret for a redlockd value, and the whole text for any other value.
     fn group(&self) -> (Option<LeaseSecret>, Option<&str>) {
-        match self.identity.filter(|_| !mutant!("resync-compares-whole-values")) {
+        if mutant!("resync-compares-whole-values") {
+            return (None, self.value.as_deref());
+        }
+
+        match self.identity {
             Some(identity) => (Some(identity.key), None),
             None => (None, self.value.as_deref()),
         }
@@ -126,12 +142,12 @@ impl ObservedLockValue {
         if form == LeaseForm::Active {
             return Some(value);
         }
+
         let lease = LockValue::parse(&value)?;
-        Some(if lease.identity().form == form {
-            value
-        } else {
-            lease.in_form(form).as_str().into()
-        })
+        if lease.identity().form == form {
+            return Some(value);
+        }
+        Some(lease.in_form(form).as_str().into())
     }
 
     fn is_copied(&self, thresholds: RecoveryThresholds) -> bool {
@@ -140,6 +156,7 @@ impl ObservedLockValue {
         if self.value.is_none() || (self.identity.is_none() && sources < 2) {
             return false;
         }
+
         // A copy must not give an ended lease a quorum.
         let needed = if self.is_in_doubt { thresholds.quorum } else { thresholds.block };
         sources >= needed
@@ -147,19 +164,27 @@ impl ObservedLockValue {
 
     fn merge(&mut self, other: &Self) {
         if let (Some(known), Some(found)) = (self.identity, other.identity) {
+            debug_assert!(known.key == found.key, "only copies of one lease are merged");
+
             // The previous session can still release an earlier version.
-            let is_later =
-                found.is_later_than(&known) != mutant!("resync-copies-the-earlier-version");
+            let mut is_later = found.is_later_than(&known);
+            if mutant!("resync-copies-the-earlier-version") {
+                is_later = !is_later;
+            }
             if is_later {
                 self.value.clone_from(&other.value);
                 self.is_in_doubt = other.is_in_doubt;
             }
+
+            // A form never moves back, so the latest form of any version applies.
             let mut merged = if is_later { found } else { known };
             merged.form = known.form.max(found.form);
             self.identity = Some(merged);
         }
+
         self.sources = other.sources.iter().fold(self.sources, NodeSet::with);
         self.left_ms = self.left_ms.max(other.left_ms);
+
         // A lease is shared once its downgrade has begun. A guard is shared only if all that it
         // replaces is shared.
         self.is_shared = if self.value.is_some() {
@@ -205,7 +230,8 @@ impl ObservedLockValues {
         self.0.len()
     }
 
-    pub(crate) fn plan(&self, thresholds: RecoveryThresholds) -> KeyRecoveryPlan {
+    /// Returns one entry for each lease or foreign value, with all its copies merged.
+    fn merged(&self) -> impl Iterator<Item = ObservedLockValue> {
         let mut by_value = BTreeMap::<_, ObservedLockValue>::new();
         for copies in &self.0 {
             by_value
@@ -213,38 +239,59 @@ impl ObservedLockValues {
                 .and_modify(|all| all.merge(copies))
                 .or_insert_with(|| copies.clone());
         }
-        let (leases, rest): (Vec<ObservedLockValue>, Vec<ObservedLockValue>) =
-            by_value.into_values().partition(|copies| copies.is_copied(thresholds));
-        let rest = rest
-            .into_iter()
-            .filter(|copies| copies.value.is_none() || !mutant!("resync-ignores-mixed-values"));
-        let guard = rest
-            .map(|copies| ObservedLockValue { value: None, identity: None, ..copies })
-            .reduce(|mut all, copies| {
-                all.merge(&copies);
-                all
-            });
-        let guard = guard.filter(|guard| guard.sources.count() >= thresholds.block);
+        by_value.into_values()
+    }
 
-        let needed = || leases.iter().chain(&guard);
-        let Some(longest_ms) = needed().map(|copies| copies.left_ms).max() else {
+    /// Returns the guard that replaces the values that are not copied, if they need one.
+    fn guard_for(
+        uncopied: Vec<ObservedLockValue>,
+        thresholds: RecoveryThresholds,
+    ) -> Option<ObservedLockValue> {
+        let mut guard: Option<ObservedLockValue> = None;
+        for copies in uncopied {
+            if mutant!("resync-ignores-mixed-values") && copies.value.is_some() {
+                continue;
+            }
+
+            let anonymous = ObservedLockValue { value: None, identity: None, ..copies };
+            match &mut guard {
+                Some(guard) => guard.merge(&anonymous),
+                None => guard = Some(anonymous),
+            }
+        }
+
+        // A valid lease can seem to be on too few nodes, for example because an earlier resync left
+        // a guard in its place. The threshold therefore applies to all these values together.
+        guard.filter(|guard| guard.sources.count() >= thresholds.block)
+    }
+
+    pub(crate) fn plan(&self, thresholds: RecoveryThresholds) -> KeyRecoveryPlan {
+        let (leases, uncopied): (Vec<_>, Vec<_>) =
+            self.merged().partition(|copies| copies.is_copied(thresholds));
+        let guard = Self::guard_for(uncopied, thresholds);
+
+        let needed = leases.iter().chain(&guard);
+        let Some(longest_ms) = needed.clone().map(|copies| copies.left_ms).max() else {
             return KeyRecoveryPlan::Empty;
         };
+
         let mut values =
             leases.iter().filter_map(|lease| Some((lease.value_to_copy()?, lease.left_ms)));
-        if needed().all(|copies| copies.is_shared) {
+        if needed.clone().all(|copies| copies.is_shared) {
             return KeyRecoveryPlan::Shared {
                 holders: values.collect(),
                 guard_ms: guard.map(|guard| guard.left_ms),
             };
         }
+
         // Copying one of two conflicting values could give a failed attempt a quorum.
-        match values
-            .next()
-            .filter(|_| needed().count() == 1 || mutant!("resync-copies-conflicting-values"))
-        {
-            Some((value, left_ms)) => KeyRecoveryPlan::Exclusive(value, left_ms),
-            None => KeyRecoveryPlan::Guard(longest_ms),
+        let mut has_conflict = needed.count() > 1;
+        if mutant!("resync-copies-conflicting-values") {
+            has_conflict = false;
+        }
+        match values.next() {
+            Some((value, left_ms)) if !has_conflict => KeyRecoveryPlan::Exclusive(value, left_ms),
+            _ => KeyRecoveryPlan::Guard(longest_ms),
         }
     }
 

@@ -56,7 +56,7 @@ impl LockName {
     /// keys that lock a subtree of names.
     pub fn parse_stored(text: &str) -> Result<Self, InvalidName> {
         match text.strip_prefix(SUBTREE_PREFIX) {
-            Some(top) => Self::new(top).map(|top| top.tree()),
+            Some(root) => Ok(Self::new(root)?.tree()),
             None => Self::new(text),
         }
     }
@@ -119,7 +119,11 @@ impl OwnerLabel {
         if let Some(at) = label.find(';') {
             return Err(InvalidName::Forbidden { character: ';', at });
         }
-        Ok((!label.is_empty()).then(|| Self(label.into())))
+
+        if label.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self(label.into())))
     }
 
     /// Returns the label as a string slice.
@@ -132,10 +136,12 @@ fn check_text(text: &str, max_bytes: usize) -> Result<(), InvalidName> {
     if text.len() > max_bytes {
         return Err(InvalidName::TooLong { bytes: text.len(), max_bytes });
     }
+
     // Fast path for printable ASCII. The fold has no early exit, so that it vectorizes.
     if text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~')) {
         return Ok(());
     }
+
     match text.char_indices().find(|(_, character)| character.is_control()) {
         Some((at, character)) => Err(InvalidName::Forbidden { character, at }),
         None => Ok(()),
@@ -232,8 +238,10 @@ impl Ttl {
 
     /// Creates a TTL. Returns `None` if `ms` is below the minimum or above `longest`.
     pub fn from_millis(ms: u64, longest: Self) -> Option<Self> {
-        let is_within = (Self::SHORTEST_MS..=longest.as_millis()).contains(&ms);
-        u32::try_from(ms).ok().filter(|_| is_within).map(|ms| Self { ms })
+        if ms < Self::SHORTEST_MS || ms > longest.as_millis() {
+            return None;
+        }
+        Some(Self { ms: u32::try_from(ms).ok()? })
     }
 
     /// Returns the TTL in milliseconds.
@@ -282,8 +290,10 @@ pub struct LeaseId(pub u64);
 impl LeaseId {
     /// Parses exactly 16 hex digits. Returns `None` for anything else.
     pub fn parse(text: &str) -> Option<Self> {
-        let is_id = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-        u64::from_str_radix(text, 16).ok().filter(|_| is_id).map(Self)
+        if text.len() != 16 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+            return None;
+        }
+        u64::from_str_radix(text, 16).ok().map(Self)
     }
 }
 
@@ -347,14 +357,15 @@ impl LockValue {
     ///
     /// Returns `None` unless it has the format of [`LockValue::new`].
     pub fn parse(text: &str) -> Option<Self> {
-        let (secret, label) = match text.split_once(';') {
-            Some((secret, label)) => (secret, Some(label)),
-            None => (text, None),
-        };
+        let (secret, label) = split_label(text);
         if let Some(label) = label {
             OwnerLabel::new(label).ok()??;
         }
-        is_secret(secret).then(|| Self(text.into()))
+        if !is_secret(secret) {
+            return None;
+        }
+
+        Some(Self(text.into()))
     }
 
     /// Returns a fast hash of the value's first 32 bytes, which identify the acquire request.
@@ -362,10 +373,14 @@ impl LockValue {
     /// Attempts of one request have the same hash. Other values collide only by chance.
     pub fn tag(&self) -> u64 {
         let head = self.0.as_bytes().first_chunk::<32>().unwrap_or(&[0; 32]);
-        let mix = |sum: u64, part: &[u8; 8]| {
-            (sum.rotate_left(5) ^ u64::from_le_bytes(*part)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-        };
-        head.as_chunks::<8>().0.iter().fold(0, mix)
+        let (words, _) = head.as_chunks::<8>();
+
+        let mut hash = 0_u64;
+        for word in words {
+            hash = hash.rotate_left(5) ^ u64::from_le_bytes(*word);
+            hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        }
+        hash
     }
 
     /// Returns whether the value belongs to an attempt of this request.
@@ -382,10 +397,7 @@ impl LockValue {
     ///
     /// The new prefix is `lease` followed by `marker`. It replaces everything before the nonce.
     pub(crate) fn with_reserved_head(&self, lease: LeaseId, marker: &str) -> Self {
-        let (secret, label) = self
-            .0
-            .split_once(';')
-            .map_or((&*self.0, None), |(secret, label)| (secret, Some(label)));
+        let (secret, label) = split_label(&self.0);
         let nonce = secret.rsplit('.').next().unwrap_or_default();
         let label = label.map(|label| format!(";{label}")).unwrap_or_default();
         Self(format!("{lease}{marker}{nonce}{label}").into())
@@ -394,7 +406,10 @@ impl LockValue {
     /// Returns the lease ID if `stored` is the value of a revoked lease.
     pub fn revoked_lease(stored: &[u8]) -> Option<LeaseId> {
         let (lease, rest) = std::str::from_utf8(stored).ok()?.split_at_checked(16)?;
-        LeaseId::parse(lease).filter(|_| rest.starts_with(REVOKED_MARKER))
+        if !rest.starts_with(REVOKED_MARKER) {
+            return None;
+        }
+        LeaseId::parse(lease)
     }
 
     /// Returns whether this value is a placeholder for a revoked or released lease.
@@ -447,17 +462,28 @@ const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 /// It pads the request hash to 128 bits and sets both attempt numbers to zero.
 const REVOKED_MARKER: &str = "0000000000000000.0.0.";
 
+/// Splits a lock value into its secret part and its owner label, if it has one.
+pub(crate) fn split_label(value: &str) -> (&str, Option<&str>) {
+    match value.split_once(';') {
+        Some((secret, label)) => (secret, Some(label)),
+        None => (value, None),
+    }
+}
+
+/// Returns whether `text` is exactly `digits` lowercase hex digits.
+pub(crate) fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.len() <= 16 && text.bytes().all(|b| b.is_ascii_digit())
+}
+
 pub(crate) fn is_secret(secret: &str) -> bool {
-    let is_hex = |part: &str| {
-        part.len() == 32 && part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
-    };
-    let is_number = |part: &str| {
-        !part.is_empty() && part.len() <= 16 && part.bytes().all(|b| b.is_ascii_digit())
-    };
     match secret.split('.').collect::<Vec<_>>()[..] {
-        [nonce] => is_hex(nonce),
+        [nonce] => is_hex(nonce, 32),
         [request, attempt, try_number, nonce] => {
-            is_hex(request) && is_number(attempt) && is_number(try_number) && is_hex(nonce)
+            is_hex(request, 32) && is_number(attempt) && is_number(try_number) && is_hex(nonce, 32)
         }
         _ => false,
     }

@@ -14,7 +14,7 @@ use std::fmt;
 
 use sha1_smol::Sha1;
 
-use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
+use crate::lease::{AcquireAttemptId, LeaseId, LockValue, is_secret, split_label};
 
 /// The secret that identifies a lease: random bits in the lock value's nonce.
 ///
@@ -77,22 +77,23 @@ impl LeaseIdentity {
     /// That is the case for a [guard](crate::resync_guard) and for the values of other programs.
     pub fn of(stored: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(stored).ok()?;
-        let secret = text.split_once(';').map_or(text, |(secret, _)| secret);
-        let nonce = secret.rsplit('.').next().filter(|_| crate::lease::is_secret(secret))?;
-        let nonce = u128::from_str_radix(nonce, 16).ok()?;
+        let (secret, _) = split_label(text);
+        if !is_secret(secret) {
+            return None;
+        }
+
+        let nonce = u128::from_str_radix(secret.rsplit('.').next()?, 16).ok()?;
+        let attempt = secret.split('.').nth(1).and_then(|attempt| attempt.parse().ok());
         let form = [LeaseForm::Revoked, LeaseForm::MinimumHold]
             .into_iter()
-            .find(|form| secret.get(16..).is_some_and(|rest| rest.starts_with(marker(*form))));
+            .find(|form| has_form(secret.as_bytes(), *form));
+
         Some(Self {
             key: LeaseSecret::from_nonce(nonce),
             form: form.unwrap_or(LeaseForm::Active),
             // The cast keeps the low 32 bits on purpose.
             version: nonce as u32,
-            attempt: secret
-                .split('.')
-                .nth(1)
-                .and_then(|attempt| attempt.parse().ok())
-                .unwrap_or_default(),
+            attempt: attempt.unwrap_or_default(),
         })
     }
 
@@ -136,12 +137,16 @@ pub fn is_minimum_hold(stored: &[u8]) -> bool {
 /// Returns the public ID of a stored lock value: the first 8 bytes of its SHA-1 hash. A revoked
 /// value and a minimum hold keep the ID of the original lease.
 pub fn lease_id(stored: &[u8]) -> LeaseId {
-    let kept =
-        (has_form(stored, LeaseForm::Revoked) || is_minimum_hold(stored)).then(|| &stored[..16]);
-    kept.and_then(|id| LeaseId::parse(std::str::from_utf8(id).ok()?)).unwrap_or_else(|| {
-        let hash = Sha1::from(String::from_utf8_lossy(stored).as_bytes()).digest().bytes();
-        LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
-    })
+    let contains_id = has_form(stored, LeaseForm::Revoked) || is_minimum_hold(stored);
+    if contains_id
+        && let Ok(digits) = std::str::from_utf8(&stored[..16])
+        && let Some(id) = LeaseId::parse(digits)
+    {
+        return id;
+    }
+
+    let hash = Sha1::from(String::from_utf8_lossy(stored).as_bytes()).digest().bytes();
+    LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
 }
 
 impl LockValue {
@@ -154,8 +159,12 @@ impl LockValue {
     /// Returns whether two stored values belong to the same lease: they are equal, or have the
     /// same [`LeaseSecret`].
     pub fn is_same_lease(one: &[u8], other: &[u8]) -> bool {
-        let key = |stored| LeaseIdentity::of(stored).map(|identity| identity.key);
-        one == other || key(one).is_some_and(|one| key(other) == Some(one))
+        if one == other {
+            return true;
+        }
+
+        let Some(one) = LeaseIdentity::of(one) else { return false };
+        LeaseIdentity::of(other).is_some_and(|other| other.key == one.key)
     }
 
     /// Returns this value marked as revoked or as a minimum hold, according to `form`. `Active`
@@ -174,10 +183,11 @@ impl LockValue {
     pub(crate) fn next_version(&self) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();
         let nonce = format!("{:032x}", key.nonce(version.wrapping_add(1)));
-        let (secret, label) =
-            self.as_str().split_at(self.as_str().find(';').unwrap_or(self.as_str().len()));
-        Self::parse(&format!("{}{nonce}{label}", &secret[..secret.len() - nonce.len()]))
-            .expect("only digits have changed")
+
+        let (secret, _) = split_label(self.as_str());
+        let header = &secret[..secret.len() - nonce.len()];
+        let suffix = &self.as_str()[secret.len()..];
+        Self::parse(&format!("{header}{nonce}{suffix}")).expect("only digits have changed")
     }
 
     /// Returns the value that replaces this one when another proxy adopts the lease.
@@ -187,11 +197,9 @@ impl LockValue {
     #[must_use]
     pub fn adopted(&self, head: AcquireAttemptId) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();
-        Self::new(
-            key.nonce(version.wrapping_add(1)),
-            Some(head),
-            Self::public_label(self.as_str().as_bytes()).as_ref(),
-        )
+        let nonce = key.nonce(version.wrapping_add(1));
+        let owner = Self::public_label(self.as_str().as_bytes());
+        Self::new(nonce, Some(head), owner.as_ref())
     }
 }
 

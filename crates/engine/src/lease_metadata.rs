@@ -41,8 +41,13 @@ impl LeaseMetadata {
         let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
         let (since, proxy) = first.split_once('\t')?;
         let (peer, reason) = rest.split_once('\t').unwrap_or_default();
-        let [proxy, peer, reason] = [proxy, peer, reason].map(str::to_owned);
-        Some(Self { since_ms: since.parse().ok()?, proxy, peer, reason })
+
+        Some(Self {
+            since_ms: since.parse().ok()?,
+            proxy: proxy.to_owned(),
+            peer: peer.to_owned(),
+            reason: reason.to_owned(),
+        })
     }
 
     /// Returns the TTL for the Redis key that stores a lease's metadata. It is the lease's TTL plus
@@ -57,8 +62,9 @@ impl LeaseMetadata {
 /// This is true during the first TTL of each refresh interval. A lease is renewed at least once per
 /// TTL, so no refresh is missed, and the proxy needs no state per lease.
 pub fn is_refresh_due(age: Duration, ttl: Duration) -> bool {
-    let minute = |age: Duration| age.as_secs() / REFRESH_INTERVAL.as_secs();
-    age.checked_sub(ttl).is_none_or(|before| minute(before) != minute(age))
+    let Some(one_ttl_ago) = age.checked_sub(ttl) else { return true };
+    let interval = REFRESH_INTERVAL.as_secs();
+    one_ttl_ago.as_secs() / interval != age.as_secs() / interval
 }
 
 /// Estimates the time since the last renewal of a lease that has `left` remaining on the nodes.

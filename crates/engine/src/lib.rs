@@ -2,9 +2,8 @@
 //!
 //! The engine performs no I/O. It has no async code, does not log, generates no random numbers and
 //! reads no clock. Callers pass in times, random numbers and node replies, and receive the next
-//! step as a value. Every decision can therefore be tested deterministically. References to
-//! "protocol section N" are to the pages in `docs/design/protocol/`, which `docs/protocol.md`
-//! indexes.
+//! step as a value. Every decision can therefore be tested deterministically. The pages in
+//! `docs/design/protocol/` specify the rules, and `docs/protocol.md` indexes them.
 //!
 //! # Modules
 //!
@@ -22,7 +21,8 @@
 //!
 //! # Invariants
 //!
-//! Each invariant is tested next to the code that upholds it.
+//! Each invariant is tested next to the code that upholds it. A `debug_assert!` states only what
+//! holds for every reply and with every [mutant](mutants) enabled.
 //!
 //! 1. A quorum is `N / 2 + 1` of the *listed* nodes, never of the reachable ones ([`quorum`]).
 //! 2. `validity = ttl - elapsed - drift`, in whole milliseconds. Elapsed time and drift round up,

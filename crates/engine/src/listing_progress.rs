@@ -31,9 +31,29 @@ impl NodeScan {
     ///
     /// Returns `None` if the node has been removed from the node list.
     fn proof(&self, quorum: Quorum) -> Option<MembershipProof> {
+        if !quorum.includes(self.node) {
+            return None;
+        }
+
         let names = KnownIncarnations::new(self.incarnations.iter().copied())
             .for_lists([Some(quorum), None]);
-        quorum.includes(self.node).then_some(MembershipProof { names, block_end: 0 })
+        Some(MembershipProof { names, block_end: 0 })
+    }
+
+    /// Parses `node,process,cursor`, followed by the incarnation ID of each node.
+    fn parse(text: &str) -> Option<Self> {
+        let mut numbers = text.split(',');
+        let node = numbers.next()?.parse().ok()?;
+        let process = numbers.next()?.parse().ok()?;
+        let cursor = numbers.next()?.parse().ok()?;
+        let incarnations: Vec<u32> =
+            numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+
+        let quorum = Quorum::of(incarnations.len())?;
+        if node >= quorum.nodes() {
+            return None;
+        }
+        Some(Self { node, process, cursor, incarnations })
     }
 }
 
@@ -56,21 +76,28 @@ impl ListingProgress {
     /// completely.
     pub fn is_complete(&self, quorum: Quorum) -> bool {
         let mut tally = VoteTally::new(quorum, ());
-        self.0
-            .iter()
-            .filter(|scan| scan.cursor == 0)
-            .for_each(|scan| tally.record(scan.node, (), scan.proof(quorum)));
+        for scan in &self.0 {
+            if scan.cursor == 0 {
+                tally.record(scan.node, (), scan.proof(quorum));
+            }
+        }
         tally.has_quorum(|()| true)
     }
 
     /// Returns the node to scan next and its cursor, or `None` if every node is complete or in
     /// `failed`.
     pub fn next_step(&self, quorum: Quorum, failed: NodeSet) -> Option<(NodeIndex, u64)> {
-        let started =
-            self.0.iter().find(|scan| scan.cursor != 0).map(|scan| (scan.node, scan.cursor));
-        let is_open =
-            |node: &NodeIndex| !failed.has(*node) && self.0.iter().all(|scan| scan.node != *node);
-        started.or_else(|| quorum.members().find(is_open).map(|node| (node, 0)))
+        if let Some(started) = self.0.iter().find(|scan| scan.cursor != 0) {
+            return Some((started.node, started.cursor));
+        }
+
+        let node =
+            quorum.members().find(|node| !failed.has(*node) && self.scan(*node).is_none())?;
+        Some((node, 0))
+    }
+
+    fn scan(&self, node: NodeIndex) -> Option<&NodeScan> {
+        self.0.iter().find(|scan| scan.node == node)
     }
 
     /// Records a step of the scan of `node` that returned the cursor `next`.
@@ -85,18 +112,17 @@ impl ListingProgress {
         next: u64,
         vote: Option<MembershipProof>,
     ) -> bool {
-        let earlier = self
-            .0
-            .iter()
-            .find(|scan| scan.node == node)
-            .map(|scan| (scan.process, scan.incarnations[node]));
+        let earlier = self.scan(node).map(|scan| (scan.process, scan.incarnations[node]));
         self.discard(node);
-        let vote = vote.filter(|vote| vote.names.is_for(quorum));
-        let Some(vote) = vote.filter(|vote| {
-            earlier.is_none_or(|earlier| earlier == (process, vote.names.get(node)))
-        }) else {
+
+        let Some(vote) = vote else { return false };
+        if !vote.names.is_for(quorum) {
             return false;
-        };
+        }
+        if earlier.is_some_and(|earlier| earlier != (process, vote.names.get(node))) {
+            return false;
+        }
+
         let incarnations = (0..quorum.nodes()).map(|node| vote.names.get(node)).collect();
         self.0.push(NodeScan { node, process, cursor: next, incarnations });
         true
@@ -111,14 +137,9 @@ impl ListingProgress {
     fn parse(text: &str) -> Option<Self> {
         let mut progress = Self::default();
         for scan in text.split_terminator(';') {
-            let mut numbers = scan.split(',');
-            let (node, process) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
-            let cursor = numbers.next()?.parse().ok()?;
-            let incarnations: Vec<u32> =
-                numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
-            Quorum::of(incarnations.len()).filter(|quorum| node < quorum.nodes())?;
-            progress.discard(node);
-            progress.0.push(NodeScan { node, process, cursor, incarnations });
+            let scan = NodeScan::parse(scan)?;
+            progress.discard(scan.node);
+            progress.0.push(scan);
         }
         Some(progress)
     }
@@ -128,7 +149,9 @@ impl fmt::Display for ListingProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for NodeScan { node, process, cursor, incarnations } in &self.0 {
             write!(f, "{node},{process},{cursor}")?;
-            incarnations.iter().try_for_each(|incarnation| write!(f, ",{incarnation}"))?;
+            for incarnation in incarnations {
+                write!(f, ",{incarnation}")?;
+            }
             f.write_str(";")?;
         }
         Ok(())
@@ -155,8 +178,10 @@ impl ListingPosition {
     /// Parses the output of `Display`. Returns `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, ' ');
-        let (routing_hash, group) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        Some(Self { routing_hash, group, progress: ListingProgress::parse(parts.next()?)? })
+        let routing_hash = parts.next()?.parse().ok()?;
+        let group = parts.next()?.parse().ok()?;
+        let progress = ListingProgress::parse(parts.next()?)?;
+        Some(Self { routing_hash, group, progress })
     }
 }
 

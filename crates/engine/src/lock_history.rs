@@ -99,15 +99,19 @@ impl RecentLockEvents {
         if self.is_redundant(&event) {
             return;
         }
+
         if let Some(last) = self.events.back_mut()
-            && (last.kind, event.kind) == (LockActivityKind::Refused, LockActivityKind::Refused)
+            && last.kind == LockActivityKind::Refused
+            && event.kind == LockActivityKind::Refused
         {
             *last = LockActivity { count: last.count.saturating_add(event.count), ..event };
             return;
         }
-        if self.events.len() == Self::MAX_EVENTS {
-            let gone = self.events.pop_front().map_or(self.since, |gone| gone.at);
-            self.since = self.since.max(gone);
+
+        if self.events.len() == Self::MAX_EVENTS
+            && let Some(evicted) = self.events.pop_front()
+        {
+            self.since = self.since.max(evicted.at);
         }
         self.events.push_back(event);
     }
@@ -126,21 +130,18 @@ impl RecentLockEvents {
     /// That is the case for the adoption of a lease that is already known here, and for the loss of
     /// a lease whose end is already recorded.
     fn is_redundant(&self, event: &LockActivity) -> bool {
-        let known = |kinds: &[LockActivityKind]| {
-            self.events
-                .iter()
-                .rev()
-                .any(|known| kinds.contains(&known.kind) && known.who == event.who)
-        };
-        match event.kind {
-            LockActivityKind::Adopted => known(&[
+        let implied_by: &[LockActivityKind] = match event.kind {
+            LockActivityKind::Adopted => &[
                 LockActivityKind::Granted,
                 LockActivityKind::HandedOver,
                 LockActivityKind::Adopted,
-            ]),
-            LockActivityKind::Lost => known(&[LockActivityKind::Released, LockActivityKind::Lost]),
-            _ => false,
-        }
+            ],
+            LockActivityKind::Lost => &[LockActivityKind::Released, LockActivityKind::Lost],
+            _ => return false,
+        };
+
+        let mut newest_first = self.events.iter().rev();
+        newest_first.any(|known| implied_by.contains(&known.kind) && known.who == event.who)
     }
 
     /// Returns the events in the order in which they were recorded.

@@ -98,10 +98,9 @@ impl NodeLockPage {
 
     /// Returns whether a scanned key is a lock that might belong on the page.
     pub fn is_candidate(&self, name: &str, stored: &StoredLock) -> bool {
-        let may_match = stored
-            .value
-            .as_ref()
-            .is_some_and(|value| stored.sharers > 1 || self.accepts_holder(value));
+        let Some(value) = &stored.value else { return false };
+        // A scan returns only one holder of a shared lock, and another one may match.
+        let may_match = stored.sharers > 1 || self.accepts_holder(value);
         may_match && self.is_in_range(name) && LockName::new(name).is_ok()
     }
 
@@ -125,10 +124,10 @@ impl NodeLockPage {
         if !self.filters_holders() || is_guard(value) {
             return true;
         }
-        LockValue::public_label(value).is_some_and(|label| {
-            self.owner.as_ref().is_none_or(|owner| *owner == label)
-                && self.host.as_ref().is_none_or(|host| is_on_host(label.as_str(), host))
-        })
+
+        let Some(label) = LockValue::public_label(value) else { return false };
+        self.owner.as_ref().is_none_or(|owner| *owner == label)
+            && self.host.as_ref().is_none_or(|host| is_on_host(label.as_str(), host))
     }
 
     /// Adds a scanned key to the page if it is a held lock that matches the page's range and filter.
@@ -136,20 +135,19 @@ impl NodeLockPage {
     /// `asked_ms` is when the key was read, in milliseconds after the listing began.
     pub fn put(&mut self, name: &str, stored: StoredLock, asked_ms: u64) {
         let StoredLock { value, left_ms, sharers } = stored;
-        let Some(value) =
-            value.filter(|value| self.is_in_range(name) && self.accepts_holder(value))
-        else {
+        let Some(value) = value else { return };
+        if !self.is_in_range(name) || !self.accepts_holder(&value) {
             return;
-        };
+        }
         let Ok(name) = LockName::new(name) else { return };
+
         // The guard in a set of shared holders must not replace a holder from the same set.
         if sharers > 1 && is_guard(&value) && self.found.contains_key(&name) {
             return;
         }
-        self.found.insert(
-            name,
-            NodeLockCopy { value, ends_ms: left_ms.map(|ms| ms.saturating_add(asked_ms)), sharers },
-        );
+
+        let ends_ms = left_ms.map(|ms| ms.saturating_add(asked_ms));
+        self.found.insert(name, NodeLockCopy { value, ends_ms, sharers });
         if self.found.len() > self.max_len {
             self.found.pop_last();
             self.is_truncated = true;
@@ -158,24 +156,29 @@ impl NodeLockPage {
 
     fn is_in_range(&self, name: &str) -> bool {
         let is_before = self.after.as_ref().is_some_and(|after| name <= after.as_str());
-        let is_seen =
-            self.seen_by.as_ref().is_none_or(|rights| rights.allow(Permission::See, name));
-        !self.has_no_vote
-            && !is_before
-            && is_seen
-            && self.complete_up_to().is_none_or(|last| name <= last.as_str())
+        let is_beyond = self.complete_up_to().is_some_and(|last| name > last.as_str());
+        let is_visible = self
+            .seen_by
+            .as_ref()
+            .is_none_or(|permissions| permissions.allow(Permission::See, name));
+
+        !self.has_no_vote && !is_before && !is_beyond && is_visible
     }
 
     /// Marks the node as unable to vote, so that its keys are ignored when deciding which locks are
     /// held.
     pub fn mark_as_non_voting(&mut self) {
-        (self.has_no_vote, self.is_truncated) = (true, false);
+        self.has_no_vote = true;
+        self.is_truncated = false;
         self.found.clear();
     }
 
     /// Returns the last lock name on a truncated page, or `None` if the page was not truncated.
     fn complete_up_to(&self) -> Option<&LockName> {
-        self.found.last_key_value().map(|(name, _)| name).filter(|_| self.is_truncated)
+        if !self.is_truncated {
+            return None;
+        }
+        self.found.last_key_value().map(|(name, _)| name)
     }
 }
 
@@ -209,11 +212,13 @@ pub struct LockPage {
 impl LockPage {
     /// Merges the pages of the nodes whose scans completed into one page of at most `size` locks.
     pub fn merge(pages: &[NodeLockPage], size: usize, quorum: Quorum) -> Self {
+        // Beyond a truncated page's last name, it is unknown what that node stores.
         let complete_up_to = pages.iter().filter_map(NodeLockPage::complete_up_to).min();
         let known =
             in_order(pages).take_while(|(name, _)| complete_up_to.is_none_or(|last| *name <= last));
         let mut all = known.filter_map(|(name, found)| resolve_lock(name, &found, pages, quorum));
         let listed: Vec<LockListingEntry> = all.by_ref().take(size).collect();
+
         let next_after = match all.next() {
             Some(_) => listed.last().map(|last| last.name.clone()),
             None => complete_up_to.cloned(),
@@ -248,35 +253,23 @@ fn resolve_lock(
     pages: &[NodeLockPage],
     quorum: Quorum,
 ) -> Option<LockListingEntry> {
-    let holds = |found: &Option<&NodeLockCopy>, lease: &NodeLockCopy| {
-        found.is_some_and(|found| found.is_same_lock(lease))
-    };
-    let votes = |lease: &NodeLockCopy| found.iter().filter(|found| holds(found, lease)).count();
-    let missing = quorum.listed() - pages.len();
-    let may_hold = |lease: &NodeLockCopy| {
-        let each = found.iter().zip(pages);
-        each.filter(|(found, page)| {
-            page.has_no_vote
-                || found
-                    .is_some_and(|found| is_guard(&found.value) || found.may_be_same_lock(lease))
-        })
-        .count()
-            + missing
-    };
     // A name that only guards protect is listed too, but has no owner that a filter could match.
-    let is_filtered = |found: &NodeLockCopy| {
-        is_guard(&found.value) && pages.iter().any(NodeLockPage::filters_holders)
-    };
-    let possible = found
+    let omits_guards = pages.iter().any(NodeLockPage::filters_holders);
+    let unscanned = quorum.listed() - pages.len();
+    let lease = *found
         .iter()
         .flatten()
-        .filter(|found| !is_filtered(found) && may_hold(found) >= quorum.min_copies());
-    let lease = *possible.max_by_key(|found| (!is_guard(&found.value), votes(found)))?;
-    let same = || found.iter().flatten().filter(|found| found.is_same_lock(lease));
-    let sharers = same().map(|found| found.sharers).max().unwrap_or_default();
-    let ends: Vec<u64> = same().map(|found| found.ends_ms.unwrap_or(u64::MAX)).collect();
-    let (nodes, first) = (ends.len(), ends.iter().copied().min());
-    let ends_ms = quorum.reached_by_quorum(ends).or(first).filter(|ms| *ms != u64::MAX);
+        .filter(|copy| !(omits_guards && is_guard(&copy.value)))
+        .filter(|copy| count_possible_copies(copy, found, pages) + unscanned >= quorum.min_copies())
+        .max_by_key(|copy| (!is_guard(&copy.value), copies_of(copy, found).count()))?;
+
+    let sharers = copies_of(lease, found).map(|copy| copy.sharers).max().unwrap_or_default();
+    let ends: Vec<u64> =
+        copies_of(lease, found).map(|copy| copy.ends_ms.unwrap_or(u64::MAX)).collect();
+    let nodes = ends.len();
+    let earliest = ends.iter().copied().min();
+    let ends_ms = quorum.reached_by_quorum(ends).or(earliest).filter(|ms| *ms != u64::MAX);
+
     Some(LockListingEntry {
         name: name.clone(),
         value: lease.value.clone(),
@@ -284,6 +277,33 @@ fn resolve_lock(
         nodes,
         sharers,
     })
+}
+
+fn copies_of<'a>(
+    lease: &NodeLockCopy,
+    found: &[Option<&'a NodeLockCopy>],
+) -> impl Iterator<Item = &'a NodeLockCopy> {
+    found.iter().flatten().copied().filter(move |copy| copy.is_same_lock(lease))
+}
+
+/// Counts the scanned nodes that do not rule out `lease`.
+fn count_possible_copies(
+    lease: &NodeLockCopy,
+    found: &[Option<&NodeLockCopy>],
+    pages: &[NodeLockPage],
+) -> usize {
+    debug_assert_eq!(found.len(), pages.len(), "each page has one entry");
+
+    let mut count = 0;
+    for (copy, page) in found.iter().zip(pages) {
+        // A guard may stand for any lease, and a node without a vote may have lost it.
+        let may_match =
+            copy.is_some_and(|copy| is_guard(&copy.value) || copy.may_be_same_lock(lease));
+        if may_match || page.has_no_vote {
+            count += 1;
+        }
+    }
+    count
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! A summary has the total count, the alphabetically first locks, the oldest locks and the owners
 //! with the most locks.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -38,10 +39,12 @@ pub struct LockFilter {
 impl LockFilter {
     /// Returns whether a lock passes the filter. `owner` must be a result of [`owner_without_pid`].
     pub fn matches(&self, name: &str, owner: &str) -> bool {
-        let is_seen = |rights: &Arc<PermissionSet>| rights.allow(Permission::See, name);
         name.starts_with(self.prefix.as_str())
             && self.owner.as_ref().is_none_or(|wanted| wanted == owner)
-            && self.seen_by.as_ref().is_none_or(is_seen)
+            && self
+                .seen_by
+                .as_ref()
+                .is_none_or(|permissions| permissions.allow(Permission::See, name))
     }
 }
 
@@ -56,6 +59,18 @@ pub struct ScannedLock {
     ///
     /// All locks in one scan use the same origin.
     pub since_ms: Option<u64>,
+}
+
+impl ScannedLock {
+    fn listing_entry(&self, value: &Arc<[u8]>, asked_ms: u64) -> LockListingEntry {
+        LockListingEntry {
+            name: self.name.clone(),
+            value: value.clone(),
+            ends_ms: self.stored.left_ms.map(|ms| ms.saturating_add(asked_ms)),
+            nodes: 1,
+            sharers: self.stored.sharers,
+        }
+    }
 }
 
 /// A fixed-size summary of the locks that match a filter.
@@ -96,26 +111,24 @@ impl LockSummary {
         let ScannedLock { name, stored, since_ms } = row;
         // An empty value is a reservation for a waiter, not a lock.
         let Some(value) = stored.value.as_ref().filter(|value| !value.is_empty()) else { return };
+
         let label = stored.owner();
         let owner = owner_without_pid(label.as_ref().map_or("", OwnerLabel::as_str));
         if !self.view.matches(name.as_str(), owner) {
             return;
         }
+
         self.locks += 1;
         self.count_owner(owner);
-        let ends_ms = stored.left_ms.map(|ms| ms.saturating_add(asked_ms));
-        let listed = || LockListingEntry {
-            name: name.clone(),
-            value: value.clone(),
-            ends_ms,
-            nodes: 1,
-            sharers: stored.sharers,
-        };
-        insert_bounded(&mut self.first, MAX_FIRST_LOCKS, name.clone(), listed);
+        insert_bounded(&mut self.first, MAX_FIRST_LOCKS, name.clone(), || {
+            row.listing_entry(value, asked_ms)
+        });
+
         if let Some(since_ms) = since_ms {
             let oldest =
                 if is_minimum_hold(value) { &mut self.oldest_holds } else { &mut self.longest };
-            insert_bounded(oldest, MAX_OLDEST_LOCKS, (*since_ms, name.clone()), listed);
+            let key = (*since_ms, name.clone());
+            insert_bounded(oldest, MAX_OLDEST_LOCKS, key, || row.listing_entry(value, asked_ms));
         }
     }
 
@@ -127,10 +140,12 @@ impl LockSummary {
             *locks += 1;
             return;
         }
+
         if self.owners.len() == MAX_OWNERS {
-            let mut all: Vec<u64> = self.owners.values().copied().collect();
-            all.sort_unstable();
-            self.owners.retain(|_, locks| *locks > all[MAX_OWNERS / 2]);
+            let mut counts: Vec<u64> = self.owners.values().copied().collect();
+            counts.sort_unstable();
+            let median = counts[MAX_OWNERS / 2];
+            self.owners.retain(|_, locks| *locks > median);
         }
         self.owners.insert(owner.to_owned(), 1);
     }
@@ -161,7 +176,7 @@ impl LockSummary {
     pub fn owners(&self, most: usize) -> Vec<(&str, u64)> {
         let mut all: Vec<(&str, u64)> =
             self.owners.iter().map(|(owner, locks)| (owner.as_str(), *locks)).collect();
-        all.sort_unstable_by(|(one, ones), (other, others)| others.cmp(ones).then(one.cmp(other)));
+        all.sort_unstable_by_key(|(owner, locks)| (Reverse(*locks), *owner));
         all.truncate(most);
         all
     }
@@ -177,6 +192,7 @@ fn insert_bounded<K: Ord>(
     if all.len() == most && all.last_key_value().is_some_and(|(last, _)| key > *last) {
         return;
     }
+
     all.insert(key, listed());
     if all.len() > most {
         all.pop_last();

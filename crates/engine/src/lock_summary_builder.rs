@@ -49,10 +49,12 @@ impl LockSummaryBuilder {
         if !self.matches(row) {
             return;
         }
+
         if is_first_node && self.last_name.as_ref() != Some(&row.name) {
             self.last_name = Some(row.name.clone());
             self.first_node.put(row, asked_ms);
         }
+
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         if self.needs_all_nodes() && self.merged_names.insert(hasher.hash_one(row.name.as_str())) {
             self.merged.put(row, asked_ms);

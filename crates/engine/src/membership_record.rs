@@ -8,6 +8,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::lease::is_hex;
 use super::routing_table::RoutingTable;
 
 /// The source of fencing tokens. All proxies of a cluster must use the same kind.
@@ -92,13 +93,12 @@ impl IncarnationId {
         if text == "0" {
             return Some(Self::NONE);
         }
+
         let (micros, random) = text.split_once('.')?;
-        let is_hex =
-            random.len() == 8 && random.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        Some(Self {
-            micros: micros.parse().ok()?,
-            random: u32::from_str_radix(random, 16).ok().filter(|_| is_hex)?,
-        })
+        if !is_hex(random, 8) {
+            return None;
+        }
+        Some(Self { micros: micros.parse().ok()?, random: u32::from_str_radix(random, 16).ok()? })
     }
 }
 
@@ -174,6 +174,37 @@ pub struct RecordedRecovery {
     pub ahead_ms: Option<u64>,
 }
 
+impl RecordedRecovery {
+    fn parse(fields: Fields<'_>) -> Option<Self> {
+        let reason = fields.get("because")?;
+        let (because, _) = RecoveryReason::ALL.into_iter().find(|(_, name)| *name == reason)?;
+        let since_ms = fields.number("since_ms")?;
+
+        Some(Self {
+            mark: fields.get("joining")?.into(),
+            because,
+            since_ms,
+            seen_ms: fields.number("seen_ms").unwrap_or(since_ms),
+            ahead_ms: fields.number("ahead_ms"),
+        })
+    }
+}
+
+/// The space-separated `name=value` fields of a stored record.
+#[derive(Clone, Copy)]
+pub(crate) struct Fields<'a>(pub(crate) &'a str);
+
+impl<'a> Fields<'a> {
+    /// Returns the value of the first field with this name.
+    pub(crate) fn get(self, name: &str) -> Option<&'a str> {
+        self.0.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    fn number(self, name: &str) -> Option<u64> {
+        self.get(name)?.parse().ok()
+    }
+}
+
 /// The marker that replaces `run_id` in a node's membership record once Redis has evicted keys (see
 /// `lua/eviction.lua`).
 pub const EVICTED: &str = "evicted";
@@ -203,12 +234,9 @@ fn list<T: ToString>(entries: &[T]) -> String {
 impl fmt::Display for MembershipRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_groups = !self.group.is_empty() || !self.routes.is_empty();
-        write!(
-            f,
-            "{} run_id={}",
-            if has_groups { GROUPS_FORMAT_TAG } else { FORMAT_TAG },
-            self.run_id
-        )?;
+        let tag = if has_groups { GROUPS_FORMAT_TAG } else { FORMAT_TAG };
+        write!(f, "{tag} run_id={}", self.run_id)?;
+
         if let Some(RecordedRecovery { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining
         {
             write!(
@@ -220,6 +248,7 @@ impl fmt::Display for MembershipRecord {
                 write!(f, " ahead_ms={ms}")?;
             }
         }
+
         write!(
             f,
             " max_ttl_ms={} counter={} listed_ms={}",
@@ -228,6 +257,7 @@ impl fmt::Display for MembershipRecord {
             self.listed_ms
         )?;
         write!(f, " id={} seats={}", self.id, list(&self.seats))?;
+
         if !self.replid.is_empty() {
             write!(f, " replid={}", self.replid)?;
         }
@@ -240,6 +270,7 @@ impl fmt::Display for MembershipRecord {
         if !self.routes.is_empty() {
             write!(f, " routes={}", self.routes)?;
         }
+
         // The node list comes last, because it is the only field that may contain spaces.
         write!(f, " nodes={}", self.nodes.join(","))
     }
@@ -250,50 +281,49 @@ impl MembershipRecord {
     /// `None` if the text is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let (fields, nodes) = text.split_once(" nodes=")?;
-        let mut words = fields.split(' ');
-        if ![FORMAT_TAG, GROUPS_FORMAT_TAG].contains(&words.next()?) {
+        let (tag, fields) = fields.split_once(' ')?;
+        if tag != FORMAT_TAG && tag != GROUPS_FORMAT_TAG {
             return None;
         }
-        let field =
-            |name: &str| words.clone().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-        let number = |name: &str| field(name)?.parse().ok();
-        let joining = match (field("joining"), field("because")) {
-            (None, None) => None,
-            (Some(mark), Some(because)) => {
-                let (because, _) =
-                    RecoveryReason::ALL.into_iter().find(|(_, word)| *word == because)?;
-                let since_ms = number("since_ms")?;
-                let seen_ms = number("seen_ms").unwrap_or(since_ms);
-                Some(RecordedRecovery {
-                    mark: mark.into(),
-                    because,
-                    since_ms,
-                    seen_ms,
-                    ahead_ms: number("ahead_ms"),
-                })
-            }
-            _ => return None,
-        };
+        let fields = Fields(fields);
+
+        let is_recovering = fields.get("joining").is_some() || fields.get("because").is_some();
+        let joining = if is_recovering { Some(RecordedRecovery::parse(fields)?) } else { None };
+
+        // Format 1 has no incarnation IDs. With the zero ID, such nodes agree with each other.
         let nodes: Vec<Arc<str>> = nodes.split(',').map(Arc::from).collect();
-        let seats: Vec<IncarnationId> = match field("seats") {
-            None => vec![IncarnationId::NONE; nodes.len()],
-            Some(seats) => seats.split(',').map(IncarnationId::parse).collect::<Option<_>>()?,
+        let id = match fields.get("id") {
+            Some(id) => IncarnationId::parse(id)?,
+            None => IncarnationId::NONE,
         };
-        let before = field("before")
-            .map(|list| list.split(',').map(|name| name.replace("%20", " ").into()).collect());
-        (seats.len() == nodes.len()).then_some(())?;
-        let routes = field("routes").map_or(Some(RoutingTable::default()), RoutingTable::parse)?;
+        let incarnations: Vec<IncarnationId> = match fields.get("seats") {
+            Some(list) => list.split(',').map(IncarnationId::parse).collect::<Option<_>>()?,
+            None => vec![IncarnationId::NONE; nodes.len()],
+        };
+        if incarnations.len() != nodes.len() {
+            return None;
+        }
+
+        let before = match fields.get("before") {
+            Some(list) => list.split(',').map(|name| name.replace("%20", " ").into()).collect(),
+            None => Vec::new(),
+        };
+        let routes = match fields.get("routes") {
+            Some(routes) => RoutingTable::parse(routes)?,
+            None => RoutingTable::default(),
+        };
+
         Some(Self {
-            run_id: field("run_id")?.into(),
+            run_id: fields.get("run_id")?.into(),
             joining,
-            max_ttl_ms: number("max_ttl_ms")?,
-            counter: FencingCounterKind::parse(field("counter")?)?,
-            listed_ms: number("listed_ms")?,
-            id: field("id").map_or(Some(IncarnationId::NONE), IncarnationId::parse)?,
-            seats,
-            replid: field("replid").unwrap_or_default().into(),
-            before: before.unwrap_or_default(),
-            group: field("group").unwrap_or_default().into(),
+            max_ttl_ms: fields.number("max_ttl_ms")?,
+            counter: FencingCounterKind::parse(fields.get("counter")?)?,
+            listed_ms: fields.number("listed_ms")?,
+            id,
+            seats: incarnations,
+            replid: fields.get("replid").unwrap_or_default().into(),
+            before,
+            group: fields.get("group").unwrap_or_default().into(),
             routes: routes.into(),
             nodes,
         })

@@ -38,8 +38,12 @@ pub struct KeyToLock {
 /// the name is not a path.
 pub(crate) fn ancestors(name: &str) -> Option<Vec<&str>> {
     let parts = name.strip_prefix("//")?;
-    let is_path = parts.split('/').all(|part| !part.is_empty());
-    is_path.then(|| name.match_indices('/').skip(2).map(|(at, _)| &name[..at]).collect())
+    if parts.split('/').any(str::is_empty) {
+        return None;
+    }
+
+    let separators = name.match_indices('/').skip(2);
+    Some(separators.map(|(at, _)| &name[..at]).collect())
 }
 
 /// Returns the ancestors of a path as lock names, root first. Empty if the name is not a path.
@@ -64,10 +68,13 @@ pub fn is_path(name: &LockName) -> bool {
 /// That is true for the name itself and its subtree key. In shared mode, it is also true for an
 /// ancestor and an ancestor's subtree key.
 pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
-    let rest = name.as_str().strip_prefix(key.subtree_root().unwrap_or(key.as_str()));
-    rest.is_some_and(|rest| {
-        rest.is_empty() || (mode == HoldMode::Shared && rest.starts_with('/') && is_path(name))
-    })
+    let root = key.subtree_root().unwrap_or(key.as_str());
+    let Some(rest) = name.as_str().strip_prefix(root) else { return false };
+    if rest.is_empty() {
+        return true;
+    }
+
+    mode == HoldMode::Shared && rest.starts_with('/') && is_path(name)
 }
 
 /// Returns the index of the only name in `names` that requires `key`.
@@ -80,16 +87,24 @@ pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
 pub fn sole_owner(key: &KeyToLock, names: &[&LockName]) -> Option<usize> {
     let mut owners =
         (0..names.len()).filter(|index| is_implied_by(&key.name, key.mode, names[*index]));
-    owners.next().filter(|index| is_path(names[*index]) && owners.next().is_none())
+    let owner = owners.next()?;
+    if !is_path(names[owner]) || owners.next().is_some() {
+        return None;
+    }
+    Some(owner)
 }
 
 /// Returns the ancestor and subtree keys that a lease on `name` might have locked too.
 ///
 /// The result is empty if `name` is not hierarchical.
 pub fn implied_keys(name: &LockName) -> Vec<LockName> {
-    if !is_path(name) || mutant!("revocation-leaves-the-tree") {
+    if mutant!("revocation-leaves-the-tree") {
         return Vec::new();
     }
+    if !is_path(name) {
+        return Vec::new();
+    }
+
     ancestor_names(name)
         .into_iter()
         .flat_map(|ancestor| [ancestor.tree(), ancestor])
@@ -113,29 +128,42 @@ pub fn required_keys(
     slots: u32,
     subtree: bool,
 ) -> Vec<KeyToLock> {
-    let mut required_keys: BTreeMap<LockName, (HoldMode, u32)> = BTreeMap::new();
-    let mut add = |name: LockName, mode: HoldMode, slots: u32| {
-        let known = required_keys.entry(name).or_insert((mode, slots));
+    let mut keys = RequiredKeys::default();
+    for name in names {
+        keys.add(name.clone(), mode, slots);
+
+        for ancestor in ancestor_names(name) {
+            if mutant!("subtree-ignores-descendants") {
+                continue;
+            }
+            let key = if subtree { ancestor } else { ancestor.tree() };
+            keys.add(key, HoldMode::Shared, 1);
+        }
+
+        if subtree {
+            let mut tree_mode = HoldMode::Exclusive;
+            if mutant!("tree-is-shared") {
+                tree_mode = HoldMode::Shared;
+            }
+            keys.add(name.tree(), tree_mode, 1);
+        }
+    }
+
+    keys.0.into_iter().map(|(name, (mode, slots))| KeyToLock { name, mode, slots }).collect()
+}
+
+/// The mode and number of slots of each key of a lease, in locking order.
+#[derive(Default)]
+struct RequiredKeys(BTreeMap<LockName, (HoldMode, u32)>);
+
+impl RequiredKeys {
+    /// Adds a key. A key that is needed in both modes becomes exclusive.
+    fn add(&mut self, name: LockName, mode: HoldMode, slots: u32) {
+        let known = self.0.entry(name).or_insert((mode, slots));
         if mode == HoldMode::Exclusive {
             *known = (mode, slots);
         }
-    };
-    for name in names {
-        add(name.clone(), mode, slots);
-        for ancestor in ancestor_names(name) {
-            match subtree {
-                _ if mutant!("subtree-ignores-descendants") => {}
-                true => add(ancestor, HoldMode::Shared, 1),
-                false => add(ancestor.tree(), HoldMode::Shared, 1),
-            }
-        }
-        if subtree {
-            let mode =
-                if mutant!("tree-is-shared") { HoldMode::Shared } else { HoldMode::Exclusive };
-            add(name.tree(), mode, 1);
-        }
     }
-    required_keys.into_iter().map(|(name, (mode, slots))| KeyToLock { name, mode, slots }).collect()
 }
 
 #[cfg(test)]

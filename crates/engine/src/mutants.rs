@@ -160,6 +160,7 @@ mod chosen {
                 "attempt ~= stored_attempt",
             ),
         ];
+
         let mut changed = texts;
         for (name, from, to) in changes.iter().filter(|(name, ..)| is_chosen(name)) {
             assert!(

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sha1_smol::Sha1;
 
-use crate::membership_record::{IncarnationId, MembershipRecord};
+use crate::membership_record::{Fields, IncarnationId, MembershipRecord};
 
 /// The bits of a cluster ID that hold its creation time in Unix milliseconds. The others are random.
 const CREATION_TIME_MASK: u64 = (1 << 42) - 1;
@@ -45,8 +45,10 @@ impl ClusterId {
 
     /// Parses 16 hex digits. Returns `None` for any other text.
     pub fn parse(text: &str) -> Option<Self> {
-        let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        u64::from_str_radix(text, 16).ok().filter(|_| is_hex).map(Self)
+        if text.len() != 16 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        u64::from_str_radix(text, 16).ok().map(Self)
     }
 }
 
@@ -130,17 +132,19 @@ impl NodeIdentity {
     /// Parses a stored identity. Ignores unknown and malformed fields.
     pub fn parse(text: &str) -> Self {
         let (fields, node) = text.split_once(" node=").unwrap_or_default();
-        let field = |name: &str| fields.split(' ').find_map(|word| word.strip_prefix(name));
-        let policy = |text: &str| {
-            let (version, name) = text.split_once(':')?;
-            Some((version.parse().ok()?, DataLossPolicy::parse(name)?))
-        };
+        let fields = Fields(fields);
+
         Self {
-            cluster: field("cluster=").and_then(ClusterId::parse),
-            policy: field("on_data_loss=").and_then(policy),
-            named_at: field("named_at=").and_then(AddressHash::parse),
+            cluster: fields.get("cluster").and_then(ClusterId::parse),
+            policy: fields.get("on_data_loss").and_then(Self::parse_policy),
+            named_at: fields.get("named_at").and_then(AddressHash::parse),
             node: node.into(),
         }
+    }
+
+    fn parse_policy(text: &str) -> Option<(u64, DataLossPolicy)> {
+        let (version, name) = text.split_once(':')?;
+        Some((version.parse().ok()?, DataLossPolicy::parse(name)?))
     }
 }
 
@@ -156,6 +160,7 @@ impl fmt::Display for NodeIdentity {
         if let Some(AddressHash(hash)) = self.named_at {
             write!(f, " named_at={hash:016x}")?;
         }
+
         // The name comes last, because it may contain spaces.
         write!(f, " node={}", self.node)
     }
@@ -224,6 +229,7 @@ impl IdentityReading {
         if !self.identity.node.is_empty() {
             return Some(&self.identity.node);
         }
+
         // The record of an older proxy shows the name by the position of the server's own ID.
         let record = self.record.as_ref().filter(|record| record.id != IncarnationId::NONE)?;
         record.nodes.iter().find(|name| record.incarnation_of(name) == Some(record.id))
@@ -321,11 +327,15 @@ impl IdentityError {
     }
 }
 
+fn describe_cluster(id: Option<ClusterId>) -> String {
+    match id {
+        Some(id) => format!("cluster {id}"),
+        None => "a cluster without an ID".to_owned(),
+    }
+}
+
 impl fmt::Display for IdentityError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cluster = |id: &Option<ClusterId>| {
-            id.map_or("a cluster without an ID".to_owned(), |id| format!("cluster {id}"))
-        };
         match self {
             Self::Starting => f.write_str("the proxy is reading the cluster ID from the nodes"),
             Self::TooFewNodes(id) => write!(
@@ -339,13 +349,14 @@ impl fmt::Display for IdentityError {
                  with nodes.cluster_id",
                 Vec::from_iter(ids.iter().map(ToString::to_string)).join(", ")
             ),
+
             Self::OtherCluster { node, stored, own } => write!(
                 f,
                 "the server belongs to {}, but this proxy belongs to {}; correct nodes.urls, the \
                  DNS record or nodes.cluster_id. To reuse a server that its cluster no longer \
                  needs, run `redlockd reassign {node} --config FILE`",
-                cluster(stored),
-                cluster(own)
+describe_cluster(*stored),
+describe_cluster(*own)
             ),
             Self::OtherMajority { stored, own, remedy } => {
                 write!(
@@ -368,6 +379,7 @@ impl fmt::Display for IdentityError {
                     ),
                 }
             }
+
             Self::OtherNode { node, stored } => write!(
                 f,
                 "the server is the node {}, but this proxy gives it another name, {node}; correct \
@@ -390,6 +402,7 @@ impl fmt::Display for IdentityError {
                 redlock_types::text::visible(stored),
                 redlock_types::text::shell_quote(stored)
             ),
+
             Self::SkippedQuarantine => f.write_str(
                 "the server has lost its data, and a proxy with `resume` has skipped the quarantine; \
                  this proxy uses it once the leases that it granted have expired, within \

@@ -29,9 +29,11 @@ impl KnownIncarnations {
     ///
     /// A node's number changes whenever the node might have lost data.
     pub fn new(numbers: impl IntoIterator<Item = u32>) -> Self {
-        let mut names = Self { numbers: [Self::NONE; MAX_NODES], lists: [0; 2] };
-        names.numbers.iter_mut().zip(numbers).for_each(|(name, number)| *name = number);
-        names
+        let mut known = Self { numbers: [Self::NONE; MAX_NODES], lists: [0; 2] };
+        for (entry, number) in known.numbers.iter_mut().zip(numbers) {
+            *entry = number;
+        }
+        known
     }
 
     /// Returns the number that identifies the recorded incarnation of `node`. The number changes
@@ -78,6 +80,10 @@ impl NodeSet {
         Self(self.0 | 1 << node)
     }
 
+    fn is_subset_of(self, other: Self) -> bool {
+        self.0 & !other.0 == 0
+    }
+
     /// Returns the node indexes in ascending order.
     pub fn iter(self) -> impl Iterator<Item = NodeIndex> {
         (0..MAX_NODES).filter(move |node| self.has(*node))
@@ -93,19 +99,27 @@ pub fn largest_agreeing_set<'a>(
 ) -> NodeSet {
     let all = votes.clone().fold(NodeSet::default(), |nodes, (node, _)| nodes.with(node));
     let Some((_, first)) = votes.clone().next() else { return all };
-    // Fast path: all views are almost always identical.
-    if mutant!("votes-need-not-agree") || votes.clone().all(|(_, names)| names == first) {
+    if mutant!("votes-need-not-agree") {
         return all;
     }
+
+    // Fast path: all views are almost always identical.
+    if votes.clone().all(|(_, view)| view == first) {
+        return all;
+    }
+
     let mut agrees_with = [NodeSet::default(); MAX_NODES];
-    for (node, names) in votes.clone() {
-        let peers = votes.clone().filter(|(other, theirs)| names.agrees_with(node, theirs, *other));
+    for (node, view) in votes.clone() {
+        let peers = votes.clone().filter(|(other, theirs)| view.agrees_with(node, theirs, *other));
         agrees_with[node] = peers.fold(NodeSet::default(), |nodes, (other, _)| nodes.with(other));
     }
-    let all_agree = |nodes: &NodeSet| {
-        nodes.0 & !all.0 == 0 && nodes.iter().all(|node| nodes.0 & !agrees_with[node].0 == 0)
-    };
-    (0..=all.0).map(NodeSet).filter(all_agree).max_by_key(|nodes| nodes.count()).unwrap_or_default()
+
+    // `MAX_NODES` is small enough to try every subset.
+    let subsets = (0..=all.0).map(NodeSet).filter(|nodes| nodes.is_subset_of(all));
+    subsets
+        .filter(|nodes| nodes.iter().all(|node| nodes.is_subset_of(agrees_with[node])))
+        .max_by_key(|nodes| nodes.count())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]

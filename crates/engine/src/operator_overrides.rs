@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use crate::membership_record::MembershipRecord;
+use crate::membership_record::{Fields, MembershipRecord};
 use crate::quorum::Quorum;
 
 /// The value that an operator has given one setting.
@@ -26,7 +26,8 @@ impl<T> VersionedSetting<T> {
     /// Creates a setting with a higher version than `earlier`, even if the clock has gone
     /// backwards.
     pub(crate) fn after(earlier: Option<&Self>, now_ms: u64, value: T) -> Self {
-        Self { version: now_ms.max(earlier.map_or(0, |pin| pin.version.saturating_add(1))), value }
+        let min_version = earlier.map_or(0, |setting| setting.version.saturating_add(1));
+        Self { version: now_ms.max(min_version), value }
     }
 
     fn parse(text: &str, value: impl FnOnce(&str) -> Option<T>) -> Option<Self> {
@@ -45,23 +46,28 @@ pub(crate) struct OperatorOverrides {
     pub max_ttl_ms: Option<VersionedSetting<u64>>,
 }
 
+fn parse_node_list(list: &str) -> Option<Vec<Arc<str>>> {
+    let names: Vec<Arc<str>> =
+        list.split(',').map(|name| name.replace("%20", " ").replace("%25", "%").into()).collect();
+    // Reject a list that is too long for a cluster.
+    Quorum::of(names.len())?;
+    Some(names)
+}
+
+fn parse_ttl_ms(text: &str) -> Option<u64> {
+    text.parse().ok().filter(|ms| *ms > 0)
+}
+
 impl OperatorOverrides {
     /// Reads the settings from the text of a membership record. Ignores malformed fields.
     pub(crate) fn parse(record: &str) -> Self {
-        let fields = record.split_once(" nodes=").map_or("", |(fields, _)| fields).split(' ');
-        let field = |name: &str| fields.clone().find_map(|word| word.strip_prefix(name));
-        let names = |list: &str| {
-            let names: Vec<Arc<str>> = list
-                .split(',')
-                .map(|name| name.replace("%20", " ").replace("%25", "%").into())
-                .collect();
-            Quorum::of(names.len()).map(|_| names)
-        };
+        let Some((fields, _)) = record.split_once(" nodes=") else { return Self::default() };
+        let nodes = Fields(fields).get("pinned_nodes");
+        let max_ttl_ms = Fields(fields).get("pinned_ttl_ms");
+
         Self {
-            nodes: field("pinned_nodes=").and_then(|text| VersionedSetting::parse(text, names)),
-            max_ttl_ms: field("pinned_ttl_ms=").and_then(|text| {
-                VersionedSetting::parse(text, |ms| ms.parse().ok().filter(|ms| *ms > 0))
-            }),
+            nodes: nodes.and_then(|text| VersionedSetting::parse(text, parse_node_list)),
+            max_ttl_ms: max_ttl_ms.and_then(|text| VersionedSetting::parse(text, parse_ttl_ms)),
         }
     }
 
@@ -72,20 +78,20 @@ impl OperatorOverrides {
             fields += &format!(" pinned_ttl_ms={version}:{value}");
         }
         if let Some(VersionedSetting { version, value }) = &self.nodes {
-            fields += &format!(
-                " pinned_nodes={version}:{}",
-                value.join(",").replace('%', "%25").replace(' ', "%20")
-            );
+            let escaped = value.join(",").replace('%', "%25").replace(' ', "%20");
+            fields += &format!(" pinned_nodes={version}:{escaped}");
         }
+
+        // The node list must remain the record's last field.
         record.to_string().replacen(" nodes=", &(fields + " nodes="), 1).into()
     }
 
     /// Copies each setting for which `other` has a newer version. Returns whether anything changed.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
-        let has_news = other.nodes > self.nodes || other.max_ttl_ms > self.max_ttl_ms;
+        let is_changed = other.nodes > self.nodes || other.max_ttl_ms > self.max_ttl_ms;
         self.nodes = self.nodes.take().max(other.nodes.clone());
         self.max_ttl_ms = self.max_ttl_ms.take().max(other.max_ttl_ms.clone());
-        has_news
+        is_changed
     }
 
     /// Returns the `max_ttl` that an operator has set, in milliseconds.

@@ -39,13 +39,13 @@ impl NamePatterns {
     /// Validates lock-name patterns. Fails with the first one that is empty or has a `*` before its
     /// end.
     pub fn new(patterns: Vec<String>) -> Result<Self, String> {
-        let is_wrong = |pattern: &&String| {
-            pattern.is_empty() || pattern.strip_suffix('*').unwrap_or(pattern).contains('*')
-        };
-        match patterns.iter().find(is_wrong) {
-            Some(wrong) => Err(wrong.clone()),
-            None => Ok(Self(patterns)),
+        for pattern in &patterns {
+            let stem = pattern.strip_suffix('*').unwrap_or(pattern);
+            if pattern.is_empty() || stem.contains('*') {
+                return Err(pattern.clone());
+            }
         }
+        Ok(Self(patterns))
     }
 
     /// Returns the patterns as they were configured.
@@ -55,11 +55,10 @@ impl NamePatterns {
 
     /// Returns the first pattern that matches `name`.
     pub fn covering(&self, name: &str) -> Option<&str> {
-        let covers = |pattern: &&String| match pattern.strip_suffix('*') {
+        self.0.iter().map(String::as_str).find(|pattern| match pattern.strip_suffix('*') {
             Some(stem) => name.starts_with(stem),
-            None => name == pattern.as_str(),
-        };
-        self.0.iter().find(covers).map(String::as_str)
+            None => name == *pattern,
+        })
     }
 
     /// Returns the first pattern that matches a lock name. The name of a semaphore slot, such as
@@ -88,20 +87,20 @@ impl NamePatterns {
     /// Returns whether any lock name that starts with `prefix` matches a pattern. Names of
     /// semaphore slots, such as `jobs#3`, match if their semaphore does.
     pub fn overlaps_lock_prefix(&self, prefix: &str) -> bool {
-        let slots_of = prefix
-            .rsplit_once('#')
-            .filter(|(_, digits)| digits.bytes().all(|digit| digit.is_ascii_digit()));
-        self.overlaps_prefix(prefix)
-            || slots_of.is_some_and(|(semaphore, _)| self.covering(semaphore).is_some())
+        if self.overlaps_prefix(prefix) {
+            return true;
+        }
+
+        let Some((semaphore, slot)) = prefix.rsplit_once('#') else { return false };
+        slot.bytes().all(|digit| digit.is_ascii_digit()) && self.covering(semaphore).is_some()
     }
 
     /// Returns the first pattern that can match the same name as a pattern in `others`.
     pub fn first_overlap(&self, others: &Self) -> Option<&str> {
-        let meets = |pattern: &&String| match pattern.strip_suffix('*') {
+        self.0.iter().map(String::as_str).find(|pattern| match pattern.strip_suffix('*') {
             Some(stem) => others.overlaps_prefix(stem),
             None => others.covering(pattern).is_some(),
-        };
-        self.0.iter().find(meets).map(String::as_str)
+        })
     }
 }
 

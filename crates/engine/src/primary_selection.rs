@@ -21,10 +21,13 @@ pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 /// Each entry of `owned` is a slot number and a flag that is `true` if the slot's membership record
 /// has this server's `run_id`. A flagged slot needs no recovery, so it is preferred.
 pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> {
-    let rank = |&(slot, has_own_record): &(u16, bool)| {
-        (!has_own_record && !mutant!("lowest-slot-always-votes"), slot)
-    };
-    owned.into_iter().min_by_key(rank).map(|(slot, _)| slot)
+    if mutant!("lowest-slot-always-votes") {
+        return owned.into_iter().map(|(slot, _)| slot).min();
+    }
+
+    let (slot, _) =
+        owned.into_iter().min_by_key(|&(slot, has_own_record)| (!has_own_record, slot))?;
+    Some(slot)
 }
 
 /// One Sentinel's latest report of which server is the primary.
@@ -44,6 +47,13 @@ impl<Address> SentinelAnswer<Address> {
     pub fn new(id: String, primary: Address, asked: Duration) -> Self {
         Self { id, primary, asked }
     }
+
+    fn is_valid_at(&self, now: Duration) -> bool {
+        if mutant!("sentinel-answers-never-expire") {
+            return true;
+        }
+        now < self.asked + CONFIRMATION_VALIDITY
+    }
 }
 
 /// Returns the primary that a majority of the `listed` Sentinels confirms at `now`, if there is one.
@@ -54,18 +64,27 @@ pub fn confirmed_primary<'a, Address: PartialEq + 'a>(
     listed: usize,
     now: Duration,
 ) -> Option<&'a Address> {
-    let valid = answers.filter(move |answer| {
-        now < answer.asked + CONFIRMATION_VALIDITY || mutant!("sentinel-answers-never-expire")
-    });
-    let has_majority = |primary: &&Address| {
-        let agreeing = valid.clone().filter(|answer| answer.primary == **primary);
-        let votes = match mutant!("sentinels-are-counted-by-address") {
-            true => agreeing.count(),
-            false => agreeing.map(|answer| &answer.id).collect::<BTreeSet<_>>().len(),
-        };
-        2 * votes > listed || mutant!("one-sentinel-decides")
-    };
-    valid.clone().map(|answer| &answer.primary).find(has_majority)
+    let valid = answers.filter(move |answer| answer.is_valid_at(now));
+    for SentinelAnswer { primary, .. } in valid.clone() {
+        if mutant!("one-sentinel-decides") {
+            return Some(primary);
+        }
+
+        let votes = count_sentinels(valid.clone().filter(|answer| answer.primary == *primary));
+        if 2 * votes > listed {
+            return Some(primary);
+        }
+    }
+    None
+}
+
+fn count_sentinels<'a, Address: 'a>(
+    answers: impl Iterator<Item = &'a SentinelAnswer<Address>>,
+) -> usize {
+    if mutant!("sentinels-are-counted-by-address") {
+        return answers.count();
+    }
+    answers.map(|answer| &answer.id).collect::<BTreeSet<_>>().len()
 }
 
 #[cfg(test)]

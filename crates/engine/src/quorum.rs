@@ -37,15 +37,21 @@ impl Quorum {
         listed: usize,
         is_member: impl Iterator<Item = bool>,
     ) -> Option<Self> {
-        let (configured, members) = is_member
-            .fold((0, 0), |(count, mask), is_in| (count + 1, mask | u16::from(is_in) << count));
-        let listed = u8::try_from(listed).ok().filter(|_| (1..=MAX_NODES).contains(&listed))?;
-        Some(Self {
-            configured,
-            listed,
-            members,
-            list: u16::try_from(list).ok().filter(|list| *list != u16::MAX)?,
-        })
+        let mut configured = 0;
+        let mut members = 0;
+        for is_listed in is_member {
+            members |= u16::from(is_listed) << configured;
+            configured += 1;
+        }
+
+        if !(1..=MAX_NODES).contains(&listed) {
+            return None;
+        }
+        let listed = u8::try_from(listed).ok()?;
+        // In a vote, `u16::MAX` stands for no list.
+        let list = u16::try_from(list).ok().filter(|list| *list != u16::MAX)?;
+
+        Some(Self { configured, listed, members, list })
     }
 
     /// Packs this value into a non-zero integer, so that it can be stored in an atomic.
@@ -58,8 +64,12 @@ impl Quorum {
 
     /// Unpacks the result of [`Self::to_bits`]. Returns `None` for zero.
     pub fn from_bits(bits: u64) -> Option<Self> {
+        if bits == 0 {
+            return None;
+        }
+
         // Each cast keeps exactly the bits of its field.
-        (bits != 0).then_some(Self {
+        Some(Self {
             configured: bits as u8,
             listed: (bits >> 8) as u8,
             members: (bits >> 16) as u16,

@@ -11,7 +11,7 @@ const SECOND: u64 = 1_000_000_000;
 pub fn take(per_second: u32, used: u64, now: u64) -> Option<u64> {
     let interval = SECOND / u64::from(per_second.max(1));
     let next = used.max(now) + interval;
-    (next <= now + SECOND).then_some(next)
+    if next <= now + SECOND { Some(next) } else { None }
 }
 
 #[cfg(test)]

@@ -27,12 +27,9 @@ pub enum NodeListMatch {
 
 /// Returns the nodes that are in only one of the two lists.
 pub(crate) fn difference<'a>(ours: &'a [Arc<str>], theirs: &'a [Arc<str>]) -> Vec<&'a str> {
-    let not_in = |list: &'a [Arc<str>]| move |name: &&'a Arc<str>| !list.contains(name);
-    ours.iter()
-        .filter(not_in(theirs))
-        .chain(theirs.iter().filter(not_in(ours)))
-        .map(|name| &**name)
-        .collect()
+    let only_ours = ours.iter().filter(|name| !theirs.contains(name));
+    let only_theirs = theirs.iter().filter(|name| !ours.contains(name));
+    only_ours.chain(only_theirs).map(|name| &**name).collect()
 }
 
 /// Returns whether two lists contain the same nodes, in any order.
@@ -52,12 +49,18 @@ pub fn match_node_list(
     longest_ms: u64,
     was_ours: bool,
 ) -> NodeListMatch {
-    if is_same(ours, &record.nodes) || mutant!("any-list-is-accepted") {
+    if mutant!("any-list-is-accepted") {
+        return NodeListMatch::Same;
+    }
+
+    if is_same(ours, &record.nodes) {
         return NodeListMatch::Same;
     }
     if is_same(ours, &record.before) && age_ms < longest_ms {
         return NodeListMatch::Before;
     }
+
+    // Quorums must overlap for any two lists under which leases might still be valid.
     let differ = difference(ours, &record.nodes);
     let min_interval_ms = longest_ms.saturating_mul(2);
     let seconds = min_interval_ms.div_ceil(1_000);
@@ -92,13 +95,15 @@ pub(crate) fn next_list(
         .iter()
         .filter(|name| !target.contains(name))
         .min_by_key(|name| (is_reachable(name), *name));
-    let must_remove = |name: &&Arc<str>| {
-        added.is_none() || stored.len() == MAX_NODES || (stored.len() > 1 && !is_reachable(name))
-    };
-    match removed.filter(must_remove) {
-        Some(removed) => Some(stored.iter().filter(|name| *name != removed).cloned().collect()),
-        None => Some([stored, std::slice::from_ref(added?)].concat()),
+
+    if let Some(removed) = removed {
+        let can_add = added.is_some() && stored.len() != MAX_NODES;
+        if !can_add || (stored.len() > 1 && !is_reachable(removed)) {
+            return Some(stored.iter().filter(|name| *name != removed).cloned().collect());
+        }
     }
+
+    Some([stored, std::slice::from_ref(added?)].concat())
 }
 
 /// Returns whether a new node list may be used to grant locks.

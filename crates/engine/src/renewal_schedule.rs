@@ -171,11 +171,15 @@ impl RenewalSchedule {
         let is_shortened_by_wait = waited > ttl.as_duration();
         let first_after =
             if is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RENEWAL_DIVISOR };
+
+        let mut hold_ends = max_hold.map(|hold| CompactInstant::at(started.saturating_add(hold)));
+        if mutant!("max-hold-ignored") {
+            hold_ends = None;
+        }
+
         Self {
             ttl,
-            hold_ends: max_hold
-                .filter(|_| !mutant!("max-hold-ignored"))
-                .map(|hold| CompactInstant::at(started.saturating_add(hold))),
+            hold_ends,
             started: CompactInstant::at(started),
             current_ttl: ttl,
             drift_ms: drift_ms(ttl, waited, drift),
@@ -212,6 +216,7 @@ impl RenewalSchedule {
         if now >= self.loss_time() {
             return Some(RenewalAction::Lost(self.blocker));
         }
+
         if !self.state.is_in_flight() && now >= self.next_try.since_beginning() {
             let ttl = if self.state.needs_check() {
                 self.max_renewal_ttl(now, last_message)
@@ -226,6 +231,7 @@ impl RenewalSchedule {
                 Err(blocker) => self.not_renewed(now, blocker),
             }
         }
+
         if !self.risk_reported && now >= self.risk_time() {
             self.risk_reported = true;
             return Some(RenewalAction::AtRisk(self.blocker));
@@ -244,12 +250,11 @@ impl RenewalSchedule {
 
     /// Records a successful renewal that began at `started` and set the TTL `current_ttl`.
     pub fn renewed(&mut self, started: Duration, current_ttl: Ttl, drift: DriftFactor) {
-        (self.started, self.current_ttl, self.drift_ms) = (
-            CompactInstant::at(started),
-            current_ttl,
-            drift_ms(current_ttl, Duration::ZERO, drift),
-        );
+        self.started = CompactInstant::at(started);
+        self.current_ttl = current_ttl;
+        self.drift_ms = drift_ms(current_ttl, Duration::ZERO, drift);
         self.is_shortened_by_wait = false;
+
         self.state = RenewalState::Idle;
         self.risk_reported = false;
         self.blocker = RenewalBlocker::NoQuorum;
@@ -276,14 +281,18 @@ impl RenewalSchedule {
     ///
     /// The renewal then shares the Redis calls of another lease's renewal. Retries are not moved.
     pub fn join_tick(&mut self, now: Duration, last_message: Duration) -> bool {
-        let joins = !self.state.is_in_flight()
-            && self.next_try == self.regular_renewal()
-            && self.next_try.since_beginning() <= now + Self::shared_tick_window(self.ttl)
-            && self.useful_ttl(now, last_message).is_ok();
-        if joins {
-            self.next_try = CompactInstant::at(now);
+        if self.state.is_in_flight() || self.next_try != self.regular_renewal() {
+            return false;
         }
-        joins
+
+        let is_due_soon =
+            self.next_try.since_beginning() <= now + Self::shared_tick_window(self.ttl);
+        if !is_due_soon || self.useful_ttl(now, last_message).is_err() {
+            return false;
+        }
+
+        self.next_try = CompactInstant::at(now);
+        true
     }
 
     /// Records a failed or skipped renewal, and schedules a retry.
@@ -293,12 +302,13 @@ impl RenewalSchedule {
 
         // A job must stop soon after the risk is reported, so notice a returning quorum quickly.
         let is_urgent = self.risk_reported && blocker == RenewalBlocker::NoQuorum;
-        let part = if is_urgent || self.is_shortened_by_wait {
+        let divisor = if is_urgent || self.is_shortened_by_wait {
             EARLY_RENEWAL_DIVISOR
         } else {
             RETRY_DIVISOR
         };
-        let mut delay = (self.period() / part).max(Duration::from_millis(1));
+
+        let mut delay = (self.period() / divisor).max(Duration::from_millis(1));
         if self.state.needs_check() {
             delay = delay.min(MAX_CHECK_RETRY_INTERVAL);
         }
@@ -339,6 +349,7 @@ impl RenewalSchedule {
     ) -> Result<Ttl, RenewalBlocker> {
         let before = self.ttl;
         self.ttl = ttl.unwrap_or(before);
+
         let longest = self.max_renewal_ttl(now, last_message);
         match longest {
             Ok(_) => self.state.start(),
@@ -354,18 +365,21 @@ impl RenewalSchedule {
         } else {
             self.started() + self.current_ttl.as_duration()
         };
+
         // The maximum hold time applies regardless of keep-alives.
         if self.hold_ends().is_some_and(|hold_ends| hold_ends <= end) {
             return Err(RenewalBlocker::MaxHold);
         }
         let ttl = self.max_renewal_ttl(now, last_message)?;
+
         // After a failed change to a shorter TTL, the loss would be due before any renewal gains
         // time.
         let end = end.min(self.started() + self.period());
         if now + ttl.as_duration() >= end + MIN_RENEWAL_GAIN {
             Ok(ttl)
         } else {
-            Err(self.limit(last_message).1)
+            let (_, blocker) = self.limit(last_message);
+            Err(blocker)
         }
     }
 
@@ -380,8 +394,14 @@ impl RenewalSchedule {
     ) -> Result<Ttl, RenewalBlocker> {
         let (end, blocker) = self.limit(last_message);
         let left = end.saturating_sub(now).min(self.ttl.as_duration());
+
         // `left` is at most the TTL, so the cast cannot truncate.
-        Ttl::from_millis(left.as_millis() as u64, self.ttl).ok_or(blocker)
+        let ttl = Ttl::from_millis(left.as_millis() as u64, self.ttl).ok_or(blocker)?;
+        debug_assert!(
+            now + ttl.as_duration() <= last_message + self.ttl.as_duration(),
+            "a lease ends within one TTL of the client's last message"
+        );
+        Ok(ttl)
     }
 
     /// Returns the latest time to which the lease may be renewed, and the reason for that limit.
@@ -395,10 +415,8 @@ impl RenewalSchedule {
 
     /// Returns the time at which the lease's validity ends, as last reported to the client.
     fn ends(&self) -> Duration {
-        self.started()
-            + Duration::from_millis(
-                self.current_ttl.as_millis().saturating_sub(self.drift_ms.into()),
-            )
+        let validity_ms = self.current_ttl.as_millis().saturating_sub(self.drift_ms.into());
+        self.started() + Duration::from_millis(validity_ms)
     }
 
     fn validity(&self) -> Duration {
@@ -426,8 +444,9 @@ impl RenewalSchedule {
 /// The client measures the validity from the start of its wait, or from a message that is up to one
 /// TTL old. The allowance also covers the drift during the longer of these two periods.
 fn drift_ms(current_ttl: Ttl, waited: Duration, drift: DriftFactor) -> u32 {
-    let ms = current_ttl.as_millis();
-    u32::try_from(drift.drift_ms(ms + ceil_millis(waited).max(ms))).unwrap_or(u32::MAX)
+    let ttl_ms = current_ttl.as_millis();
+    let earlier_ms = ceil_millis(waited).max(ttl_ms);
+    u32::try_from(drift.drift_ms(ttl_ms + earlier_ms)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

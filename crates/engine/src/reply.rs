@@ -122,7 +122,10 @@ impl StoredLock {
     ///
     /// A node's recovery writes it to keep the key blocked.
     pub(crate) fn is_guard(&self) -> bool {
-        self.value.as_deref().is_some_and(is_guard) && !mutant!("guards-deny")
+        if mutant!("guards-deny") {
+            return false;
+        }
+        self.value.as_deref().is_some_and(is_guard)
     }
 
     /// Returns whether the stored value is exactly `value`.

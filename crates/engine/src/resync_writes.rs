@@ -70,8 +70,8 @@ impl SourceNodeLocks {
     ///
     /// `endless_ms` is the remaining time to assume for a lease that has no expiry.
     pub fn add(&mut self, source: NodeIndex, key: Arc<str>, stored: &StoredLock, endless_ms: u64) {
-        let copies = ObservedLockValue::from_source(source, stored, endless_ms);
-        if let Some(copies) = copies.and_then(|copies| copies.unless_ended(&key, &self.tombstones))
+        if let Some(copies) = ObservedLockValue::from_source(source, stored, endless_ms)
+            && let Some(copies) = copies.unless_ended(&key, &self.tombstones)
         {
             self.names.entry(key).or_default().add(copies);
         }
@@ -93,17 +93,18 @@ impl SourceNodeLocks {
 
     /// Splits the collection into chunks of at most `size` keys.
     pub fn into_chunks(self, size: usize) -> impl Iterator<Item = Self> {
-        let (thresholds, tombstones, seed) =
-            (self.thresholds, self.tombstones, *self.names.hasher());
-        let mut names = self.names.into_iter();
+        let Self { names, thresholds, tombstones } = self;
+        let seed = *names.hasher();
+        let mut names = names.into_iter();
+
         std::iter::from_fn(move || {
-            let mut part = Self {
+            let mut chunk = Self {
                 names: HashMap::with_capacity_and_hasher(size, seed),
                 thresholds,
                 tombstones: tombstones.clone(),
             };
-            part.names.extend(names.by_ref().take(size));
-            (!part.is_empty()).then_some(part)
+            chunk.names.extend(names.by_ref().take(size));
+            if chunk.is_empty() { None } else { Some(chunk) }
         })
     }
 
@@ -136,9 +137,10 @@ impl SourceNodeLocks {
     /// later read did not find.
     pub fn replace(&mut self, keys: &[Arc<str>], mut reread: Self) {
         for key in keys {
-            match reread.names.remove(key) {
-                Some(found) => drop(self.names.insert(key.clone(), found)),
-                None => drop(self.names.remove(key)),
+            if let Some(found) = reread.names.remove(key) {
+                self.names.insert(key.clone(), found);
+            } else {
+                self.names.remove(key);
             }
         }
     }
@@ -195,14 +197,11 @@ impl ResyncState {
     /// Records a value that the recovering node stored before its recovery began. The value is
     /// later deleted, unless the healthy nodes store it too.
     pub fn record_existing(&mut self, key: Arc<str>, stored: &StoredLock) {
-        match complete_text(stored) {
-            Some(text) if stored.sharers > 0 => {
-                self.shared.entry(key).or_default().insert(text.into(), false);
-            }
-            Some(text) => drop(
-                self.exclusive.insert(key, RecoveredValue { text: text.into(), is_synced: false }),
-            ),
-            None => {}
+        let Some(text) = complete_text(stored) else { return };
+        if stored.sharers > 0 {
+            self.shared.entry(key).or_default().insert(text.into(), false);
+        } else {
+            self.exclusive.insert(key, RecoveredValue { text: text.into(), is_synced: false });
         }
     }
 
@@ -233,13 +232,17 @@ impl ResyncState {
                         RecoveredValue { text: text.clone(), is_synced: true },
                     );
                 }
-                ResyncOp::Drop(_) => drop(self.exclusive.remove(key)),
+                ResyncOp::Drop(_) => {
+                    self.exclusive.remove(key);
+                }
                 ResyncOp::Share(text, _) => {
                     self.exclusive.remove(key);
                     self.shared.entry(key.clone()).or_default().insert(text.clone(), true);
                 }
                 ResyncOp::Unshare(text) => {
-                    self.shared.get_mut(key).and_then(|holders| holders.remove(text));
+                    if let Some(holders) = self.shared.get_mut(key) {
+                        holders.remove(text);
+                    }
                 }
             }
         }
@@ -260,11 +263,12 @@ impl ResyncState {
             .names()
             .filter(|key| !held.names.contains_key(*key))
             .map(|key| (key, KeyRecoveryPlan::Empty));
+
         let mut ops = Vec::new();
         for (key, plan) in on_sources.chain(gone) {
-            ops.extend(
-                self.writes(key, plan, &mut random_suffix).into_iter().map(|op| (key.clone(), op)),
-            );
+            for op in self.writes(key, plan, &mut random_suffix) {
+                ops.push((key.clone(), op));
+            }
         }
         ops
     }
@@ -277,10 +281,11 @@ impl ResyncState {
     ) -> Vec<ResyncOp> {
         let stored = self.exclusive.get(key);
         let written = stored.filter(|known| known.is_synced).map(|known| &known.text);
+
         match plan {
             KeyRecoveryPlan::Empty => {
-                let string = stored.map(|known| ResyncOp::Drop(known.text.clone()));
-                string.into_iter().chain(self.set_writes(key, BTreeMap::new())).collect()
+                let deletion = stored.map(|known| ResyncOp::Drop(known.text.clone()));
+                deletion.into_iter().chain(self.set_writes(key, BTreeMap::new())).collect()
             }
             KeyRecoveryPlan::Exclusive(value, _) if written == Some(&value) => Vec::new(),
             KeyRecoveryPlan::Exclusive(value, ms) => vec![ResyncOp::Hold(value, rounded_up(ms))],
@@ -290,13 +295,13 @@ impl ResyncState {
                 Vec::new()
             }
             KeyRecoveryPlan::Guard(ms) => {
-                vec![ResyncOp::Hold(
-                    format!("{}{}", resync_guard::PREFIX, random()).into(),
-                    rounded_up(ms),
-                )]
+                let guard = format!("{}{}", resync_guard::PREFIX, random());
+                vec![ResyncOp::Hold(guard.into(), rounded_up(ms))]
             }
             KeyRecoveryPlan::Shared { mut holders, guard_ms } => {
-                holders.extend(guard_ms.map(|ms| (resync_guard::SHARED.into(), ms)));
+                if let Some(ms) = guard_ms {
+                    holders.insert(resync_guard::SHARED.into(), ms);
+                }
                 self.set_writes(key, holders)
             }
         }
@@ -311,14 +316,18 @@ impl ResyncState {
             .flat_map(BTreeMap::keys)
             .filter(|value| !members.contains_key(*value));
         let removals: Vec<ResyncOp> = removed.cloned().map(ResyncOp::Unshare).collect();
+
         // A second proxy may have removed the member that replaces a removed one, so all members
         // are written again before a removal.
-        let is_written = |value: &str| {
-            removals.is_empty() && stored.is_some_and(|stored| stored.get(value) == Some(&true))
-        };
-        let missing = members.into_iter().filter(|(value, _)| !is_written(value));
-        let mut writes: Vec<ResyncOp> =
-            missing.map(|(value, ms)| ResyncOp::Share(value, rounded_up(ms))).collect();
+        let rewrites_all = !removals.is_empty();
+        let mut writes = Vec::new();
+        for (value, ms) in members {
+            let is_written = stored.is_some_and(|stored| stored.get(&value) == Some(&true));
+            if rewrites_all || !is_written {
+                writes.push(ResyncOp::Share(value, rounded_up(ms)));
+            }
+        }
+
         writes.extend(removals);
         writes
     }
@@ -331,20 +340,23 @@ impl ResyncState {
     /// released in the meantime. A key whose value has changed keeps the content from the previous
     /// pass, which is safe.
     pub fn final_writes(&self, held: &SourceNodeLocks) -> Vec<(Arc<str>, ResyncOp)> {
-        let is_new = |(key, op): &(Arc<str>, ResyncOp)| match op {
+        let writes = self.next_writes(held, Arc::default);
+        writes
+            .chunk_by(|a, b| a.0 == b.0)
+            .filter(|of_key| !of_key.iter().any(|(key, op)| self.stores_new_value(key, op)))
+            .flatten()
+            .cloned()
+            .collect()
+    }
+
+    fn stores_new_value(&self, key: &str, op: &ResyncOp) -> bool {
+        match op {
             ResyncOp::Hold(..) => true,
             ResyncOp::Share(value, _) => {
                 self.shared.get(key).is_none_or(|stored| !stored.contains_key(value))
             }
             ResyncOp::Drop(_) | ResyncOp::Unshare(_) => false,
-        };
-        let writes = self.next_writes(held, Arc::default);
-        writes
-            .chunk_by(|a, b| a.0 == b.0)
-            .filter(|of_key| !of_key.iter().any(is_new))
-            .flatten()
-            .cloned()
-            .collect()
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::node_incarnation::NodeSet;
 use super::quorum::{NodeIndex, Quorum};
 use super::reply::Reply;
 pub use super::semaphore_slot_names::{MAX_NAME_BYTES, MAX_SLOTS, slot_name, slot_of};
@@ -61,6 +62,7 @@ impl SemaphoreSlotQuery {
         if self.decided {
             return None;
         }
+
         let slots = match reply {
             Reply::Slots { taken, full_for_ms } if taken.len() == self.slots as usize => {
                 Some(NodeSlotStates { taken, full_for_ms })
@@ -68,38 +70,50 @@ impl SemaphoreSlotQuery {
             _ => None,
         };
         self.nodes.record(node, Some(slots), vote);
+
         let availability = self.availability();
         self.decided =
             availability != SlotAvailability::Unknown || self.nodes.replies().all(Option::is_some);
-        self.decided.then_some(availability)
+        if self.decided { Some(availability) } else { None }
     }
 
     fn availability(&self) -> SlotAvailability {
         let voters = self.nodes.voters(|reply| matches!(reply, Some(Some(_))));
-        let node_slots = || voters.iter().filter_map(|node| self.nodes[node].as_ref()?.as_ref());
-        if !self.quorum.reached(node_slots().count()) {
+        if !self.quorum.reached(voters.count()) {
             return SlotAvailability::Unknown;
         }
-        let on = |slot: u32, state: u8| {
-            node_slots().filter(|node| node.taken[slot as usize] == state).count()
-        };
-        if let Some(ours) = (0..self.slots).find(|slot| on(*slot, OURS) > 0) {
+
+        if let Some(ours) = (0..self.slots).find(|slot| self.count(voters, *slot, OURS) > 0) {
             return SlotAvailability::Ours(ours);
         }
-        let free: Vec<u32> =
-            (0..self.slots).filter(|slot| self.quorum.reached(on(*slot, FREE))).collect();
+
+        let free: Vec<u32> = (0..self.slots)
+            .filter(|slot| self.quorum.reached(self.count(voters, *slot, FREE)))
+            .collect();
         if !free.is_empty() {
             return SlotAvailability::Free(free);
         }
-        if !(0..self.slots).all(|slot| self.quorum.impossible(on(slot, TAKEN))) {
+
+        let is_full =
+            (0..self.slots).all(|slot| self.quorum.impossible(self.count(voters, slot, TAKEN)));
+        if !is_full {
             return SlotAvailability::Unknown;
         }
+
         let mut ends: Vec<u64> =
-            node_slots().map(|node| node.full_for_ms.unwrap_or(u64::MAX)).collect();
+            self.states(voters).map(|node| node.full_for_ms.unwrap_or(u64::MAX)).collect();
         ends.sort_unstable();
-        SlotAvailability::Full(
-            ends.get(self.quorum.size() - 1).copied().filter(|ms| *ms != u64::MAX),
-        )
+        let quorum_end_ms = ends.get(self.quorum.size() - 1).copied();
+        SlotAvailability::Full(quorum_end_ms.filter(|ms| *ms != u64::MAX))
+    }
+
+    fn states(&self, voters: NodeSet) -> impl Iterator<Item = &NodeSlotStates> {
+        voters.iter().filter_map(|node| self.nodes[node].as_ref()?.as_ref())
+    }
+
+    /// Counts the `voters` on which `slot` is in this state.
+    fn count(&self, voters: NodeSet, slot: u32, state: u8) -> usize {
+        self.states(voters).filter(|node| node.taken[slot as usize] == state).count()
     }
 }
 

@@ -53,13 +53,16 @@ impl SemaphoreSlotCache {
             self.0.insert(semaphore.clone(), SlotBitmap::default());
             return None;
         };
+
         let (part, bits) = known.iter_mut().enumerate().find(|(_, bits)| **bits != 0)?;
         let slot = part as u32 * 64 + bits.trailing_zeros();
         // If the lowest spare slot is out of this caller's range, so are all others.
-        (slot < slots).then(|| {
-            *bits &= *bits - 1;
-            slot
-        })
+        if slot >= slots {
+            return None;
+        }
+
+        *bits &= !(1 << (slot % 64));
+        Some(slot)
     }
 }
 

@@ -23,6 +23,10 @@ pub fn slot_name(semaphore: &LockName, slot: u32) -> LockName {
 pub fn slot_of(name: &str) -> Option<(&str, u32)> {
     let (semaphore, digits) = name.rsplit_once('#')?;
     let is_number = !digits.starts_with('0') && digits.bytes().all(|digit| digit.is_ascii_digit());
-    let slot = digits.parse().ok().filter(|slot| is_number && *slot < MAX_SLOTS)?;
-    (!semaphore.is_empty()).then_some((semaphore, slot))
+    if semaphore.is_empty() || !is_number {
+        return None;
+    }
+
+    let slot = digits.parse().ok().filter(|slot| *slot < MAX_SLOTS)?;
+    Some((semaphore, slot))
 }

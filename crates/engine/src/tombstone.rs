@@ -45,15 +45,15 @@ impl TombstoneKind {
     /// A member is a letter for the kind, 32 hex digits of the SHA-1 hash of the lease secret and
     /// the key, and for a release the highest version that it covers.
     pub fn member(self, key: &str, value: &LockValue) -> String {
+        if mutant!("release-spares-the-next-version") && self == Self::Released {
+            return Self::ReleasedInSource.member(key, value);
+        }
+
         let identity = value.identity();
         let hash = lease_hash(key, identity.key);
         match self {
-            Self::Released if !mutant!("release-spares-the-next-version") => {
-                format!("r{hash:032x}{:08x}", identity.version.wrapping_add(1))
-            }
-            Self::Released | Self::ReleasedInSource => {
-                format!("r{hash:032x}{:08x}", identity.version)
-            }
+            Self::Released => format!("r{hash:032x}{:08x}", identity.version.wrapping_add(1)),
+            Self::ReleasedInSource => format!("r{hash:032x}{:08x}", identity.version),
             Self::Closed => format!("c{hash:032x}"),
             Self::Deleted => deletion_member(hash),
         }
@@ -71,7 +71,11 @@ impl TombstoneKind {
             Self::ReleasedInSource => true,
             Self::Closed | Self::Deleted => false,
         };
-        is_needed.then(|| format!("v{:032x}{version:08x}{attempt:x}", lease_hash(key, secret)))
+        if !is_needed {
+            return None;
+        }
+
+        Some(format!("v{:032x}{version:08x}{attempt:x}", lease_hash(key, secret)))
     }
 }
 
@@ -115,7 +119,10 @@ impl Revision {
         if self.version != other.version {
             return is_later_version(self.version, other.version);
         }
-        self.attempt > other.attempt && !mutant!("tombstone-ignores-the-attempt")
+        if mutant!("tombstone-ignores-the-attempt") {
+            return false;
+        }
+        self.attempt > other.attempt
     }
 }
 
@@ -141,6 +148,8 @@ impl LeaseTombstones {
         if self.refused_version.is_none_or(|known| is_later_version(version, known)) {
             self.refused_version = Some(version);
         }
+
+        // The tombstone stands for the release of the previous version's first attempt.
         self.add_release(Revision { version: version.wrapping_sub(1), attempt: FIRST_ATTEMPT });
     }
 
@@ -167,11 +176,17 @@ pub struct Tombstones {
 impl Tombstones {
     /// Adds one member of a node's tombstone set. Ignores members in an unknown format.
     pub fn add(&mut self, member: &str) {
-        self.has_overflowed |= member == OVERFLOW_MARKER && !mutant!("tombstone-overflow-ignored");
-        let Some(hash) = member.get(1..33).and_then(|digits| u128::from_str_radix(digits, 16).ok())
-        else {
+        if member == OVERFLOW_MARKER {
+            if mutant!("tombstone-overflow-ignored") {
+                return;
+            }
+            self.has_overflowed = true;
             return;
-        };
+        }
+
+        let Some(digits) = member.get(1..33) else { return };
+        let Ok(hash) = u128::from_str_radix(digits, 16) else { return };
+
         let lease = self.leases.entry(hash).or_default();
         let suffix = &member[33..];
         match &member[..1] {
@@ -203,11 +218,16 @@ impl Tombstones {
     /// revoked, or released but still blocking the lock for its minimum hold time.
     pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
         let Some(lease) = self.of_lease(key, copy) else { return Some(copy.form) };
+        if lease.is_deleted {
+            return None;
+        }
+        if mutant!("closed-lease-is-dropped") && lease.is_closed {
+            return None;
+        }
+
         match copy.form {
-            _ if lease.is_deleted || (lease.is_closed && mutant!("closed-lease-is-dropped")) => {
-                None
-            }
             LeaseForm::Active if lease.has_released(copy) => None,
+            // The holder may still be working, so the lease must keep blocking the lock.
             LeaseForm::Active if lease.is_closed => Some(LeaseForm::Revoked),
             form => Some(form),
         }
@@ -223,7 +243,10 @@ impl Tombstones {
     }
 
     fn of_lease(&self, key: &str, copy: &LeaseIdentity) -> Option<&LeaseTombstones> {
-        if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
+        if mutant!("resync-ignores-tombstones") {
+            return None;
+        }
+        if self.leases.is_empty() {
             return None;
         }
         self.leases.get(&lease_hash(key, copy.key))

@@ -108,7 +108,11 @@ impl Turn {
                 *releases
             }
         };
-        if stored.is_empty() || mutant!("turn-requests-are-ignored") {
+
+        if mutant!("turn-requests-are-ignored") {
+            stored.clear();
+        }
+        if stored.is_empty() {
             self.phase = Phase::Running;
             return;
         }
@@ -120,9 +124,13 @@ impl Turn {
 
     /// Returns the next step of the yield, or `None` if a waiter may attempt the lock.
     pub fn yield_step(&self, now: Duration) -> Option<YieldStep> {
+        // A requester can hang.
         let timeout = self.released_at + YIELD_TIMEOUT;
+        if now >= timeout {
+            return None;
+        }
+
         match self.phase {
-            _ if now >= timeout => None,
             Phase::Running => None,
             Phase::Ended => Some(YieldStep::Begin),
             Phase::Yielding { next_read, .. } if now >= next_read => Some(YieldStep::Read),

@@ -32,7 +32,10 @@ impl DriftFactor {
 
     /// Creates a drift factor from parts per million. Returns `None` above 100,000 (10 %).
     pub fn from_millionths(millionths: u32) -> Option<Self> {
-        (millionths <= 100_000).then_some(Self { millionths })
+        if millionths > 100_000 {
+            return None;
+        }
+        Some(Self { millionths })
     }
 
     /// Returns the factor in parts per million.
@@ -65,6 +68,10 @@ pub struct Validity {
 }
 
 impl Validity {
+    fn from_millis(ms: u64) -> Option<Self> {
+        if ms == 0 { None } else { Some(Self { ms }) }
+    }
+
     /// Returns the validity in milliseconds.
     pub fn as_millis(self) -> u64 {
         self.ms
@@ -78,8 +85,7 @@ impl Validity {
     /// Returns the validity that remains once `later` has passed, or `None` if less than 1 ms
     /// remains.
     pub fn after(self, later: Duration) -> Option<Self> {
-        let ms = self.ms.saturating_sub(ceil_millis(later));
-        (ms > 0).then_some(Self { ms })
+        Self::from_millis(self.ms.saturating_sub(ceil_millis(later)))
     }
 }
 
@@ -126,14 +132,26 @@ fn compute_validity(
     spent: RequestTimeSpent,
     factor: DriftFactor,
 ) -> Option<Validity> {
-    let waited = if mutant!("drift-of-the-wait-ignored") { Duration::ZERO } else { spent.waited };
-    let elapsed = if mutant!("elapsed-read-too-early") { Duration::ZERO } else { spent.elapsed };
+    let RequestTimeSpent { mut waited, mut elapsed } = spent;
+    if mutant!("drift-of-the-wait-ignored") {
+        waited = Duration::ZERO;
+    }
+    if mutant!("elapsed-read-too-early") {
+        elapsed = Duration::ZERO;
+    }
+
+    // The wait counts, because the holder measures from sending the request.
     let counted_ms = left_ms.saturating_add(ceil_millis(waited));
-    let drift_ms =
-        if mutant!("drift-ignored") { 0 } else { factor.proportional_ms(counted_ms) + constant_ms };
+    let mut drift_ms = factor.proportional_ms(counted_ms) + constant_ms;
+    if mutant!("drift-ignored") {
+        drift_ms = 0;
+    }
+
     let ms = left_ms.saturating_sub(ceil_millis(elapsed)).saturating_sub(drift_ms);
-    let ms = if mutant!("too-late-is-granted") { ms.max(1) } else { ms };
-    (ms > 0).then_some(Validity { ms })
+    if mutant!("too-late-is-granted") {
+        return Validity::from_millis(ms.max(1));
+    }
+    Validity::from_millis(ms)
 }
 
 /// Returns the longest time that a request may wait for a lock. After a longer wait, the allowance
@@ -145,14 +163,19 @@ fn compute_validity(
 /// Returns zero if the TTL cannot provide that validity, and `Duration::MAX` if the drift factor is
 /// zero.
 pub fn longest_wait(ttl: Ttl, min_validity_ms: u64, factor: DriftFactor) -> Duration {
+    if factor.millionths == 0 {
+        return Duration::MAX;
+    }
+
     let ms = ttl.as_millis();
     // Subtract the fixed drift, and 1 ms for rounding the proportional drift.
     let spare_ms = ms.saturating_sub(min_validity_ms.saturating_add(constant_ms(ms) + 1));
-    let counted_ms = (u128::from(spare_ms - spare_ms.div_ceil(10)) * 1_000_000)
-        .checked_div(u128::from(factor.millionths));
-    counted_ms.map_or(Duration::MAX, |counted| {
-        Duration::from_millis(u64::try_from(counted).unwrap_or(u64::MAX).saturating_sub(ms))
-    })
+    let max_drift_ms = spare_ms - spare_ms.div_ceil(10);
+
+    // The drift applies to the sum of the TTL and the wait.
+    let counted_ms = u128::from(max_drift_ms) * 1_000_000 / u128::from(factor.millionths);
+    let counted_ms = u64::try_from(counted_ms).unwrap_or(u64::MAX);
+    Duration::from_millis(counted_ms.saturating_sub(ms))
 }
 
 /// Returns how long an attempt waits for the votes of a slow minority: a tenth of the TTL, but at

@@ -70,14 +70,20 @@ impl<T: Clone> VoteTally<T> {
     /// tally's quorum. Otherwise it is kept only for diagnostics.
     pub fn record(&mut self, node: NodeIndex, reply: T, vote: Option<MembershipProof>) {
         self.nodes[node] = match &vote {
-            Some(MembershipProof { names, .. })
-                if names.is_for(self.quorum) || mutant!("votes-count-for-any-list") =>
-            {
+            Some(MembershipProof { names, .. }) if self.is_for_own_list(names) => {
                 self.views_differ |= self.first_view.get_or_insert(*names) != names;
                 (reply, VoterEligibility::Voter(*names))
             }
             _ => (reply, VoterEligibility::Missing),
         };
+    }
+
+    #[inline]
+    fn is_for_own_list(&self, view: &KnownIncarnations) -> bool {
+        if mutant!("votes-count-for-any-list") {
+            return true;
+        }
+        view.is_for(self.quorum)
     }
 
     /// Returns the voters whose replies satisfy `matches`.
@@ -90,6 +96,7 @@ impl<T: Clone> VoteTally<T> {
                 VoterEligibility::Voter(names) if matches(reply) => Some((node, names)),
                 _ => None,
             });
+
         if self.views_differ {
             largest_agreeing_set(votes)
         } else {
@@ -114,14 +121,15 @@ impl<T: Clone> VoteTally<T> {
     /// `number` extracts the value from a reply. Returns `None` if too few replies have one.
     pub fn quorum_value(&self, number: impl Fn(&T) -> Option<u64>) -> Option<u64> {
         let voters = self.voters(|reply| number(reply).is_some());
-        self.quorum
-            .reached_by_quorum(voters.iter().filter_map(|node| number(&self[node])).collect())
+        let values = voters.iter().filter_map(|node| number(&self[node])).collect();
+        self.quorum.reached_by_quorum(values)
     }
 
     /// Returns whether the node has lost no data since its reply was recorded. `vote` comes from a
     /// newer reply of that node.
     pub fn is_same_incarnation(&self, node: NodeIndex, vote: &MembershipProof) -> bool {
-        matches!(self.proof(node), VoterEligibility::Voter(names) if names.get(node) == vote.names.get(node))
+        let VoterEligibility::Voter(earlier) = self.proof(node) else { return false };
+        earlier.get(node) == vote.names.get(node)
     }
 
     /// Returns all replies in node order, including those that do not count.
@@ -159,13 +167,17 @@ impl ScanEligibility {
         node: NodeIndex,
         vote: Option<MembershipProof>,
     ) -> Option<MembershipProof> {
-        let continues = |vote: &MembershipProof| {
-            self.0.is_none_or(|earlier| {
-                earlier.is_some_and(|earlier| earlier.names.get(node) == vote.names.get(node))
-            })
+        let vote = match self.0 {
+            None => vote,
+            Some(Some(earlier)) => {
+                vote.filter(|vote| vote.names.get(node) == earlier.names.get(node))
+            }
+            // One reply without a vote disqualifies the rest of the scan.
+            Some(None) => None,
         };
-        let vote = vote.filter(continues);
-        *self.0.insert(vote)
+
+        self.0 = Some(vote);
+        vote
     }
 }
 

@@ -73,6 +73,15 @@ pub struct QueuedWaiter<W> {
     trying: bool,
 }
 
+impl<W> QueuedWaiter<W> {
+    fn accepts(&self, slot: u32) -> bool {
+        if mutant!("handover-beyond-the-slots") {
+            return true;
+        }
+        slot < self.slots
+    }
+}
+
 /// The wait queue of one lock.
 #[derive(Debug)]
 struct WaitQueue<W, N> {
@@ -141,11 +150,12 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
                 expected: self.expected_wait(name, self.max_len),
             });
         }
+
         let ticket = WaiterTicket { since_us, number: self.next };
         self.next += 1;
         self.waiting += 1;
-        let queue = self.queues.entry(name.clone());
-        let queue = queue.or_insert_with(|| WaitQueue {
+
+        let queue = self.queues.entry(name.clone()).or_insert_with(|| WaitQueue {
             waiters: VecDeque::new(),
             last_grant: None,
             mean_hold_time: None,
@@ -153,6 +163,8 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         });
         let position = queue.waiters.partition_point(|waiter| waiter.ticket < ticket);
         queue.waiters.insert(position, QueuedWaiter { ticket, wakes, mode, slots, trying: false });
+        debug_assert_eq!(queue.position(ticket), Some(position), "a queue is sorted by ticket");
+
         Ok(ticket)
     }
 
@@ -160,35 +172,49 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     ///
     /// These are the new head if the head left, and any others that may now attempt the lock.
     pub fn leave(&mut self, name: &LockName, ticket: WaiterTicket) -> (Option<W>, Vec<W>) {
-        let none = || (None, Vec::new());
-        let Some(queue) = self.queues.get_mut(name) else { return none() };
-        let Some(position) = queue.position(ticket) else { return none() };
+        let Some(queue) = self.queues.get_mut(name) else { return (None, Vec::new()) };
+        let Some(position) = queue.position(ticket) else { return (None, Vec::new()) };
+
         let was_eligible = queue.eligible_count();
         let was_pending = queue.waiters.remove(position).is_some_and(|waiter| waiter.trying);
         self.waiting -= 1;
         if queue.waiters.is_empty() {
-            self.queues.remove(name);
-            // Free the map's memory after a burst of many different names.
-            if self.queues.capacity() > 4 * self.queues.len().max(256) {
-                self.queues.shrink_to(2 * self.queues.len());
-            }
-            return none();
+            self.remove_queue(name);
+            return (None, Vec::new());
         }
-        let was_eligible = was_eligible - usize::from(position < was_eligible);
-        let others = queue
-            .waiters
-            .iter()
-            .take(queue.eligible_count())
-            .skip(was_eligible.max(usize::from(position == 0)));
-        let others = others.map(|waiter| waiter.wakes.clone()).collect();
+
+        // Skip the waiters that were already eligible, and a new head, which is returned separately.
+        let mut skipped = was_eligible;
+        if position < was_eligible {
+            skipped -= 1;
+        }
+        if position == 0 {
+            skipped = skipped.max(1);
+        }
+        let others = queue.eligible_from(skipped);
         if position > 0 {
             return (None, others);
         }
+
         // The result of the head's attempt is unknown, so the cached refusal may be stale.
         if was_pending {
             queue.last_refusal = None;
         }
         (queue.waiters.front().map(|head| head.wakes.clone()), others)
+    }
+
+    fn remove_queue(&mut self, name: &LockName) {
+        self.queues.remove(name);
+        debug_assert_eq!(
+            self.queues.is_empty(),
+            self.waiting == 0,
+            "every waiter is in a queue, and no queue is empty"
+        );
+
+        // Free the map's memory after a burst of many different names.
+        if self.queues.capacity() > 4 * self.queues.len().max(256) {
+            self.queues.shrink_to(2 * self.queues.len());
+        }
     }
 
     /// Records that a waiter got the lock.
@@ -204,11 +230,14 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     ) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         if let Some(last) = queue.last_grant.replace(now) {
-            let took = now.saturating_sub(last);
-            queue.mean_hold_time = Some(queue.mean_hold_time.map_or(took, |mean| {
-                (mean * (HOLD_TIME_SMOOTHING - 1) + took) / HOLD_TIME_SMOOTHING
-            }));
+            let hold_time = now.saturating_sub(last);
+            let mean = match queue.mean_hold_time {
+                Some(mean) => (mean * (HOLD_TIME_SMOOTHING - 1) + hold_time) / HOLD_TIME_SMOOTHING,
+                None => hold_time,
+            };
+            queue.mean_hold_time = Some(mean);
         }
+
         queue.finish_attempt(ticket, last_refusal);
     }
 
@@ -217,10 +246,16 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     pub fn on_try(&mut self, name: &LockName, ticket: WaiterTicket) -> bool {
         let Some(queue) = self.queues.get_mut(name) else { return false };
         // Shared waiters never get a handover, so they can always try.
-        queue.head_is_shared()
-            || queue
-                .waiter(ticket)
-                .is_some_and(|waiter| !std::mem::replace(&mut waiter.trying, true))
+        if queue.head_is_shared() {
+            return true;
+        }
+
+        let Some(waiter) = queue.waiter(ticket) else { return false };
+        if waiter.trying {
+            return false;
+        }
+        waiter.trying = true;
+        true
     }
 
     /// Records that a waiter's attempt failed, and caches the reason.
@@ -261,11 +296,11 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     ///
     /// The waiter can be at any queue position.
     pub fn try_spare(&mut self, name: &LockName, ticket: WaiterTicket) -> Option<u32> {
-        let waiter = self
-            .queues
-            .get_mut(name)?
-            .waiter(ticket)
-            .filter(|waiter| waiter.slots > 1 && !waiter.trying)?;
+        let waiter = self.queues.get_mut(name)?.waiter(ticket)?;
+        if waiter.slots <= 1 || waiter.trying {
+            return None;
+        }
+
         let slot = self.spares.take(name, waiter.slots)?;
         waiter.trying = true;
         Some(slot)
@@ -284,22 +319,15 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     /// The head itself is not included.
     pub fn eligible_followers(&self, name: &LockName) -> Vec<W> {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
-        queue
-            .waiters
-            .iter()
-            .take(queue.eligible_count())
-            .skip(1)
-            .map(|waiter| waiter.wakes.clone())
-            .collect()
+        queue.eligible_from(1)
     }
 
     /// Returns whether the waiter may attempt the lock now.
     pub fn is_eligible(&self, name: &LockName, ticket: WaiterTicket) -> bool {
-        let queue = self.queues.get(name);
         // A caller that has left the queue is not blocked by it.
-        queue.is_none_or(|queue| {
-            queue.position(ticket).is_none_or(|position| position < queue.eligible_count())
-        })
+        let Some(queue) = self.queues.get(name) else { return true };
+        let Some(position) = queue.position(ticket) else { return true };
+        position < queue.eligible_count()
     }
 
     /// Returns the wake handles of a lock's waiters, in queue order.
@@ -331,7 +359,8 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     /// grants.
     pub fn expected_wait(&self, name: &LockName, before: usize) -> Option<Duration> {
         let hold = self.queues.get(name)?.mean_hold_time?;
-        Some(hold.saturating_mul(u32::try_from(before).unwrap_or(u32::MAX).saturating_add(1)))
+        let holders = u32::try_from(before).unwrap_or(u32::MAX).saturating_add(1);
+        Some(hold.saturating_mul(holders))
     }
 
     /// Returns the name and the queue of each lock that has waiters. Each queue is in arrival
@@ -352,27 +381,30 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
 }
 
 impl<W: Clone, N> WaitQueue<W, N> {
+    /// Returns the wake handles of the eligible waiters, from this queue position on.
+    fn eligible_from(&self, position: usize) -> Vec<W> {
+        let eligible = self.waiters.iter().take(self.eligible_count());
+        eligible.skip(position).map(|waiter| waiter.wakes.clone()).collect()
+    }
+
     fn on_release(&mut self, slot: u32, limit_reached: bool) -> ReleaseAction<W> {
         self.last_refusal = None;
         if slot == 0 && self.head_is_shared() {
-            return ReleaseAction::Sharers(
-                self.waiters
-                    .iter()
-                    .take(self.eligible_count())
-                    .map(|waiter| waiter.wakes.clone())
-                    .collect(),
-            );
+            return ReleaseAction::Sharers(self.eligible_from(0));
         }
+
         let Some(successor) = self.successor(slot) else { return ReleaseAction::Empty };
         let wakes = successor.wakes.clone();
-        // Only exclusive locks are handed over. A shared waiter makes its own attempt once it is
-        // eligible.
+
+        // A handover and an attempt in flight have different values, which could split the nodes.
+        // A shared waiter makes its own attempt once it is eligible.
         if successor.trying || successor.mode == HoldMode::Shared {
             return ReleaseAction::Trying(wakes);
         }
         if limit_reached {
             return ReleaseAction::Yields(wakes);
         }
+
         successor.trying = true;
         ReleaseAction::Heir(wakes)
     }
@@ -385,11 +417,10 @@ impl<W: Clone, N> WaitQueue<W, N> {
         if mutant!("handover-to-the-last-waiter") {
             return self.waiters.back_mut();
         }
-        let may_have =
-            |waiter: &QueuedWaiter<W>| slot < waiter.slots || mutant!("handover-beyond-the-slots");
-        let first = self.waiters.iter().position(may_have)?;
+
+        let first = self.waiters.iter().position(|waiter| waiter.accepts(slot))?;
         let mut others =
-            self.waiters.iter().enumerate().skip(first).filter(|(_, waiter)| may_have(waiter));
+            self.waiters.iter().enumerate().skip(first).filter(|(_, waiter)| waiter.accepts(slot));
         let successor = others.find(|(_, waiter)| !waiter.trying || waiter.slots == 1);
         let position = successor.map_or(first, |(position, _)| position);
         self.waiters.get_mut(position)
@@ -409,7 +440,9 @@ impl<W, N> WaitQueue<W, N> {
 
     fn finish_attempt(&mut self, ticket: WaiterTicket, last_refusal: Option<N>) {
         self.last_refusal = last_refusal;
-        self.waiter(ticket).into_iter().for_each(|waiter| waiter.trying = false);
+        if let Some(waiter) = self.waiter(ticket) {
+            waiter.trying = false;
+        }
     }
 
     /// Returns whether the first waiter in the queue wants a shared lock.
@@ -419,13 +452,13 @@ impl<W, N> WaitQueue<W, N> {
 
     /// Returns the number of waiters at the front that may attempt the lock now.
     fn eligible_count(&self) -> usize {
-        let shared_waiters = self
-            .waiters
-            .iter()
-            .take(MAX_SHARED_BATCH)
-            .take_while(|waiter| waiter.mode == HoldMode::Shared);
         // Most queues have no shared waiters, so check the head first.
-        if self.head_is_shared() { shared_waiters.count() } else { self.waiters.len().min(1) }
+        if !self.head_is_shared() {
+            return self.waiters.len().min(1);
+        }
+
+        let batch = self.waiters.iter().take(MAX_SHARED_BATCH);
+        batch.take_while(|waiter| waiter.mode == HoldMode::Shared).count()
     }
 }
 

@@ -73,8 +73,69 @@ fn letter(mode: HoldMode) -> char {
     }
 }
 
-fn mode(text: &str) -> HoldMode {
+fn parse_mode(text: &str) -> HoldMode {
     if text.starts_with('s') { HoldMode::Shared } else { HoldMode::Exclusive }
+}
+
+impl ReportedWaiter {
+    /// Appends the waiter's `waits` row, and a `holds` row for each of its leases.
+    fn write_rows(&self, text: &mut String) {
+        let Self { owner, since_ms, waited_ms, more_ms, mode, any_slot, refuses, holds } = self;
+        let mut flags = String::from(letter(*mode));
+        if *any_slot {
+            flags.push('n');
+        }
+        if *refuses {
+            flags.push('r');
+        }
+
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(text, "waits\t{since_ms}\t{waited_ms}\t{more_ms}\t{flags}\t{owner}");
+        for HeldLease { lease, name, mode } in holds {
+            let _ = writeln!(text, "holds\t{lease}\t{}\t{}", letter(*mode), name.as_str());
+        }
+    }
+
+    /// Parses the fields of a `waits` row that is `age_ms` milliseconds old.
+    fn parse(row: &str, age_ms: u64) -> Option<Self> {
+        let mut fields = row.splitn(5, '\t');
+        let since_ms = fields.next()?.parse().ok()?;
+        let waited_ms: u64 = fields.next()?.parse().ok()?;
+        let more_ms: u64 = fields.next()?.parse().ok()?;
+        let flags = fields.next()?;
+        let owner = fields.next()?;
+
+        Some(Self {
+            owner: owner.to_owned(),
+            since_ms,
+            waited_ms: waited_ms.saturating_add(age_ms),
+            more_ms: more_ms.saturating_sub(age_ms),
+            mode: parse_mode(flags),
+            any_slot: flags.contains('n'),
+            refuses: flags.contains('r'),
+            holds: Vec::new(),
+        })
+    }
+}
+
+impl HeldLease {
+    /// Parses the fields of a `holds` row.
+    fn parse(row: &str) -> Option<Self> {
+        let mut fields = row.splitn(3, '\t');
+        let lease = LeaseId::parse(fields.next()?)?;
+        let mode = parse_mode(fields.next()?);
+        let name = LockName::parse_stored(fields.next()?).ok()?;
+        Some(Self { lease, name, mode })
+    }
+}
+
+impl ReportedQueue {
+    /// Parses the fields of a `line` row, which starts a queue.
+    fn parse(row: &str) -> Option<Self> {
+        let (waiters, name) = row.split_once('\t')?;
+        let name = LockName::parse_stored(name).ok()?;
+        Some(Self { name, waiters: waiters.parse().ok()?, first: Vec::new() })
+    }
 }
 
 impl WaitReport {
@@ -84,25 +145,8 @@ impl WaitReport {
         for ReportedQueue { name, waiters, first } in &self.lines {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "line\t{waiters}\t{}", name.as_str());
-            for ReportedWaiter {
-                owner,
-                since_ms,
-                waited_ms,
-                more_ms,
-                mode,
-                any_slot,
-                refuses,
-                holds,
-            } in first
-            {
-                let how: String = [(true, letter(*mode)), (*any_slot, 'n'), (*refuses, 'r')]
-                    .into_iter()
-                    .filter_map(|(is_so, letter)| is_so.then_some(letter))
-                    .collect();
-                let _ = writeln!(text, "waits\t{since_ms}\t{waited_ms}\t{more_ms}\t{how}\t{owner}");
-                for HeldLease { lease, name, mode } in holds {
-                    let _ = writeln!(text, "holds\t{lease}\t{}\t{}", letter(*mode), name.as_str());
-                }
+            for waiter in first {
+                waiter.write_rows(&mut text);
             }
         }
         text
@@ -127,40 +171,14 @@ impl WaitReport {
         let (kind, rest) = line.split_once('\t').unwrap_or((line, ""));
         match kind {
             "proxy" => self.proxy = rest.to_owned(),
-            "line" => {
-                let (waiters, name) = rest.split_once('\t')?;
-                let name = LockName::parse_stored(name).ok()?;
-                self.lines.push(ReportedQueue {
-                    name,
-                    waiters: waiters.parse().ok()?,
-                    first: Vec::new(),
-                });
-            }
+            "line" => self.lines.push(ReportedQueue::parse(rest)?),
             "waits" => {
-                let mut fields = rest.splitn(5, '\t');
-                let mut number = || fields.next()?.parse::<u64>().ok();
-                let (since_ms, waited_ms, more_ms) = (number()?, number()?, number()?);
-                let (how, owner) = (fields.next()?, fields.next()?);
-                self.lines.last_mut()?.first.push(ReportedWaiter {
-                    owner: owner.to_owned(),
-                    since_ms,
-                    waited_ms: waited_ms.saturating_add(age_ms),
-                    more_ms: more_ms.saturating_sub(age_ms),
-                    mode: mode(how),
-                    any_slot: how.contains('n'),
-                    refuses: how.contains('r'),
-                    holds: Vec::new(),
-                });
+                let queue = self.lines.last_mut()?;
+                queue.first.push(ReportedWaiter::parse(rest, age_ms)?);
             }
             "holds" => {
-                let mut fields = rest.splitn(3, '\t');
-                let lease = LeaseId::parse(fields.next()?)?;
-                let (how, name) = (fields.next()?, LockName::parse_stored(fields.next()?).ok()?);
-                self.lines.last_mut()?.first.last_mut()?.holds.push(HeldLease {
-                    lease,
-                    name,
-                    mode: mode(how),
-                });
+                let waiter = self.lines.last_mut()?.first.last_mut()?;
+                waiter.holds.push(HeldLease::parse(rest)?);
             }
             _ => {}
         }

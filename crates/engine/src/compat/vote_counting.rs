@@ -109,6 +109,7 @@ impl QuorumTokenRound {
     #[doc(hidden)]
     #[deprecated = "use `record_raise`, which takes the proof of membership"]
     pub fn on_raised(&mut self, node: NodeIndex, raised: bool) -> Option<TokenRoundAction> {
-        self.record_raise(node, raised.then(MembershipProof::default))
+        let vote = if raised { Some(MembershipProof::default()) } else { None };
+        self.record_raise(node, vote)
     }
 }

@@ -95,13 +95,14 @@ pub struct KeyStateMachine {
 impl KeyStateMachine {
     /// Creates the machine. Call [`Self::start`] next.
     pub fn new(operation: LeaseOperation, entry: LeasedKey) -> Self {
+        let is_shared =
+            entry.mode == HoldMode::Shared || matches!(operation, LeaseOperation::Downgrade(_));
+
         Self {
             votes: LeaseReplyTally::new(entry.serving, operation.ends_lease()),
             later_votes: None,
             step: Some(LeaseOperationStep::Primary),
-            verdict: Verdict::held(
-                entry.mode == HoldMode::Shared || matches!(operation, LeaseOperation::Downgrade(_)),
-            ),
+            verdict: Verdict::held(is_shared),
             is_applied: false,
             used_fallback: false,
             missing: Vec::new(),
@@ -151,9 +152,16 @@ impl KeyStateMachine {
     /// Keep recording later replies, because they can reveal nodes on which the lease must be
     /// restored.
     pub fn verdict(&self) -> Option<Verdict> {
-        let is_early = self.step == Some(LeaseOperationStep::Tombstone)
-            && mutant!("response-precedes-tombstone");
-        (self.step.is_none() || is_early).then_some(self.verdict)
+        if mutant!("response-precedes-tombstone")
+            && self.step == Some(LeaseOperationStep::Tombstone)
+        {
+            return Some(self.verdict);
+        }
+
+        match self.step {
+            Some(_) => None,
+            None => Some(self.verdict),
+        }
     }
 
     /// Returns whether a quorum of the group that serves the key has applied the operation.
@@ -179,10 +187,10 @@ impl KeyStateMachine {
     }
 
     fn deciding_votes(&self) -> &LeaseReplyTally {
-        self.later_votes
-            .as_deref()
-            .filter(|_| matches!(self.verdict.outcome, Outcome::Undecided(_)))
-            .unwrap_or(&self.votes)
+        match &self.later_votes {
+            Some(votes) if matches!(self.verdict.outcome, Outcome::Undecided(_)) => votes,
+            _ => &self.votes,
+        }
     }
 
     /// Records a node's reply to `step`, and appends the resulting work to `actions`.
@@ -213,6 +221,7 @@ impl KeyStateMachine {
         actions: &mut Vec<DriverAction>,
     ) {
         let NodeResponse { node, mut reply, proof, node_us } = response;
+
         // The fallback also finds the forms that the primary request could not.
         let is_superseded = self.used_fallback && step == LeaseOperationStep::Primary;
         if is_superseded
@@ -220,7 +229,10 @@ impl KeyStateMachine {
         {
             return;
         }
-        if let (Some(ttl), LeaseOperationStep::Primary) = (self.operation.ttl(), step) {
+
+        if step == LeaseOperationStep::Primary
+            && let Some(ttl) = self.operation.ttl()
+        {
             match &reply {
                 Reply::Absent if mutant!("renewal-counts-healed-nodes") => {
                     reply = Reply::Held { left_ms: ttl.as_millis() }
@@ -237,12 +249,14 @@ impl KeyStateMachine {
                 _ => {}
             }
         }
+
         self.votes.record(node, reply, proof);
         match self.step {
             Some(LeaseOperationStep::Primary) => self.decide_primary(actions),
             Some(LeaseOperationStep::Fallback) => self.decide_fallback(actions),
             _ => {}
         }
+
         if self.is_applied {
             self.follow_up(actions);
         }
@@ -254,23 +268,29 @@ impl KeyStateMachine {
             _ => self.votes.decide(&self.entry.value, self.operation == LeaseOperation::Check),
         };
         let Some(decision) = decision else { return };
-        let fallback = match decision {
-            LeaseQuorumVerdict::Held => None,
-            LeaseQuorumVerdict::Unknown
-                if !self.operation.ends_lease() || !self.votes.has_mismatch() =>
-            {
-                None
-            }
-            LeaseQuorumVerdict::NotHeld(_) | LeaseQuorumVerdict::Unknown => {
-                self.operation.fallback_request(self.entry.mode)
-            }
+
+        let needs_fallback = match decision {
+            LeaseQuorumVerdict::Held => false,
+            LeaseQuorumVerdict::NotHeld(_) => true,
+            LeaseQuorumVerdict::Unknown => self.operation.ends_lease() && self.votes.has_mismatch(),
         };
-        let Some(request) = fallback else { return self.conclude_serving_group(decision, actions) };
-        if self.operation.ttl().is_some() && mutant!("renewal-deletes-when-lost") {
+        if needs_fallback && let Some(request) = self.operation.fallback_request(self.entry.mode) {
+            self.start_fallback(request, actions);
+        } else {
+            self.conclude_serving_group(decision, actions);
+        }
+    }
+
+    fn start_fallback(&mut self, request: NodeRequest, actions: &mut Vec<DriverAction>) {
+        debug_assert!(!self.used_fallback, "an operation has at most one fallback");
+
+        if mutant!("renewal-deletes-when-lost") && self.operation.ttl().is_some() {
             actions.push(DriverAction::Notify(GroupRole::Serving, NodeRequest::Leave));
         }
+
         self.votes.reopen();
-        (self.step, self.used_fallback) = (Some(LeaseOperationStep::Fallback), true);
+        self.step = Some(LeaseOperationStep::Fallback);
+        self.used_fallback = true;
         actions.push(DriverAction::Send(LeaseOperationStep::Fallback, request));
     }
 
@@ -291,25 +311,30 @@ impl KeyStateMachine {
         decision: LeaseQuorumVerdict,
         actions: &mut Vec<DriverAction>,
     ) {
-        let (value, reports_time) = (&self.entry.value, !self.operation.ends_lease());
+        debug_assert!(!self.is_applied, "the serving group's decision is final");
+
         match decision {
             LeaseQuorumVerdict::Held => {
                 self.is_applied = true;
-                let at_least_ms = self.operation.ttl().map_or(0, |ttl| ttl.as_millis());
-                self.verdict.left_ms =
-                    reports_time.then(|| self.votes.held_ms(at_least_ms)).flatten();
+                if !self.operation.ends_lease() {
+                    let at_least_ms = self.operation.ttl().map_or(0, |ttl| ttl.as_millis());
+                    self.verdict.left_ms = self.votes.held_ms(at_least_ms);
+                }
             }
             LeaseQuorumVerdict::NotHeld(loss) => {
                 self.verdict.outcome = Outcome::NotHeld(loss);
                 // A revoked lease keeps its remaining time, within which the holder must stop.
-                let is_relied_on = self.operation.ttl().is_some() && loss == Loss::Revoked;
-                self.verdict.left_ms = is_relied_on.then(|| self.votes.blocked_ms(value)).flatten();
+                if self.operation.ttl().is_some() && loss == Loss::Revoked {
+                    self.verdict.left_ms = self.votes.blocked_ms(&self.entry.value);
+                }
             }
             LeaseQuorumVerdict::Unknown => {
-                (self.verdict.outcome, self.step) = (Outcome::Undecided(GroupRole::Serving), None);
+                self.finish_undecided(GroupRole::Serving);
                 return;
             }
         }
+
+        // Without a quorum, the tombstone of an old session's release would erase an adopted lease.
         if self.is_applied && self.tombstone_after_quorum().is_some() {
             self.step = Some(LeaseOperationStep::Tombstone);
         } else {
@@ -317,10 +342,18 @@ impl KeyStateMachine {
         }
     }
 
+    fn finish_undecided(&mut self, group: GroupRole) {
+        self.verdict.outcome = Outcome::Undecided(group);
+        self.step = None;
+    }
+
     fn tombstone_after_quorum(&self) -> Option<TombstoneKind> {
-        self.operation
-            .tombstone()
-            .filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"))
+        if mutant!("no-tombstones") {
+            return None;
+        }
+
+        // `start` has already sent the tombstone of a deletion.
+        self.operation.tombstone().filter(|kind| *kind != TombstoneKind::Deleted)
     }
 
     /// Records the end of the lease if necessary, so that no node can restore it.
@@ -328,23 +361,26 @@ impl KeyStateMachine {
     /// Sends a tombstone if a node might still store the lease. Skips the tombstone if every node
     /// has confirmed the end and no migration or revocation requires one.
     fn make_final(&mut self, actions: &mut Vec<DriverAction>) {
-        let Some(kind) = self
-            .tombstone_after_quorum()
-            .filter(|_| self.step == Some(LeaseOperationStep::Tombstone))
-        else {
+        if self.step != Some(LeaseOperationStep::Tombstone) {
             return;
-        };
+        }
+        debug_assert!(self.is_applied, "a tombstone needs a quorum that has ended the lease");
+        let Some(kind) = self.tombstone_after_quorum() else { return };
+
         let is_required = self.entry.may_receive_copies || self.operation == LeaseOperation::Revoke;
         // A missing key does not count as ended, because a repair can be on its way to that node.
         if !is_required && self.votes.is_unanimous() {
             self.start_destination_step(actions);
-        } else if self.later_votes.is_none()
-            && (is_required || self.is_overdue || !self.votes.may_be_unanimous())
-        {
+            return;
+        }
+
+        let is_sent = self.later_votes.is_some();
+        if !is_sent && (is_required || self.is_overdue || !self.votes.may_be_unanimous()) {
+            let request = NodeRequest::Tombstone(kind);
             self.start_later_step(
                 LeaseOperationStep::Tombstone,
                 self.entry.serving,
-                NodeRequest::Tombstone(kind),
+                request,
                 actions,
             );
         }
@@ -355,15 +391,16 @@ impl KeyStateMachine {
     fn follow_up(&mut self, actions: &mut Vec<DriverAction>) {
         if let Some(ttl) = self.operation.ttl() {
             let mode = self.verdict.mode();
-            let repair = |(node, node_us): (NodeIndex, u64)| DriverAction::Repair {
-                node,
-                mode,
-                ends_at_us: node_us.saturating_add(ttl.as_millis() * 1_000),
-            };
-            actions.extend(self.missing.drain(..).map(repair));
+            for (node, node_us) in self.missing.drain(..) {
+                // The expiry is absolute, so that a delayed repair cannot restore an expired lease.
+                let ends_at_us = node_us.saturating_add(ttl.as_millis() * 1_000);
+                actions.push(DriverAction::Repair { node, mode, ends_at_us });
+            }
             return;
         }
+
         self.make_final(actions);
+
         // The caller wakes the next waiter itself when it starts a plain exclusive release.
         let is_plain = !self.used_fallback
             && self.operation.primary_request(self.entry.mode) == NodeRequest::Release;
@@ -376,33 +413,61 @@ impl KeyStateMachine {
     fn start_destination_step(&mut self, actions: &mut Vec<DriverAction>) {
         self.step = None;
         let Some(quorum) = self.entry.destination else { return };
-        let request = if !self.operation.ends_lease() {
-            match self.operation.ttl().filter(|_| self.is_applied) {
-                Some(_) if mutant!("moving-lease-stays-behind") => return,
-                Some(ttl) => NodeRequest::Copy(self.verdict.mode(), ttl),
-                None if self.verdict.left_ms.is_none() || mutant!("checked-lease-stays-behind") => {
-                    return;
-                }
-                None => NodeRequest::Check,
+
+        let request = if self.operation.ends_lease() {
+            if !self.is_applied && !self.is_gone_from_source() {
+                return;
             }
-        } else if self.is_applied || self.is_gone_from_source() {
             // The tombstone goes first, so that a delayed copy cannot arrive between the two.
-            let kind =
-                self.operation.tombstone().filter(|_| !mutant!("destination-gets-no-tombstone"));
-            let kind = kind.map(|kind| {
-                if kind == TombstoneKind::Released { TombstoneKind::ReleasedInSource } else { kind }
-            });
-            actions.extend(kind.map(|kind| {
-                DriverAction::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind))
-            }));
+            if let Some(kind) = self.destination_tombstone() {
+                Self::send_destination_tombstone(kind, actions);
+            }
             self.operation.request_for_any_mode()
         } else {
-            return;
+            let Some(request) = self.copy_or_check_request() else { return };
+            request
         };
-        if self.operation == LeaseOperation::Revoke && mutant!("revocation-skips-the-destination") {
-            return actions.clear();
+
+        if mutant!("revocation-skips-the-destination") && self.operation == LeaseOperation::Revoke {
+            actions.clear();
+            return;
         }
         self.start_later_step(LeaseOperationStep::Destination, quorum, request, actions);
+    }
+
+    /// Returns the destination group's request for an operation that does not end the lease.
+    ///
+    /// Returns `None` if there is nothing to copy, and no remaining time to confirm.
+    fn copy_or_check_request(&self) -> Option<NodeRequest> {
+        if self.is_applied
+            && let Some(ttl) = self.operation.ttl()
+        {
+            if mutant!("moving-lease-stays-behind") {
+                return None;
+            }
+            return Some(NodeRequest::Copy(self.verdict.mode(), ttl));
+        }
+
+        if mutant!("checked-lease-stays-behind") {
+            return None;
+        }
+        if self.verdict.left_ms.is_some() { Some(NodeRequest::Check) } else { None }
+    }
+
+    /// Returns the tombstone that precedes the request to the destination group.
+    fn destination_tombstone(&self) -> Option<TombstoneKind> {
+        match self.operation.tombstone()? {
+            // An adoption may have reached only the destination, and its version must survive.
+            TombstoneKind::Released => Some(TombstoneKind::ReleasedInSource),
+            kind => Some(kind),
+        }
+    }
+
+    fn send_destination_tombstone(kind: TombstoneKind, actions: &mut Vec<DriverAction>) {
+        if mutant!("destination-gets-no-tombstone") {
+            return;
+        }
+        actions.push(DriverAction::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind)));
     }
 
     /// Returns whether the holder is releasing a lease that the migration's source group no longer
@@ -421,8 +486,8 @@ impl KeyStateMachine {
         request: NodeRequest,
         actions: &mut Vec<DriverAction>,
     ) {
-        (self.step, self.later_votes) =
-            (Some(step), Some(Box::new(LeaseReplyTally::new(quorum, false))));
+        self.step = Some(step);
+        self.later_votes = Some(Box::new(LeaseReplyTally::new(quorum, false)));
         actions.push(DriverAction::Send(step, request));
     }
 
@@ -432,20 +497,25 @@ impl KeyStateMachine {
         response: NodeResponse,
         actions: &mut Vec<DriverAction>,
     ) {
+        debug_assert_eq!(self.step, Some(step), "replies to a finished step are discarded");
         let Some(votes) = &mut self.later_votes else { return };
+
         // A node that was resynced since it ended the lease may have received it again.
         let proof = response.proof.filter(|proof| {
             step != LeaseOperationStep::Tombstone || self.votes.confirmers_kept_data(proof)
         });
         votes.record(response.node, response.reply, proof);
+
         let is_copy = self.is_applied && self.operation.ttl().is_some();
         if !self.operation.ends_lease() && !is_copy {
             // An unreachable destination only shortens the time that the verdict can promise.
             if let Some(left_ms) = votes.decide_blocked_ms(&self.entry.value) {
-                (self.verdict.destination_ms, self.step) = (Some(left_ms), None);
+                self.verdict.destination_ms = Some(left_ms);
+                self.step = None;
             }
             return;
         }
+
         let decision =
             if is_copy { votes.decide(&self.entry.value, false) } else { votes.decide_reached() };
         match decision {
@@ -454,28 +524,32 @@ impl KeyStateMachine {
                 self.start_destination_step(actions)
             }
             Some(LeaseQuorumVerdict::Held) => {
-                // No adoption can succeed once a quorum of the destination lacks a later version.
-                // Only the holder's request reports other versions.
-                let value = &self.entry.value;
-                let is_final = match self.operation {
-                    LeaseOperation::Release(ReleasedBy::Holder) => !votes.has_copy(value),
-                    LeaseOperation::Release(ReleasedBy::Session) => {
-                        votes.decide(value, false) == Some(LeaseQuorumVerdict::Held)
-                    }
-                    _ => false,
-                };
-                if is_final && !mutant!("destination-gets-no-tombstone") {
-                    actions.push(DriverAction::Notify(
-                        GroupRole::Destination,
-                        NodeRequest::Tombstone(TombstoneKind::Released),
-                    ));
+                if Self::rules_out_adoption(&self.operation, &self.entry.value, votes) {
+                    Self::send_destination_tombstone(TombstoneKind::Released, actions);
                 }
-                (self.verdict.destination_ms, self.step) =
-                    (self.operation.ttl().map(|ttl| ttl.as_millis()), None);
+                self.verdict.destination_ms = self.operation.ttl().map(|ttl| ttl.as_millis());
+                self.step = None;
             }
             Some(LeaseQuorumVerdict::NotHeld(_) | LeaseQuorumVerdict::Unknown) => {
-                (self.verdict.outcome, self.step) = (Outcome::Undecided(step.group()), None);
+                self.finish_undecided(step.group());
             }
+        }
+    }
+
+    /// Returns whether `operation` is a release after which no adoption can succeed, because a
+    /// quorum of the destination lacks a later version of `value`.
+    fn rules_out_adoption(
+        operation: &LeaseOperation,
+        value: &LockValue,
+        destination: &LeaseReplyTally,
+    ) -> bool {
+        match operation {
+            // Only the holder's request reports other versions.
+            LeaseOperation::Release(ReleasedBy::Holder) => !destination.has_copy(value),
+            LeaseOperation::Release(ReleasedBy::Session) => {
+                destination.decide(value, false) == Some(LeaseQuorumVerdict::Held)
+            }
+            _ => false,
         }
     }
 

@@ -195,8 +195,8 @@ impl LeaseOperation {
         match self {
             Self::Renew(_) | Self::Downgrade(_) | Self::Adopt(..) => Some(NodeRequest::Check),
             Self::Release(ReleasedBy::Holder | ReleasedBy::Session) => {
-                Some(self.request_for_any_mode())
-                    .filter(|request| *request != self.primary_request(mode))
+                let request = self.request_for_any_mode();
+                if request == self.primary_request(mode) { None } else { Some(request) }
             }
             _ => None,
         }

@@ -51,6 +51,14 @@ impl Verdict {
         if self.is_shared { HoldMode::Shared } else { HoldMode::Exclusive }
     }
 
+    /// Returns the remaining time, unless the outcome is undecided.
+    fn decided_ms(&self) -> Option<u64> {
+        match self.outcome {
+            Outcome::Held | Outcome::NotHeld(_) => self.left_ms,
+            Outcome::Undecided(_) => None,
+        }
+    }
+
     /// Returns whether the lease's remaining time depends on when a running migration commits.
     ///
     /// That is the case if the lease expires sooner in the destination group than in the source
@@ -89,12 +97,11 @@ impl Verdict {
             }
             (lost @ Outcome::NotHeld(_), _) | (_, lost) => lost,
         };
-        let known_ms = |verdict: Self| {
-            verdict.left_ms.filter(|_| !matches!(verdict.outcome, Outcome::Undecided(_)))
-        };
+
         Self {
             outcome,
-            left_ms: known_ms(self).min(known_ms(other)),
+            // `None` sorts first, so the lease has a time only if both keys have one.
+            left_ms: self.decided_ms().min(other.decided_ms()),
             destination_ms: [self.destination_ms, other.destination_ms].into_iter().flatten().min(),
             is_shared: self.is_shared || other.is_shared,
         }

@@ -40,6 +40,10 @@ fn is_adopted(reply: &Reply, value: &LockValue) -> bool {
         .is_some_and(|copy| copy.form == LeaseForm::Active && copy.is_later_than(&value.identity()))
 }
 
+fn is_revoked(reply: &Reply, value: &LockValue) -> bool {
+    other_copy(reply, value).is_some_and(|copy| copy.form == LeaseForm::Revoked)
+}
+
 /// Returns the lease's remaining time on the replying node, in milliseconds.
 ///
 /// An adopted, revoked or released value of the lease counts too.
@@ -61,11 +65,16 @@ impl LeaseReplyTally {
     pub(super) fn record(&mut self, node: NodeIndex, reply: Reply, proof: Option<MembershipProof>) {
         let confirms = holds(&reply) && self.tally()[node].is_none();
         self.round.store(node, reply, proof);
-        let confirms = confirms && matches!(self.tally().proof(node), VoterEligibility::Voter(_));
-        self.confirmations = self
-            .confirmations
-            .filter(|_| confirms && self.tally().views_agree())
-            .map(|count| count + 1);
+
+        let is_vote = matches!(self.tally().proof(node), VoterEligibility::Voter(_));
+        self.confirmations = match self.confirmations {
+            Some(count) if confirms && is_vote && self.tally().views_agree() => Some(count + 1),
+            _ => None,
+        };
+        debug_assert!(
+            self.confirmations.is_none_or(|count| count == self.count(holds)),
+            "the cached count equals a recount"
+        );
     }
 
     fn tally(&self) -> &VoteTally<Option<Reply>> {
@@ -101,10 +110,11 @@ impl LeaseReplyTally {
     pub(super) fn reopen(&mut self) {
         self.confirmations = None;
         for node in 0..self.tally().quorum().nodes() {
-            let is_kept = |reply: &Reply| {
-                self.ends_lease && (holds(reply) || matches!(reply, Reply::Unknown(_)))
-            };
-            if !self.tally()[node].as_ref().is_some_and(is_kept) {
+            let may_have_applied = self.tally()[node]
+                .as_ref()
+                .is_some_and(|reply| holds(reply) || matches!(reply, Reply::Unknown(_)));
+            let is_kept = self.ends_lease && may_have_applied;
+            if !is_kept {
                 self.round.replies.record(node, None, None);
             }
         }
@@ -117,42 +127,63 @@ impl LeaseReplyTally {
     /// remaining time is known.
     #[inline]
     pub(super) fn decide(&self, value: &LockValue, needs_time: bool) -> Option<LeaseQuorumVerdict> {
-        let (quorum, pending) = (self.tally().quorum(), self.pending());
+        let quorum = self.tally().quorum();
+        let pending = self.pending();
+        // While a quorum has yet to reply, every verdict is still possible.
         if quorum.reached(pending) {
             return None;
         }
+
         let held = self.held();
         if quorum.reached(held) {
             return Some(LeaseQuorumVerdict::Held);
         }
+
         let adopted = self.count(|reply| is_adopted(reply, value));
-        let denied = self.count(|reply| {
-            denies(reply) && (!is_adopted(reply, value) || mutant!("later-version-denies"))
-        });
         if quorum.reached(adopted) {
             return Some(LeaseQuorumVerdict::NotHeld(Loss::Adopted));
         }
-        if !quorum.reached(denied) {
-            return (!quorum.reached(held.max(denied).max(adopted) + pending))
-                .then_some(LeaseQuorumVerdict::Unknown);
+
+        // A later version on a minority comes from a failed adoption, so the holder still relies on
+        // its own version.
+        let mut denied = self.count(|reply| denies(reply) && !is_adopted(reply, value));
+        if mutant!("later-version-denies") {
+            denied = self.count(denies);
         }
-        let is_revoked =
-            |reply| other_copy(reply, value).is_some_and(|copy| copy.form == LeaseForm::Revoked);
-        if !self.replies().any(is_revoked) {
-            return Some(LeaseQuorumVerdict::NotHeld(Loss::Missing));
+        if quorum.reached(denied) {
+            return self.decide_loss(value, needs_time).map(LeaseQuorumVerdict::NotHeld);
         }
-        (!needs_time || self.decide_blocked_ms(value).is_some())
-            .then_some(LeaseQuorumVerdict::NotHeld(Loss::Revoked))
+
+        let leading = held.max(denied).max(adopted);
+        if quorum.reached(leading + pending) {
+            return None;
+        }
+        Some(LeaseQuorumVerdict::Unknown)
+    }
+
+    /// Decides why a quorum has denied the lease. Returns `None` while more replies are needed.
+    fn decide_loss(&self, value: &LockValue, needs_time: bool) -> Option<Loss> {
+        if !self.replies().any(|reply| is_revoked(reply, value)) {
+            return Some(Loss::Missing);
+        }
+        if needs_time && self.decide_blocked_ms(value).is_none() {
+            return None;
+        }
+        Some(Loss::Revoked)
     }
 
     /// Decides whether a quorum has executed the request, whatever each node found.
     pub(super) fn decide_reached(&self) -> Option<LeaseQuorumVerdict> {
-        let (quorum, reached) =
-            (self.tally().quorum(), self.count(|reply| !matches!(reply, Reply::Unknown(_))));
+        let quorum = self.tally().quorum();
+        let reached = self.count(|reply| !matches!(reply, Reply::Unknown(_)));
+
         if quorum.reached(reached) {
             return Some(LeaseQuorumVerdict::Held);
         }
-        (!quorum.reached(reached + self.pending())).then_some(LeaseQuorumVerdict::Unknown)
+        if quorum.reached(reached + self.pending()) {
+            return None;
+        }
+        Some(LeaseQuorumVerdict::Unknown)
     }
 
     /// Decides how many more milliseconds the lease blocks the lock, as [`Self::blocked_ms`] does.
@@ -160,8 +191,12 @@ impl LeaseReplyTally {
     /// Returns zero if the replies rule out that a quorum stores the lease, and `None` while more
     /// replies are needed.
     pub(super) fn decide_blocked_ms(&self, value: &LockValue) -> Option<u64> {
+        if let Some(blocked_ms) = self.blocked_ms(value) {
+            return Some(blocked_ms);
+        }
+
         let possible = self.count(|reply| copy_ms(reply, value).is_some()) + self.pending();
-        self.blocked_ms(value).or((!self.tally().quorum().reached(possible)).then_some(0))
+        if self.tally().quorum().reached(possible) { None } else { Some(0) }
     }
 
     /// Returns the milliseconds for which a quorum still stores exactly the caller's lock value.
@@ -211,8 +246,7 @@ impl LeaseReplyTally {
     ///
     /// Waiters are woken only then, because a writer would fail while another reader remains.
     pub(super) fn is_freed(&self) -> bool {
-        self.tally()
-            .quorum()
-            .reached(self.replies().filter(|reply| matches!(reply, Reply::Released { .. })).count())
+        let freed = self.replies().filter(|reply| matches!(reply, Reply::Released { .. })).count();
+        self.tally().quorum().reached(freed)
     }
 }

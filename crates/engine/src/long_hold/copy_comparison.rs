@@ -37,6 +37,13 @@ fn is_copy_of(stored: &StoredLock, lease: &LeaseIdentity) -> bool {
     lease_of(stored).is_some_and(|copy| copy.key == lease.key)
 }
 
+/// One node's copy of an exclusive lease that is in the hold index.
+struct IndexedCopy<'a> {
+    node: NodeIndex,
+    stored: &'a StoredLock,
+    lease: LeaseIdentity,
+}
+
 impl<'a> LockValuesByNode<'a> {
     /// Creates an empty collection of replies for the Redis key `key`. `quorum` and `index` belong
     /// to the group whose nodes are read.
@@ -80,10 +87,11 @@ impl<'a> LockValuesByNode<'a> {
     /// `hash` identifies the lease. A [guard](crate::resync_guard) or a shared lock proves nothing,
     /// because either can hide the lease.
     fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
-        let is_it = |lease: LeaseIdentity| lease_hash(self.key, lease.key) == hash;
-        content.is_none_or(|stored| {
-            !stored.is_guard() && stored.sharers == 0 && !lease_of(stored).is_some_and(is_it)
-        })
+        let Some(stored) = content else { return true };
+        if stored.is_guard() || stored.sharers > 0 {
+            return false;
+        }
+        lease_of(stored).is_none_or(|lease| lease_hash(self.key, lease.key) != hash)
     }
 
     /// Returns whether `lease` is in any node's index of long holds.
@@ -104,8 +112,7 @@ impl<'a> LockValuesByNode<'a> {
     /// afterwards, the cause cannot be an acquire that is still in progress.
     pub(super) fn has_ended(&self, copy: &LeaseIdentity) -> bool {
         let hash = lease_hash(self.key, copy.key);
-        self.index.tombstones.form_of(self.key, copy).is_none()
-            || self.has_voting_quorum(|content| self.lacks(content, hash))
+        self.form_of(copy).is_none() || self.has_voting_quorum(|content| self.lacks(content, hash))
     }
 
     /// Returns whether the placeholder value on `node` can be deleted, because a quorum lacks the
@@ -117,18 +124,22 @@ impl<'a> LockValuesByNode<'a> {
     /// existed.
     pub(super) fn is_guard_unused(&self, node: NodeIndex) -> bool {
         let voters = self.nodes.voters(|_| true);
-        voters.has(node)
-            && self
-                .nodes
-                .quorum()
-                .reached(voters.iter().filter(|node| self.nodes[*node] == Some(None)).count())
+        let without_key = voters.iter().filter(|node| self.nodes[*node] == Some(None)).count();
+        voters.has(node) && self.nodes.quorum().reached(without_key)
     }
 
     /// Returns every stored copy of an exclusive lease that is in the hold index, with its node.
-    fn indexed(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock, LeaseIdentity)> + Clone {
-        let leases =
-            self.stored().filter_map(|(node, stored)| Some((node, stored, lease_of(stored)?)));
-        leases.filter(|(_, stored, lease)| stored.sharers == 0 && self.is_indexed(lease))
+    fn indexed(&self) -> impl Iterator<Item = IndexedCopy<'_>> {
+        self.stored()
+            .filter_map(|(node, stored)| {
+                Some(IndexedCopy { node, stored, lease: lease_of(stored)? })
+            })
+            .filter(|copy| copy.stored.sharers == 0 && self.is_indexed(&copy.lease))
+    }
+
+    /// Returns the form of `copy` after applying its tombstones, or `None` if they have ended it.
+    fn form_of(&self, copy: &LeaseIdentity) -> Option<LeaseForm> {
+        self.index.tombstones.form_of(self.key, copy)
     }
 
     /// Merges the nodes' copies of `lease` into one hold.
@@ -140,52 +151,73 @@ impl<'a> LockValuesByNode<'a> {
         if self.stored().any(|(_, stored)| stored.sharers > 0 && is_copy_of(stored, lease)) {
             return None;
         }
-        let form_of = |copy: &LeaseIdentity| self.index.tombstones.form_of(self.key, copy);
-        let live =
-            self.indexed().filter(|(.., copy)| copy.key == lease.key && form_of(copy).is_some());
-        let form = live.clone().filter_map(|(.., copy)| form_of(&copy)).max()?;
-        let (_, latest, identity) = live
-            .clone()
-            .reduce(|one, other| if other.2.is_later_than(&one.2) { other } else { one })?;
-        if self.index.tombstones.is_in_doubt(self.key, &identity) && !self.is_confirmed(lease) {
+
+        let live: Vec<IndexedCopy<'_>> = self
+            .indexed()
+            .filter(|copy| copy.lease.key == lease.key && self.form_of(&copy.lease).is_some())
+            .collect();
+        let form = live.iter().filter_map(|copy| self.form_of(&copy.lease)).max()?;
+        let latest = live
+            .iter()
+            .reduce(|one, other| if other.lease.is_later_than(&one.lease) { other } else { one })?;
+
+        // A value in doubt may come from a failed adoption, so it is not copied without a quorum.
+        let is_confirmed = self.is_confirmed(lease);
+        if self.index.tombstones.is_in_doubt(self.key, &latest.lease) && !is_confirmed {
             return None;
         }
+
+        let mut value = LockValue::parse(text_of(latest.stored)?)?;
+        if latest.lease.form != form {
+            value = value.in_form(form);
+        }
+
+        let mut times = self.remaining_times(lease, &live);
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        let left_ms = *times.get(copies - 1).or(times.first())?;
+        if left_ms == 0 {
+            return None;
+        }
+
+        let evidence = if is_confirmed { HoldEvidence::Confirmed } else { HoldEvidence::Possible };
+        Some(Hold { value, left_ms, evidence })
+    }
+
+    /// Returns the remaining milliseconds of those `live` copies that determine the hold's time.
+    fn remaining_times(&self, lease: &LeaseIdentity, live: &[IndexedCopy<'_>]) -> Vec<u64> {
         // A release or a change sets the time, but never lengthens a key that missed the extension.
         let listing = self.index.nodes_listing(self.key, lease);
         let released = live
+            .iter()
+            .filter(|copy| copy.lease.form == LeaseForm::MinimumHold && listing.has(copy.node));
+
+        // Each change of the time writes the next version.
+        let latest_version = released
             .clone()
-            .filter(|(node, _, copy)| copy.form == LeaseForm::MinimumHold && listing.has(*node));
-        let version = released
-            .clone()
-            .map(|(.., copy)| copy.version)
+            .map(|copy| copy.lease.version)
             .reduce(|one, other| if is_later_version(other, one) { other } else { one });
-        let mut times = match version {
-            Some(version) => Vec::from_iter(
-                released
-                    .filter(|(.., copy)| copy.version == version)
-                    .map(|(_, stored, _)| stored.left_ms),
-            ),
-            None => Vec::from_iter(live.map(|(_, stored, _)| stored.left_ms)),
-        };
-        times.retain(Option::is_some);
-        times.sort_unstable_by(|one, other| other.cmp(one));
-        let value = LockValue::parse(text_of(latest)?)?;
-        Some(Hold {
-            value: if identity.form == form { value } else { value.in_form(form) },
-            left_ms: times.get(copies - 1).or(times.first())?.filter(|ms| *ms > 0)?,
-            evidence: if self.is_confirmed(lease) {
-                HoldEvidence::Confirmed
-            } else {
-                HoldEvidence::Possible
-            },
-        })
+
+        match latest_version {
+            Some(version) => released
+                .filter(|copy| copy.lease.version == version)
+                .filter_map(|copy| copy.stored.left_ms)
+                .collect(),
+            None => live.iter().filter_map(|copy| copy.stored.left_ms).collect(),
+        }
     }
 
     fn leases(&self) -> impl Iterator<Item = LeaseIdentity> {
-        self.indexed()
-            .map(|(.., lease)| (lease.key, lease))
-            .collect::<BTreeMap<_, _>>()
-            .into_values()
+        let by_secret: BTreeMap<_, _> =
+            self.indexed().map(|copy| (copy.lease.key, copy.lease)).collect();
+        by_secret.into_values()
+    }
+
+    /// Returns whether a quorum of the nodes that were read lacks `lease`, even if some cannot
+    /// vote.
+    fn is_ruled_out(&self, lease: &LeaseIdentity) -> bool {
+        let hash = lease_hash(self.key, lease.key);
+        let lacking = self.contents().filter(|(_, content)| self.lacks(*content, hash)).count();
+        self.nodes.quorum().reached(lacking)
     }
 
     /// Returns the authoritative copy of the long hold on this key, or `None` if there is none.
@@ -195,18 +227,13 @@ impl<'a> LockValuesByNode<'a> {
     /// A hold's remaining time must be confirmed by enough nodes, so a single node whose clock has
     /// jumped back cannot lengthen the hold.
     pub fn best_copy(&self) -> Option<Hold> {
-        let quorum = self.nodes.quorum();
-        let copies = threshold(self.contents().count(), quorum);
-        let copies = copies
-            .saturating_sub(self.stored().filter(|(_, stored)| stored.is_guard()).count())
-            .max(1);
-        let is_possible = |lease: &LeaseIdentity| {
-            let hash = lease_hash(self.key, lease.key);
-            !quorum
-                .reached(self.contents().filter(|(_, content)| self.lacks(*content, hash)).count())
-        };
+        let required = threshold(self.contents().count(), self.nodes.quorum());
+        // Each guard may stand for a copy of the hold.
+        let guards = self.stored().filter(|(_, stored)| stored.is_guard()).count();
+        let copies = required.saturating_sub(guards).max(1);
+
         self.leases()
-            .filter(is_possible)
+            .filter(|lease| !self.is_ruled_out(lease))
             .filter_map(|lease| self.merge(&lease, copies))
             .max_by_key(|hold| hold.left_ms)
     }
@@ -233,24 +260,35 @@ impl<'a> LockValuesByNode<'a> {
     pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {
         let is_complete =
             self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();
+
         let mut updates = Vec::new();
         for (hash, entry) in self.index.entries(self.key) {
-            let tombstone = Arc::<str>::from(deletion_member(hash));
-            let nodes = self
-                .index
-                .endings(hash)
-                .find(|(text, _)| **text == tombstone)
-                .map(|(_, member)| member.nodes);
             if is_complete && self.contents().all(|(_, content)| self.lacks(content, hash)) {
                 updates.extend(self.index.endings(hash).map(|(text, _)| (text.clone(), 0)));
                 updates.push((entry_text(self.key, hash), 0));
-            } else if self.has_voting_quorum(|content| self.lacks(content, hash))
-                && !self.contents().all(|(node, _)| nodes.is_some_and(|nodes| nodes.has(node)))
-                && !mutant!("ended-hold-gets-no-tombstone")
-            {
+            } else if let Some(tombstone) = self.missing_tombstone(hash) {
                 updates.push((tombstone, entry.left_ms.max(1)));
             }
         }
         updates
+    }
+
+    /// Returns the tombstone for the lease with this hash, if a quorum lacks the lease and a node
+    /// that was read lacks the tombstone.
+    fn missing_tombstone(&self, hash: u128) -> Option<Arc<str>> {
+        if mutant!("ended-hold-gets-no-tombstone") {
+            return None;
+        }
+        if !self.has_voting_quorum(|content| self.lacks(content, hash)) {
+            return None;
+        }
+
+        let tombstone = Arc::<str>::from(deletion_member(hash));
+        let existing = self.index.endings(hash).find(|(text, _)| **text == tombstone);
+        let stored_on = existing.map(|(_, member)| member.nodes).unwrap_or_default();
+        if self.contents().all(|(node, _)| stored_on.has(node)) {
+            return None;
+        }
+        Some(tombstone)
     }
 }

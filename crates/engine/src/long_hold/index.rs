@@ -40,10 +40,9 @@ impl HoldIndex {
         } else {
             self.entries.entry(rest.into()).or_default().entry(hash).or_default()
         };
-        *member = HoldIndexMember {
-            nodes: member.nodes.with(node),
-            left_ms: member.left_ms.max(left_ms),
-        };
+
+        member.nodes = member.nodes.with(node);
+        member.left_ms = member.left_ms.max(left_ms);
     }
 
     /// Returns the Redis keys for which a long hold is listed, in sorted order.

@@ -86,21 +86,25 @@ impl Hold {
     ///
     /// Returns `None` unless the lease was released and a quorum stores the hold.
     pub fn with_time(&self, left_ms: u64) -> Option<Self> {
-        (self.is_released() && self.evidence == HoldEvidence::Confirmed).then(|| Self {
-            value: self.value.next_version(),
-            left_ms,
-            evidence: self.evidence,
-        })
+        if !self.is_released() || self.evidence != HoldEvidence::Confirmed {
+            return None;
+        }
+        Some(Self { value: self.value.next_version(), left_ms, evidence: self.evidence })
     }
 
     /// Returns the new TTL for this hold's metadata key in milliseconds, if the key needs renewing.
     ///
     /// `stored_ms` is the key's remaining TTL.
     pub fn metadata_renewal(&self, stored_ms: u64) -> Option<u64> {
-        let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
-        let (due_ms, ttl_ms) =
-            if self.is_released() { (u64::MAX, u64::MAX) } else { (active_ms * 2 / 3, active_ms) };
-        (stored_ms + READ_SKEW_MS < due_ms.min(self.left_ms)).then_some(ttl_ms.min(self.left_ms))
+        let mut ttl_ms = self.left_ms;
+        let mut due_ms = self.left_ms;
+        if !self.is_released() {
+            let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
+            ttl_ms = ttl_ms.min(active_ms);
+            due_ms = due_ms.min(active_ms * 2 / 3);
+        }
+
+        if stored_ms + READ_SKEW_MS < due_ms { Some(ttl_ms) } else { None }
     }
 }
 

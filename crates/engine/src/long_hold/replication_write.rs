@@ -53,12 +53,13 @@ pub enum NodeHoldUpdate {
 impl LockValuesByNode<'_> {
     /// Returns the write that `node` needs in order to match `goal`.
     pub fn step(&self, node: NodeIndex, goal: &DesiredHoldState<'_>) -> NodeHoldUpdate {
-        let stored =
-            self.nodes[node].as_ref().and_then(Option::as_ref).filter(|stored| stored.sharers == 0);
-        let Some((stored, text)) = stored.and_then(|stored| Some((stored, text_of(stored)?)))
-        else {
-            return goal.hold.as_ref().map_or(NodeHoldUpdate::Keep, |hold| goal.store(hold, None));
+        let Some((stored, text)) = self.exclusive_value(node) else {
+            return match &goal.hold {
+                Some(hold) => goal.store(hold, None),
+                None => NodeHoldUpdate::Keep,
+            };
         };
+
         let lease = lease_of(stored).filter(|lease| self.is_indexed(lease));
         let has_ended = goal.witness.is_some_and(|witness| match &lease {
             Some(lease) => witness.has_ended(lease),
@@ -71,9 +72,11 @@ impl LockValuesByNode<'_> {
                 NodeHoldUpdate::Keep
             };
         };
+
         if let Some(copy) = lease_of(stored).filter(|copy| copy.key == hold.value.identity().key) {
             return self.correct_copy(node, (stored, text, copy), hold, goal);
         }
+
         let is_overruled = match hold.evidence {
             HoldEvidence::Possible => false,
             HoldEvidence::Confirmed => stored.is_guard(),
@@ -84,12 +87,22 @@ impl LockValuesByNode<'_> {
         if has_ended || is_overruled || lease.is_some_and(|lease| self.has_ended(&lease)) {
             return goal.store(hold, Some(text));
         }
+
         let blocks_instead = match lease {
             Some(other) => self.is_confirmed(&other) || hold.evidence == HoldEvidence::Possible,
             None => stored.is_guard() && lasts(stored, hold),
         };
         // Any other value makes the write fail, unless it has gone by then.
         if blocks_instead { NodeHoldUpdate::Keep } else { goal.store(hold, None) }
+    }
+
+    /// Returns the node's lock and its value, unless it is shared or the value is not text.
+    fn exclusive_value(&self, node: NodeIndex) -> Option<(&StoredLock, &str)> {
+        let stored = self.nodes[node].as_ref()?.as_ref()?;
+        if stored.sharers > 0 {
+            return None;
+        }
+        Some((stored, text_of(stored)?))
     }
 
     /// Returns the write for a node that already has a copy of `hold`, which might be outdated.
@@ -104,17 +117,26 @@ impl LockValuesByNode<'_> {
         let best = hold.value.identity();
         let is_newer = copy.form > best.form
             || (copy.form == best.form && is_later_version(copy.version, best.version));
-        let value = LockValue::parse(text).filter(|_| is_newer || mutant!("stale-copies-stay"));
-        let hold = Hold { value: value.unwrap_or_else(|| hold.value.clone()), ..hold.clone() };
+        let mut keeps_value = is_newer;
+        if mutant!("stale-copies-stay") {
+            keeps_value = true;
+        }
+
+        let mut hold = hold.clone();
+        if keeps_value && let Some(value) = LockValue::parse(text) {
+            hold.value = value;
+        }
+
         let is_too_long = goal
             .max_ms(&hold)
             .is_some_and(|max_ms| stored.left_ms.is_none_or(|ms| ms > max_ms + READ_SKEW_MS));
         let is_equal = hold.value.as_str() == text && lasts(stored, &hold) && !is_too_long;
-        if (is_equal || (is_newer && copy.form == LeaseForm::MinimumHold))
-            && self.index.nodes_listing(self.key, &copy).has(node)
-        {
+        let is_newer_release = is_newer && copy.form == LeaseForm::MinimumHold;
+        let is_current = is_equal || is_newer_release;
+        if is_current && self.index.nodes_listing(self.key, &copy).has(node) {
             return NodeHoldUpdate::Keep;
         }
+
         goal.store(&hold, Some(text))
     }
 }
@@ -128,7 +150,12 @@ impl DesiredHoldState<'_> {
     ///
     /// Returns `None` until the lease has been released, because there is no limit before that.
     fn max_ms(&self, hold: &Hold) -> Option<u64> {
-        hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))
+        if !hold.is_released() {
+            return None;
+        }
+
+        // The release may have reached only one node, while a holder relies on an adopted version.
+        Some(hold.left_ms.max(self.longest_lease_ms))
     }
 
     fn store(&self, hold: &Hold, replaces: Option<&str>) -> NodeHoldUpdate {

@@ -32,13 +32,18 @@ impl HoldRequestMetadata {
     /// Splits the output of [`Self::append_to`] into the client address and the hold's details. The
     /// details are `None` for a plain address.
     pub fn split(text: &str) -> (&str, Option<Self>) {
-        let parse = || {
-            let (peer, rest) = text.strip_suffix(')')?.split_once(START)?;
-            let (ms, by) = rest.split_once(" ms")?;
-            let identity = by.strip_prefix(" by ").unwrap_or(by).to_owned();
-            Some((peer, Some(Self { length: Duration::from_millis(ms.parse().ok()?), identity })))
-        };
-        parse().unwrap_or((text, None))
+        match Self::parse_suffix(text) {
+            Some((peer, hold)) => (peer, Some(hold)),
+            None => (text, None),
+        }
+    }
+
+    fn parse_suffix(text: &str) -> Option<(&str, Self)> {
+        let (peer, rest) = text.strip_suffix(')')?.split_once(START)?;
+        let (ms, by) = rest.split_once(" ms")?;
+        let length = Duration::from_millis(ms.parse().ok()?);
+        let identity = by.strip_prefix(" by ").unwrap_or(by).to_owned();
+        Some((peer, Self { length, identity }))
     }
 }
 

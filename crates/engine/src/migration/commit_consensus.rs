@@ -32,11 +32,12 @@ impl CommitVoteCounters {
     pub fn from_reply(reply: &Reply) -> Option<(u64, Self, Duration)> {
         let Reply::Notes(notes) = reply else { return None };
         let (text, age_ms) = notes.first()?;
+
         let mut numbers = text.split(' ');
         let number = numbers.next()?.parse().ok()?;
-        let ballot =
-            Self { commit: numbers.next()?.parse().ok()?, abort: numbers.next()?.parse().ok()? };
-        Some((number, ballot, Duration::from_millis(*age_ms)))
+        let commit = numbers.next()?.parse().ok()?;
+        let abort = numbers.next()?.parse().ok()?;
+        Some((number, Self { commit, abort }, Duration::from_millis(*age_ms)))
     }
 
     /// Merges two pairs of counters by taking the maximum of each counter.
@@ -52,19 +53,21 @@ impl CommitVoteCounters {
     /// The losing counter cannot catch up. It would first have to be stored on a quorum at one less
     /// than the winning counter, and one node of that quorum would report the winner's lead.
     pub(super) fn outcome(self) -> Option<MigrationTransition> {
-        let leader = if self.commit > self.abort {
-            MigrationTransition::Commit
+        if self.commit.abs_diff(self.abort) < 2 {
+            None
+        } else if self.commit > self.abort {
+            Some(MigrationTransition::Commit)
         } else {
-            MigrationTransition::Abort
-        };
-        (self.commit.abs_diff(self.abort) >= 2).then_some(leader)
+            Some(MigrationTransition::Abort)
+        }
     }
 
     /// Returns these counters with the leading one incremented. A tie increments `abort`.
     pub(super) fn next_round(self) -> Self {
-        match self.commit > self.abort {
-            true => Self { commit: self.commit.saturating_add(1), ..self },
-            false => Self { abort: self.abort.saturating_add(1), ..self },
+        if self.commit > self.abort {
+            Self { commit: self.commit.saturating_add(1), ..self }
+        } else {
+            Self { abort: self.abort.saturating_add(1), ..self }
         }
     }
 }
@@ -147,19 +150,17 @@ impl CommitVoteTally {
     pub fn reading(&self) -> CommitVoteReading {
         let mut ages: Vec<Duration> = self.stored().map(|(_, age)| age).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));
-        match ages.get(self.replies.quorum().size() - 1) {
-            Some(quorum_age) => CommitVoteReading::Read {
-                written: self.written,
-                merged: self
-                    .stored()
-                    .fold(self.written, |merged, (ballot, _)| merged.merge(ballot)),
-                quorum_age: *quorum_age,
-                longest_age: ages[0],
-            },
-            None if self.replies.has_quorum(|reply| !matches!(reply, NodeCommitVote::NoReply)) => {
-                CommitVoteReading::Lost
-            }
-            None => CommitVoteReading::Unavailable,
+
+        if let Some(&quorum_age) = ages.get(self.replies.quorum().size() - 1) {
+            let written = self.written;
+            let merged = self.stored().fold(written, |merged, (ballot, _)| merged.merge(ballot));
+            return CommitVoteReading::Read { written, merged, quorum_age, longest_age: ages[0] };
+        }
+
+        if self.replies.has_quorum(|reply| !matches!(reply, NodeCommitVote::NoReply)) {
+            CommitVoteReading::Lost
+        } else {
+            CommitVoteReading::Unavailable
         }
     }
 }

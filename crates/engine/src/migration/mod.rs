@@ -59,19 +59,19 @@ pub enum MigrationStep {
 
 /// Returns the next step. After `Exchange` and `RaiseCounter`, update `state` and call it again.
 pub fn next_step(state: &MigrationState) -> MigrationStep {
-    let (both_ready, has_aged) = (
-        state.source_is_ready && state.destination_is_ready,
-        state.phase_age >= state.longest_lease,
-    );
+    let both_ready = state.source_is_ready && state.destination_is_ready;
+    let mut has_aged = state.phase_age >= state.longest_lease;
+    if mutant!("move-ends-early") && state.phase == MigrationPhase::DualWrite {
+        has_aged = true;
+    }
+
     let advance = MigrationStep::Publish(MigrationTransition::Advance);
     match state.phase {
         MigrationPhase::Copying | MigrationPhase::Frozen if state.source_is_ready => {
             next_ballot_step(state)
         }
         MigrationPhase::Paused if both_ready => after_raise(state, advance),
-        MigrationPhase::DualWrite if both_ready && (has_aged || mutant!("move-ends-early")) => {
-            advance
-        }
+        MigrationPhase::DualWrite if both_ready && has_aged => advance,
         MigrationPhase::Forced if state.destination_is_ready && has_aged => {
             after_raise(state, advance)
         }
@@ -80,11 +80,11 @@ pub fn next_step(state: &MigrationState) -> MigrationStep {
 }
 
 fn after_raise(state: &MigrationState, step: MigrationStep) -> MigrationStep {
-    if state.counter_is_raised || mutant!("moved-counter-is-not-raised") {
-        step
-    } else {
-        MigrationStep::RaiseCounter
+    if mutant!("moved-counter-is-not-raised") {
+        return step;
     }
+
+    if state.counter_is_raised { step } else { MigrationStep::RaiseCounter }
 }
 
 fn next_ballot_step(state: &MigrationState) -> MigrationStep {
@@ -101,9 +101,10 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
             return MigrationStep::Wait;
         }
     };
-    if state.wants_abort && mutant!("abort-without-ballot") {
+    if mutant!("abort-without-ballot") && state.wants_abort {
         return MigrationStep::Publish(MigrationTransition::Abort);
     }
+
     // Only rounds that a quorum stores may be built on.
     if ballot != written {
         return MigrationStep::Exchange(ballot);
@@ -111,17 +112,26 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
     if let Some(outcome) = ballot.outcome() {
         return MigrationStep::Publish(outcome);
     }
-    if ballot != CommitVoteCounters::default()
-        || (state.wants_abort && !mutant!("migration-never-aborts"))
-    {
+
+    let mut wants_abort = state.wants_abort;
+    if mutant!("migration-never-aborts") {
+        wants_abort = false;
+    }
+    // Every proxy completes a ballot that has begun.
+    let has_begun = ballot != CommitVoteCounters::default();
+    if has_begun || wants_abort {
         return MigrationStep::Exchange(ballot.next_round());
     }
+
     // Every lease that the destination lacks has expired once a quorum has copied for this long.
-    if !state.destination_is_ready
-        || (quorum_age < state.longest_lease && !mutant!("move-ends-early"))
-    {
+    let mut is_copied = quorum_age >= state.longest_lease;
+    if mutant!("move-ends-early") {
+        is_copied = true;
+    }
+    if !state.destination_is_ready || !is_copied {
         return MigrationStep::Wait;
     }
+
     match state.phase {
         MigrationPhase::Frozen => {
             after_raise(state, MigrationStep::Exchange(CommitVoteCounters { commit: 1, abort: 0 }))

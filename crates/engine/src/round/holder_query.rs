@@ -58,19 +58,18 @@ impl LockHolderQuery {
         &mut self,
         node: NodeIndex,
         reply: Reply,
-        vote: Option<MembershipProof>,
+        mut vote: Option<MembershipProof>,
     ) -> Option<LockOccupancy> {
         if self.decided {
             return None;
         }
-        let vote = if mutant!("recovering-node-counts-as-free") {
-            Some(MembershipProof::default())
-        } else {
-            vote
-        };
+        if mutant!("recovering-node-counts-as-free") {
+            vote = Some(MembershipProof::default());
+        }
+
         self.replies.record(node, Some(reply), vote);
         self.decided = self.replies.replies().all(Option::is_some);
-        self.decided.then(|| self.occupancy())
+        if self.decided { Some(self.occupancy()) } else { None }
     }
 
     fn occupancy(&self) -> LockOccupancy {
@@ -79,20 +78,19 @@ impl LockHolderQuery {
             .replies()
             .filter_map(|reply| stored(reply)?.value.as_deref())
             .map(HolderCandidate::Lease);
-        let candidates = std::iter::once(HolderCandidate::SharedHolders).chain(leases);
+        let mut candidates = std::iter::once(HolderCandidate::SharedHolders).chain(leases);
+
         let best = candidates
             .clone()
             .max_by_key(|candidate| self.replies.voters(|reply| candidate.is_in(reply)).count());
         if let Some(held) = best.and_then(|candidate| self.held_by(candidate)) {
             return held;
         }
-        let is_denied = |candidate: HolderCandidate<'_>| {
-            self.replies.has_quorum(|reply| {
-                *reply == Some(Reply::Absent)
-                    || (stored(reply).is_some() && !candidate.is_in(reply))
-            })
-        };
-        if candidates.into_iter().all(is_denied) {
+
+        // Like "held", "free" needs a quorum.
+        if candidates
+            .all(|candidate| self.replies.has_quorum(|reply| candidate.is_denied_by(reply)))
+        {
             LockOccupancy::Free
         } else {
             LockOccupancy::Unknown
@@ -102,18 +100,33 @@ impl LockHolderQuery {
     /// Returns the details of the held lock if a quorum of the nodes reports `candidate` as its
     /// holder.
     fn held_by(&self, candidate: HolderCandidate<'_>) -> Option<LockOccupancy> {
-        let on_quorum = |number: fn(&StoredLock) -> u64| {
-            self.replies
-                .quorum_value(|reply| stored(reply).filter(|_| candidate.is_in(reply)).map(number))
-        };
-        let left_ms = Some(on_quorum(|stored| stored.left_ms.unwrap_or(u64::MAX))?)
-            .filter(|ms| *ms != u64::MAX);
-        let sharers = u32::try_from(on_quorum(|stored| stored.sharers.into())?).unwrap_or(u32::MAX);
+        let left_ms = self.quorum_value(candidate, |stored| stored.left_ms.unwrap_or(u64::MAX))?;
+        let left_ms = if left_ms == u64::MAX { None } else { Some(left_ms) };
+        let sharers = self.quorum_value(candidate, |stored| stored.sharers.into())?;
+        let sharers = u32::try_from(sharers).unwrap_or(u32::MAX);
+
         let by: Vec<NodeIndex> =
             self.replies.voters(|reply| candidate.is_in(reply)).iter().collect();
+        debug_assert!(by.len() >= self.replies.quorum().size(), "a held lock is on a quorum");
+
         let values = by.iter().filter_map(|node| stored(&self.replies[*node])?.value.clone());
         let value = values.reduce(preferred_value)?;
         Some(LockOccupancy::Held { value, left_ms, by, sharers })
+    }
+
+    /// Returns the highest `number` that a quorum's copies of `candidate` reach, or `None` if no
+    /// quorum stores it.
+    fn quorum_value(
+        &self,
+        candidate: HolderCandidate<'_>,
+        number: fn(&StoredLock) -> u64,
+    ) -> Option<u64> {
+        self.replies.quorum_value(|reply| {
+            if !candidate.is_in(reply) {
+                return None;
+            }
+            stored(reply).map(number)
+        })
     }
 
     /// Returns whether any node reports that the lock is held in shared mode.
@@ -153,6 +166,10 @@ impl HolderCandidate<'_> {
                 stored.value.as_deref().is_some_and(|other| LockValue::is_same_lease(value, other))
             }
         })
+    }
+
+    fn is_denied_by(self, reply: &Option<Reply>) -> bool {
+        *reply == Some(Reply::Absent) || (stored(reply).is_some() && !self.is_in(reply))
     }
 }
 

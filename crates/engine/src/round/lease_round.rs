@@ -56,15 +56,16 @@ impl LeaseRound {
         if self.decided {
             return None;
         }
+
+        let quorum = self.replies.quorum();
         let pending = self.replies.replies().filter(|reply| reply.is_none()).count();
         // While a quorum has yet to reply, every verdict is still possible.
-        if self.replies.quorum().reached(pending) {
+        if quorum.reached(pending) {
             return None;
         }
-        let count = |matches: fn(&Reply) -> bool| {
-            self.replies.voters(|reply| reply.as_ref().is_some_and(matches)).count()
-        };
-        let (quorum, held, against) = (self.replies.quorum(), count(holds), count(denies));
+
+        let held = self.count(holds);
+        let against = self.count(denies);
         let verdict = if quorum.reached(held) {
             LeaseVerdict::Held
         } else if quorum.reached(against) {
@@ -74,22 +75,34 @@ impl LeaseRound {
         } else {
             LeaseVerdict::Unknown
         };
+
         self.decided = true;
         Some(verdict)
     }
 
+    #[inline]
+    fn count(&self, matches: fn(&Reply) -> bool) -> usize {
+        self.replies.voters(|reply| reply.as_ref().is_some_and(matches)).count()
+    }
+
     /// Records a node's reply without deciding the outcome.
     #[inline]
-    pub(crate) fn store(&mut self, node: NodeIndex, reply: Reply, vote: Option<MembershipProof>) {
-        let vote = if mutant!("renewals-need-not-agree") {
-            vote.map(|_| MembershipProof::default())
-        } else {
-            vote
-        };
-        let (confirms, rejects) =
-            (mutant!("non-voters-confirm"), mutant!("recovering-node-denies"));
-        let skips_proof = if holds(&reply) { confirms } else { rejects };
-        let vote = if skips_proof { Some(MembershipProof::default()) } else { vote };
+    pub(crate) fn store(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        mut vote: Option<MembershipProof>,
+    ) {
+        if mutant!("renewals-need-not-agree") && vote.is_some() {
+            vote = Some(MembershipProof::default());
+        }
+        if mutant!("non-voters-confirm") && holds(&reply) {
+            vote = Some(MembershipProof::default());
+        }
+        if mutant!("recovering-node-denies") && !holds(&reply) {
+            vote = Some(MembershipProof::default());
+        }
+
         let keep_earlier_reply = match &self.replies[node] {
             None => false,
             // The first request may have deleted the key, so `Absent` is not a denial. That also
@@ -120,11 +133,10 @@ impl LeaseRound {
     /// Returns whether any node stores a lock value that is not this lease's and that satisfies
     /// `matches`.
     pub fn any_other_value(&self, matches: impl Fn(&[u8]) -> bool) -> bool {
-        let other = |reply: &Option<Reply>| match reply {
+        self.replies.replies().any(|reply| match reply {
             Some(Reply::Other(stored)) => stored.value.as_deref().is_some_and(&matches),
             _ => false,
-        };
-        self.replies.replies().any(other)
+        })
     }
 
     /// Returns the milliseconds for which another value still occupies the lock's key.
@@ -165,7 +177,8 @@ pub(crate) fn denies(reply: &Reply) -> bool {
 }
 
 pub(super) fn report(tally: &VoteTally<Option<Reply>>) -> Vec<String> {
-    let line = |(node, reply): (NodeIndex, &Option<Reply>)| {
+    let mut lines = Vec::with_capacity(tally.quorum().nodes());
+    for (node, reply) in tally.replies().enumerate() {
         let remark = match (reply, tally.proof(node)) {
             (Some(reply), VoterEligibility::Missing) if denies(reply) => {
                 ", but the node has no vote and may have lost the lease"
@@ -175,9 +188,9 @@ pub(super) fn report(tally: &VoteTally<Option<Reply>>) -> Vec<String> {
             }
             _ => "",
         };
-        describe_reply(reply) + remark
-    };
-    tally.replies().enumerate().map(line).collect()
+        lines.push(describe_reply(reply) + remark);
+    }
+    lines
 }
 
 fn describe_reply(reply: &Option<Reply>) -> String {

@@ -40,17 +40,26 @@ impl MetadataKeyQuery {
     ) -> Option<Vec<Option<MetadataKeyValue>>> {
         let was_open = self.is_open();
         self.replies += 1;
-        if let Reply::Notes(notes) = reply {
-            self.successes += usize::from(self.quorum.includes(node));
-            for (newest, note) in
-                self.newest.iter_mut().zip(notes).filter(|(_, note)| !note.0.is_empty())
-            {
-                if newest.as_ref().is_none_or(|(_, left)| *left < note.1) {
-                    *newest = Some(note);
-                }
+        if let Reply::Notes(values) = reply {
+            if self.quorum.includes(node) {
+                self.successes += 1;
+            }
+            self.keep_newest(values);
+        }
+
+        if !was_open || self.is_open() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.newest))
+    }
+
+    fn keep_newest(&mut self, values: Vec<MetadataKeyValue>) {
+        for (newest, (text, left_ms)) in self.newest.iter_mut().zip(values) {
+            let is_missing = text.is_empty();
+            if !is_missing && newest.as_ref().is_none_or(|(_, known_ms)| *known_ms < left_ms) {
+                *newest = Some((text, left_ms));
             }
         }
-        (was_open && !self.is_open()).then(|| std::mem::take(&mut self.newest))
     }
 
     fn is_open(&self) -> bool {

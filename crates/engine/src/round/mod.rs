@@ -145,7 +145,9 @@ impl AcquireRound {
     /// asked unless `first` refuses, even if its request fails.
     pub fn one_first(quorum: Quorum, first: NodeIndex) -> Self {
         let mut round = Self { first: Some(first), ..Self::new(quorum) };
-        round.others().for_each(|node| round.votes.record(node, VoteState::NotAsked, None));
+        for node in round.others() {
+            round.votes.record(node, VoteState::NotAsked, None);
+        }
         round
     }
 
@@ -176,9 +178,13 @@ impl AcquireRound {
     /// Unsent requests are dropped once the attempt is abandoned, but are still sent after a grant.
     #[inline]
     pub fn on_sending(&mut self, node: NodeIndex) -> bool {
-        if self.given_up && !mutant!("unsent-set-is-sent") {
+        if mutant!("unsent-set-is-sent") && self.given_up {
+            return true;
+        }
+        if self.given_up {
             return false;
         }
+
         if matches!(self.votes[node], VoteState::Queued) {
             self.votes.record(node, VoteState::Sent, None);
         }
@@ -194,9 +200,12 @@ impl AcquireRound {
         &mut self,
         node: NodeIndex,
         reply: Reply,
-        proof: Option<MembershipProof>,
+        mut proof: Option<MembershipProof>,
     ) -> AcquireStep {
-        let proof = if mutant!("error-is-yes") { Some(proof.unwrap_or_default()) } else { proof };
+        if mutant!("error-is-yes") {
+            proof = Some(proof.unwrap_or_default());
+        }
+
         let block_end = proof.map_or(0, |proof| proof.block_end);
         let vote = match reply {
             Reply::Yes | Reply::Counted { .. } | Reply::HandedOver { no_vote: None, .. } => {
@@ -212,13 +221,13 @@ impl AcquireRound {
             Reply::Unknown(why) => VoteState::Unknown(why),
             _ => VoteState::Unknown(unexpected_reply()),
         };
-        match (&self.votes[node], &vote) {
-            // A grant or refusal is final: no later reply belongs to this `SET`.
-            (VoteState::Yes(_) | VoteState::No(_) | VoteState::Dropped, _) => {
-                return AcquireStep::Wait;
-            }
-            _ => self.votes.record(node, vote, proof),
+
+        // A grant or refusal is final: no later reply belongs to this `SET`.
+        if matches!(self.votes[node], VoteState::Yes(_) | VoteState::No(_) | VoteState::Dropped) {
+            return AcquireStep::Wait;
         }
+
+        self.votes.record(node, vote, proof);
         self.decide()
     }
 
@@ -242,10 +251,12 @@ impl AcquireRound {
             may_have_landed: true,
         });
         self.replace_pending(|vote| matches!(vote, VoteState::Sent), &unknown);
+
         if self.decided {
             return AcquireStep::Wait;
         }
         self.decided = true;
+
         if self.quorum.reached(self.progress().replied) {
             return AcquireStep::GiveUp(QuorumFailure::Contended);
         }
@@ -258,6 +269,10 @@ impl AcquireRound {
     fn replace_pending(&mut self, matches: fn(&VoteState) -> bool, new: &VoteState) {
         for node in 0..self.quorum.nodes() {
             if matches(&self.votes[node]) {
+                debug_assert!(
+                    !matches!(self.votes[node], VoteState::Yes(_) | VoteState::No(_)),
+                    "a grant or refusal is final"
+                );
                 self.votes.record(node, new.clone(), None);
             }
         }
@@ -267,10 +282,13 @@ impl AcquireRound {
         if self.decided {
             return AcquireStep::Wait;
         }
+        debug_assert!(!self.given_up, "an abandoned attempt is never granted");
+
         let VoteCounts { not_asked, yes, replied, pending, unknown: silent } = self.progress();
         if not_asked > 0 {
             return self.decide_after_first();
         }
+
         let step = if self.is_quorum(yes, silent) {
             AcquireStep::Grant
         } else if self.quorum.reached(yes + pending) {
@@ -284,6 +302,7 @@ impl AcquireRound {
         } else {
             AcquireStep::GiveUp(QuorumFailure::NoQuorum)
         };
+
         self.decided = step != AcquireStep::Wait;
         step
     }
@@ -293,15 +312,19 @@ impl AcquireRound {
     /// `silent` is the number of nodes that failed to reply. It is used only by a deliberate bug
     /// for mutation testing.
     fn is_quorum(&self, yes: usize, silent: usize) -> bool {
+        if mutant!("quorum-of-the-reachable") && yes > (self.quorum.nodes() - silent) / 2 {
+            return true;
+        }
         self.quorum.reached(yes)
-            || (mutant!("quorum-of-the-reachable") && yes > (self.quorum.nodes() - silent) / 2)
     }
 
     fn decide_after_first(&mut self) -> AcquireStep {
         if self.refusals().next().is_some() {
-            (self.decided, self.refused_by_first) = (true, true);
+            self.decided = true;
+            self.refused_by_first = true;
             return AcquireStep::GiveUp(QuorumFailure::Contended);
         }
+
         self.replace_pending(|vote| matches!(vote, VoteState::NotAsked), &VoteState::Queued);
         AcquireStep::AskTheOthers
     }
@@ -317,6 +340,7 @@ impl AcquireRound {
             |vote| matches!(vote, VoteState::NotAsked | VoteState::Queued),
             &VoteState::Dropped,
         );
+
         (0..self.quorum.nodes()).filter(|node| self.needs_release(*node)).collect()
     }
 
@@ -324,15 +348,17 @@ impl AcquireRound {
     ///
     /// Returns `false` if the node refused the lock, even if the refusal arrived late.
     pub fn needs_release(&self, node: NodeIndex) -> bool {
+        if mutant!("clean-up-only-where-granted") {
+            return matches!(self.votes[node], VoteState::Yes(_));
+        }
+
         match &self.votes[node] {
             VoteState::NotAsked | VoteState::Queued | VoteState::Dropped | VoteState::No(_) => {
                 false
             }
-            VoteState::Yes(_) => true,
-            VoteState::Sent => !mutant!("clean-up-only-where-granted"),
-            VoteState::Unknown(why) => {
-                why.may_have_landed && !mutant!("clean-up-only-where-granted")
-            }
+            VoteState::Yes(_) | VoteState::Sent => true,
+            // An error is no refusal, because Redis keeps the writes of a script that fails partway.
+            VoteState::Unknown(error) => error.may_have_landed,
         }
     }
 
@@ -356,19 +382,26 @@ impl AcquireRound {
     /// No voter may store a later block, and a quorum of voters must store this one. The next grant
     /// of the lock then includes a node that knows the block.
     pub fn check_token(&self, end: u64) -> FencingTokenVerdict {
-        if let Some((_, later)) = self
-            .block_ends()
-            .find(|(_, stored)| *stored > end && !mutant!("later-blocks-are-not-seen"))
-        {
+        let mut later_end =
+            self.block_ends().map(|(_, stored)| stored).find(|stored| *stored > end);
+        if mutant!("later-blocks-are-not-seen") {
+            later_end = None;
+        }
+        if let Some(later) = later_end {
             return FencingTokenVerdict::LeftBehind { later };
         }
-        let knows = |vote: &VoteState| matches!(vote, VoteState::Yes(stored) if *stored >= end || mutant!("voters-need-not-know-the-block"));
-        if self.is_quorum(self.votes.voters(knows).count(), self.progress().unknown) {
+
+        let mut with_block =
+            self.votes.voters(|vote| matches!(vote, VoteState::Yes(stored) if *stored >= end));
+        if mutant!("voters-need-not-know-the-block") {
+            with_block = self.granted_by();
+        }
+        if self.is_quorum(with_block.count(), self.progress().unknown) {
             return FencingTokenVerdict::Good;
         }
-        FencingTokenVerdict::Tell(
-            self.block_ends().filter(|(_, stored)| *stored < end).map(|(node, _)| node).collect(),
-        )
+
+        let without_block = self.block_ends().filter(|(_, stored)| *stored < end);
+        FencingTokenVerdict::Tell(without_block.map(|(node, _)| node).collect())
     }
 
     /// Records whether a node has stored a reserved range of fencing tokens.
@@ -385,30 +418,26 @@ impl AcquireRound {
         new_proof: Option<MembershipProof>,
     ) {
         let VoteState::Yes(stored) = self.votes[node] else { return };
-        match new_proof.filter(|new_proof| self.votes.is_same_incarnation(node, new_proof)) {
-            Some(mut new_proof) => {
-                if mutant!("block-ack-ignores-incarnation")
-                    && let VoterEligibility::Voter(names) = self.votes.proof(node)
-                {
-                    new_proof.names = names;
-                }
-                self.votes.record(
-                    node,
-                    VoteState::Yes(stored.max(end).max(new_proof.block_end)),
-                    Some(new_proof),
-                );
-            }
-            None => {
-                let kind = NodeErrorKind::ServerError(
-                    "the node failed to record which fencing tokens have been reserved".into(),
-                );
-                self.votes.record(
-                    node,
-                    VoteState::Unknown(NodeError { kind, may_have_landed: true }),
-                    None,
-                );
-            }
+
+        // The incarnation that accepted the lock must confirm the write.
+        let new_proof = new_proof.filter(|proof| self.votes.is_same_incarnation(node, proof));
+        let Some(mut new_proof) = new_proof else {
+            let kind = NodeErrorKind::ServerError(
+                "the node failed to record which fencing tokens have been reserved".into(),
+            );
+            let error = NodeError { kind, may_have_landed: true };
+            self.votes.record(node, VoteState::Unknown(error), None);
+            return;
+        };
+
+        if mutant!("block-ack-ignores-incarnation")
+            && let VoterEligibility::Voter(names) = self.votes.proof(node)
+        {
+            new_proof.names = names;
         }
+
+        let block_end = stored.max(end).max(new_proof.block_end);
+        self.votes.record(node, VoteState::Yes(block_end), Some(new_proof));
     }
 
     fn progress(&self) -> VoteCounts {
@@ -417,8 +446,8 @@ impl AcquireRound {
         for vote in self.votes.replies() {
             match vote {
                 VoteState::NotAsked => {
-                    (progress.not_asked, progress.pending) =
-                        (progress.not_asked + 1, progress.pending + 1)
+                    progress.not_asked += 1;
+                    progress.pending += 1;
                 }
                 VoteState::Queued | VoteState::Sent => progress.pending += 1,
                 VoteState::No(_) => is_refused = true,
@@ -426,7 +455,16 @@ impl AcquireRound {
                 VoteState::Yes(_) | VoteState::Dropped => {}
             }
         }
-        progress.replied = progress.yes + if is_refused { self.refusals().count() } else { 0 };
+
+        progress.replied = progress.yes;
+        if is_refused {
+            progress.replied += self.refusals().count();
+        }
+
+        debug_assert!(
+            progress.replied + progress.pending + progress.unknown <= self.quorum.nodes(),
+            "no node counts twice"
+        );
         progress
     }
 
@@ -435,14 +473,16 @@ impl AcquireRound {
     pub fn holder(&self) -> Option<OwnerLabel> {
         let values: Vec<&StoredLock> =
             self.refusals().filter(|stored| stored.value.is_some()).collect();
-        values.iter().max_by_key(|a| values.iter().filter(|b| a.value == b.value).count())?.owner()
+        let most_common = values
+            .iter()
+            .max_by_key(|one| values.iter().filter(|other| one.value == other.value).count())?;
+        most_common.owner()
     }
 
     /// Returns whether a quorum refused the lock because it stores `value`.
     pub fn is_refused_for(&self, value: &[u8]) -> bool {
-        self.quorum.reached(
-            self.refusals().filter(|stored| stored.value.as_deref() == Some(value)).count(),
-        )
+        let refusals = self.refusals().filter(|stored| stored.value.as_deref() == Some(value));
+        self.quorum.reached(refusals.count())
     }
 
     /// Returns whether any node refused because the lock's minimum hold time has not passed.
@@ -466,11 +506,12 @@ impl AcquireRound {
     /// The lock is held if a quorum refused because of a single lease or of shared holders.
     pub fn is_settled(&self) -> bool {
         let shared = self.refusals().filter(|stored| stored.sharers > 0).count();
-        self.quorum.reached(shared)
-            || self
-                .refusals()
-                .filter_map(|stored| stored.value.as_deref())
-                .any(|value| self.is_refused_for(value))
+        if self.quorum.reached(shared) {
+            return true;
+        }
+
+        let mut values = self.refusals().filter_map(|stored| stored.value.as_deref());
+        values.any(|value| self.is_refused_for(value))
     }
 
     /// Returns the milliseconds until the lock is free on a quorum of the nodes.
@@ -481,12 +522,14 @@ impl AcquireRound {
         if self.refused_by_first {
             return self.refusals().find_map(|stored| stored.left_ms);
         }
+
         let free_now = self
             .votes
             .replies()
             .filter(|vote| !matches!(vote, VoteState::No(_) | VoteState::Unknown(_)))
             .count();
         let missing = self.quorum.size().checked_sub(free_now)?;
+
         let mut ends: Vec<u64> = self.refusals().filter_map(|stored| stored.left_ms).collect();
         ends.sort_unstable();
         ends.get(missing.checked_sub(1)?).copied()
@@ -508,29 +551,29 @@ impl AcquireRound {
 
     /// Returns a human-readable description of each node's vote, in node order.
     pub fn report(&self) -> Vec<String> {
-        self.votes
-            .replies()
-            .enumerate()
-            .map(|(node, vote)| match vote {
-                VoteState::Queued
-                | VoteState::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, .. })
-                    if self.timed_out =>
-                {
-                    "not awaited: no answer within half of the TTL; request a longer TTL".to_owned()
-                }
-                VoteState::NotAsked | VoteState::Queued | VoteState::Sent | VoteState::Dropped => {
-                    NodeErrorKind::NotAwaited.to_string()
-                }
-                VoteState::Yes(_) => "yes".to_owned(),
-                VoteState::No(stored)
-                    if matches!(self.votes.proof(node), VoterEligibility::Missing) =>
-                {
-                    describe(stored) + ", but the node has no vote, so its refusal does not count"
-                }
-                VoteState::No(stored) => describe(stored),
-                VoteState::Unknown(why) => why.kind.to_string(),
-            })
-            .collect()
+        (0..self.quorum.nodes()).map(|node| self.describe_vote(node)).collect()
+    }
+
+    fn describe_vote(&self, node: NodeIndex) -> String {
+        match &self.votes[node] {
+            VoteState::Queued
+            | VoteState::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, .. })
+                if self.timed_out =>
+            {
+                "not awaited: no answer within half of the TTL; request a longer TTL".to_owned()
+            }
+            VoteState::NotAsked | VoteState::Queued | VoteState::Sent | VoteState::Dropped => {
+                NodeErrorKind::NotAwaited.to_string()
+            }
+            VoteState::Yes(_) => "yes".to_owned(),
+            VoteState::No(stored)
+                if matches!(self.votes.proof(node), VoterEligibility::Missing) =>
+            {
+                describe(stored) + ", but the node has no vote, so its refusal does not count"
+            }
+            VoteState::No(stored) => describe(stored),
+            VoteState::Unknown(why) => why.kind.to_string(),
+        }
     }
 }
 
@@ -539,6 +582,7 @@ fn describe(stored: &StoredLock) -> String {
         Some(ms) => format!("for another {}", format_duration(Duration::from_millis(ms))),
         None => "with no expiry".to_owned(),
     };
+
     match (&stored.value, stored.owner()) {
         _ if stored.is_guard() => {
             "refused: the key is temporarily blocked, because the node's recovery could not \

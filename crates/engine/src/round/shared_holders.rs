@@ -49,68 +49,70 @@ impl SharedHolderQuery {
             _ => None,
         };
         self.replies.record(node, Some(holders), vote);
-        (was_open && self.replies.replies().all(Option::is_some)).then(|| self.shared_holders())
+
+        if !was_open || self.replies.replies().any(Option::is_none) {
+            return None;
+        }
+        Some(self.shared_holders())
     }
 
     fn shared_holders(&self) -> Option<Vec<SharedHolder>> {
         let quorum = self.replies.quorum();
-        let mut found: Vec<SharedHolder> = self
-            .possible_holders()?
-            .filter_map(|holder| {
-                let least = holder.lefts.iter().copied().min();
-                Some((holder.value, quorum.reached_by_quorum(holder.lefts).or(least)?))
-            })
-            .collect();
-        found.sort_unstable_by(|(one, left), (other, others)| (others, one).cmp(&(left, other)));
+        let mut found: Vec<SharedHolder> = Vec::new();
+        for holder in self.possible_holders()? {
+            let shortest_ms = holder.left_ms.iter().copied().min();
+            if let Some(left_ms) = quorum.reached_by_quorum(holder.left_ms).or(shortest_ms) {
+                found.push((holder.value, left_ms));
+            }
+        }
+
+        // The lease that expires last comes first.
+        found.sort_unstable_by(|(one, one_ms), (other, other_ms)| {
+            other_ms.cmp(one_ms).then_with(|| one.cmp(other))
+        });
         Some(found)
     }
 
     /// Returns whether a quorum stores any one of the holders.
     pub fn has_confirmed_holder(&self) -> bool {
-        self.possible_holders()
-            .into_iter()
-            .flatten()
-            .any(|holder| self.replies.quorum().reached(holder.lefts.len()))
+        let Some(mut holders) = self.possible_holders() else { return false };
+        holders.any(|holder| self.replies.quorum().reached(holder.left_ms.len()))
     }
 
     /// Returns the shared leases that might still be held, or `None` if too few voters replied.
     ///
     /// A lease is ruled out only if it is missing from a quorum of the nodes.
     fn possible_holders(&self) -> Option<impl Iterator<Item = LeaseCopies>> {
-        let (quorum, voters) =
-            (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));
+        let quorum = self.replies.quorum();
+        let voters = self.replies.voters(|reply| matches!(reply, Some(Some(_))));
         if !quorum.reached(voters.count()) {
             return None;
         }
-        let (mut leases, mut guarded) =
-            (BTreeMap::<LeaseSecret, LeaseCopies>::new(), NodeSet::default());
+
+        let mut leases = BTreeMap::<LeaseSecret, LeaseCopies>::new();
+        let mut guarded = NodeSet::default();
         for node in voters.iter() {
             for stored in self.replies[node].iter().flatten().flatten() {
                 if stored.is_guard() {
                     guarded = guarded.with(node);
                 }
-                let (Some(value), Some(left_ms)) = (&stored.value, stored.left_ms) else {
-                    continue;
-                };
+
+                let Some(value) = &stored.value else { continue };
+                let Some(left_ms) = stored.left_ms else { continue };
                 let Some(identity) = LeaseIdentity::of(value) else { continue };
                 let copies = leases.entry(identity.key).or_insert_with(|| LeaseCopies::new(value));
-                copies.value = preferred_value(copies.value.clone(), value.clone());
+                copies.add(node, value, left_ms);
                 // A node that missed a downgrade still stores the lease as exclusive.
                 copies.is_shared |= stored.sharers > 0;
-                if !copies.nodes.has(node) {
-                    copies.nodes = copies.nodes.with(node);
-                    copies.lefts.push(left_ms);
-                }
             }
         }
-        let denials = move |copies: &LeaseCopies| {
-            voters.iter().filter(|node| !copies.nodes.has(*node) && !guarded.has(*node)).count()
-        };
-        Some(
-            leases
-                .into_values()
-                .filter(move |copies| copies.is_shared && !quorum.reached(denials(copies))),
-        )
+
+        Some(leases.into_values().filter(move |copies| {
+            // A guard may stand for any lease, so its node denies none.
+            let denials =
+                voters.iter().filter(|node| !copies.nodes.has(*node) && !guarded.has(*node));
+            copies.is_shared && !quorum.reached(denials.count())
+        }))
     }
 }
 
@@ -119,7 +121,7 @@ struct LeaseCopies {
     value: Arc<[u8]>,
     nodes: NodeSet,
     /// The remaining milliseconds on each of `nodes`.
-    lefts: Vec<u64>,
+    left_ms: Vec<u64>,
     is_shared: bool,
 }
 
@@ -128,8 +130,17 @@ impl LeaseCopies {
         Self {
             value: value.clone(),
             nodes: NodeSet::default(),
-            lefts: Vec::new(),
+            left_ms: Vec::new(),
             is_shared: false,
+        }
+    }
+
+    /// Adds a copy. A node that stores several versions of the lease counts once.
+    fn add(&mut self, node: NodeIndex, value: &Arc<[u8]>, left_ms: u64) {
+        self.value = preferred_value(self.value.clone(), value.clone());
+        if !self.nodes.has(node) {
+            self.nodes = self.nodes.with(node);
+            self.left_ms.push(left_ms);
         }
     }
 }
@@ -139,13 +150,11 @@ impl LeaseCopies {
 /// An active value is preferred, so that an incomplete revocation is not reported as done.
 /// Otherwise the value from the later adoption is preferred.
 pub(super) fn preferred_value(known: Arc<[u8]>, found: Arc<[u8]>) -> Arc<[u8]> {
-    let is_preferred =
-        LeaseIdentity::of(&known).zip(LeaseIdentity::of(&found)).is_some_and(|(known, found)| {
-            found.form < known.form
-                || (found.form == known.form
-                    && found.key == known.key
-                    && found.is_later_than(&known))
-        });
+    let Some(old) = LeaseIdentity::of(&known) else { return known };
+    let Some(new) = LeaseIdentity::of(&found) else { return known };
+
+    let is_later_version = new.key == old.key && new.is_later_than(&old);
+    let is_preferred = new.form < old.form || (new.form == old.form && is_later_version);
     if is_preferred { found } else { known }
 }
 

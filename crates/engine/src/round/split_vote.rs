@@ -74,10 +74,12 @@ impl SplitVoteRetries {
         elapsed: Duration,
         may_have_free_slot: bool,
     ) -> SplitVoteAction {
+        // A stale key on the first node must not block the lock.
         if round.refused_by_first {
             self.retries += 1;
             return SplitVoteAction::RetryAll;
         }
+
         let refusals =
             Vec::from_iter(round.refusals_by_node().map(|(node, stored)| (node, stored.clone())));
         let may_be_held = round.is_settled() || self.shows_lasting_holder(round, &refusals);
@@ -85,10 +87,12 @@ impl SplitVoteRetries {
         if may_be_held && (!may_have_free_slot || self.retries >= MIN_RETRIES) {
             return SplitVoteAction::Contended;
         }
-        if self.retries >= MAX_RETRIES || (self.retries >= MIN_RETRIES && elapsed >= RETRY_TIMEOUT)
-        {
+
+        let is_timed_out = self.retries >= MIN_RETRIES && elapsed >= RETRY_TIMEOUT;
+        if self.retries >= MAX_RETRIES || is_timed_out {
             return SplitVoteAction::Unsettled;
         }
+
         self.retries += 1;
         if may_be_held { SplitVoteAction::RetryAll } else { SplitVoteAction::RetryOneFirst }
     }
@@ -104,21 +108,31 @@ impl SplitVoteRetries {
         round: &AcquireRound,
         refusals: &[(NodeIndex, StoredLock)],
     ) -> bool {
-        let has_lasted = |(node, stored): &&(NodeIndex, StoredLock)| {
-            let is_unchanged =
-                |earlier: &StoredLock| earlier.value == stored.value || are_shared(earlier, stored);
-            self.earlier.iter().any(|(at, earlier)| at == node && is_unchanged(earlier))
-                || mutant!("rival-counts-as-holder")
-        };
-        let lasting = refusals.iter().filter(has_lasted).map(|(_, stored)| stored);
+        let lasting = refusals
+            .iter()
+            .filter(|(node, stored)| self.has_lasted(*node, stored))
+            .map(|(_, stored)| stored);
+
+        // A node that cast no vote could hide the holder. Otherwise one failed node could make a
+        // held lock look like a split vote.
         let votes =
             round.votes.voters(|vote| matches!(vote, VoteState::Yes(_) | VoteState::No(_))).count();
         let silent = round.quorum.listed().saturating_sub(votes);
+
         lasting.clone().any(|one| {
-            round.quorum.reached(
-                silent + lasting.clone().filter(|other| may_be_one_holder(one, other)).count(),
-            )
+            let copies = lasting.clone().filter(|other| may_be_one_holder(one, other)).count();
+            round.quorum.reached(silent + copies)
         })
+    }
+
+    /// Returns whether `node` refused the earlier attempt because of the same lock.
+    fn has_lasted(&self, node: NodeIndex, stored: &StoredLock) -> bool {
+        if mutant!("rival-counts-as-holder") {
+            return true;
+        }
+
+        let mut on_node = self.earlier.iter().filter(|(at, _)| *at == node);
+        on_node.any(|(_, earlier)| earlier.value == stored.value || are_shared(earlier, stored))
     }
 }
 

@@ -177,15 +177,15 @@ fn path_root(name: &str) -> Option<&str> {
 /// Returns whether `text` is a valid group name: 1 to 32 lowercase ASCII letters, digits or
 /// hyphens.
 pub fn is_valid_group_name(text: &str) -> bool {
-    let is_fit =
-        |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
-    (1..=32).contains(&text.len()) && text.bytes().all(is_fit)
+    (1..=32).contains(&text.len())
+        && text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
 }
 
 /// Returns the reason why `prefix` cannot be used for routing, or `None` if it is valid.
 pub fn prefix_error(prefix: &str) -> Option<&'static str> {
     let splits_a_path =
         prefix.strip_prefix("//").is_some_and(|rest| rest.trim_end_matches('/').contains('/'));
+
     match prefix {
         "" => Some(
             "is empty; choose a non-empty prefix, because lock names that match no prefix already \
@@ -270,9 +270,10 @@ impl RoutingTable {
     /// Semaphore slots and subtree keys are placed with the name from which they are derived.
     pub fn place(&self, name: &str) -> Option<&PrefixPlacement> {
         let (_, place) = self.entry(name)?;
-        Some(place).filter(
-            |place| !matches!(place, PrefixPlacement::In(group) if **group == *DEFAULT_GROUP),
-        )
+        match place {
+            PrefixPlacement::In(group) if **group == *DEFAULT_GROUP => None,
+            _ => Some(place),
+        }
     }
 
     /// Returns the longest prefix that matches a lock name, with the node group that serves it.
@@ -280,9 +281,10 @@ impl RoutingTable {
         if self.places.is_empty() {
             return None;
         }
+
         let name = base_name(name);
         // The prefix `//eu/` also matches the path `//eu` itself.
-        let root = name.starts_with("//").then(|| path_root(name).unwrap_or(name));
+        let root = if name.starts_with("//") { path_root(name).or(Some(name)) } else { None };
         self.longest(|prefix| {
             name.starts_with(prefix)
                 || root.is_some_and(|root| prefix.strip_suffix('/') == Some(root))
@@ -295,8 +297,10 @@ impl RoutingTable {
     /// The argument is not treated as a lock name: `jobs#3` is not a slot here, and `//eu` is not a
     /// path.
     pub fn placement_of_prefix(&self, name_prefix: &str) -> PrefixPlacement {
-        self.longest(|prefix| name_prefix.starts_with(prefix))
-            .map_or_else(|| PrefixPlacement::In(DEFAULT_GROUP.into()), |(_, place)| place.clone())
+        match self.longest(|prefix| name_prefix.starts_with(prefix)) {
+            Some((_, place)) => place.clone(),
+            None => PrefixPlacement::In(DEFAULT_GROUP.into()),
+        }
     }
 
     fn longest(&self, fits: impl Fn(&str) -> bool) -> Option<(&Arc<str>, &PrefixPlacement)> {
@@ -344,18 +348,20 @@ impl RoutingTable {
     /// Returns the groups that might serve names that start with `name_prefix`. The result can
     /// contain duplicates.
     pub fn groups_below(&self, name_prefix: &str) -> Vec<Arc<str>> {
-        let below = self
-            .places
-            .iter()
-            .filter(|(prefix, _)| prefix.starts_with(name_prefix))
-            .map(|(_, place)| place.group().clone());
-        let itself = self
-            .entry(name_prefix)
-            .map_or_else(|| DEFAULT_GROUP.into(), |(_, place)| place.group().clone());
-        [self.placement_of_prefix(name_prefix).group().clone(), itself]
-            .into_iter()
-            .chain(below)
-            .collect()
+        let of_prefix = self.placement_of_prefix(name_prefix).group().clone();
+        // As a lock name, the same text can be a semaphore slot or a path in another group.
+        let of_name = match self.entry(name_prefix) {
+            Some((_, place)) => place.group().clone(),
+            None => DEFAULT_GROUP.into(),
+        };
+
+        let mut groups = vec![of_prefix, of_name];
+        for (prefix, place) in &self.places {
+            if prefix.starts_with(name_prefix) {
+                groups.push(place.group().clone());
+            }
+        }
+        groups
     }
 
     /// Returns a new routing table in which `prefix` starts to migrate to the node group `to`.
@@ -377,7 +383,9 @@ impl RoutingTable {
         if self.places.len() >= MAX_PREFIXES && !self.places.contains_key(prefix) {
             return Err(PrefixMigrationError::TooMany);
         }
-        let phase = Some(phase).filter(|_| **place.group() != *to);
+
+        // If the group already serves the names, the prefix needs only an entry of its own.
+        let phase = if **place.group() == *to { None } else { Some(phase) };
         Ok(self.with(self.number.saturating_add(1), prefix, phase, place.group(), &to.into()))
     }
 
@@ -395,7 +403,12 @@ impl RoutingTable {
     /// table, even if one of them has missed a phase.
     pub fn after(&self, prefix: &str, transition: MigrationTransition) -> Option<Self> {
         let place = self.places.get(prefix)?;
-        let (from, to, ballot) = (place.group(), place.destination(), self.ballot_number(prefix));
+        let from = place.group();
+        let to = place.destination();
+        let ballot = self.ballot_number(prefix);
+
+        // An outcome's version follows from the ballot, so it is the same for a proxy that has
+        // missed the freeze. A restart supersedes both outcomes.
         let (number, phase, to) = match (transition, self.phase(prefix)?) {
             (MigrationTransition::Advance, MigrationPhase::Copying) => {
                 (self.number, Some(MigrationPhase::Frozen), to)
@@ -413,7 +426,10 @@ impl RoutingTable {
                 (ballot?.checked_add(2)?, Some(MigrationPhase::Paused), to)
             }
         };
-        Some(self.with(number.checked_add(1)?, prefix, phase, from, to))
+
+        let table = self.with(number.checked_add(1)?, prefix, phase, from, to);
+        debug_assert!(table.number > self.number, "each transition raises the table's version");
+        Some(table)
     }
 
     /// Returns a copy of the table with version `number` and a new entry for `prefix`.
@@ -439,13 +455,13 @@ impl RoutingTable {
         from: Arc<str>,
         to: Arc<str>,
     ) {
-        self.phases.remove(&prefix);
-        self.phases.extend(phase.map(|phase| (prefix.clone(), phase)));
-        let place = match phase {
-            Some(phase) => phase.placement(from, to),
-            None => PrefixPlacement::In(to),
-        };
-        self.places.insert(prefix, place);
+        if let Some(phase) = phase {
+            self.phases.insert(prefix.clone(), phase);
+            self.places.insert(prefix, phase.placement(from, to));
+        } else {
+            self.phases.remove(&prefix);
+            self.places.insert(prefix, PrefixPlacement::In(to));
+        }
     }
 
     /// Parses the `Display` form. Returns `None` if the text is malformed.
@@ -454,28 +470,44 @@ impl RoutingTable {
         let mut table = Self { number: parts.next()?.parse().ok()?, ..Self::default() };
         for part in parts {
             let (prefix, place) = part.split_once('>')?;
-            let split =
-                |phase: MigrationPhase| Some((Some(phase), place.split_once(phase.separator())?));
-            let (phase, (from, to)) =
-                MigrationPhase::ALL.into_iter().find_map(split).unwrap_or((None, (place, place)));
+            let (phase, from, to) = parse_placement(place);
             table.set(decoded(prefix)?.into(), phase, from.into(), to.into());
         }
-        // Version 0 stands for the table without prefixes. The upper limit leaves room for
-        // successors.
-        ((table.number > 0 || table.places.is_empty()) && table.number <= u64::MAX / 2)
-            .then_some(table)
+
+        // Version 0 stands for the table without prefixes.
+        if table.number == 0 && !table.places.is_empty() {
+            return None;
+        }
+        // The upper limit leaves room for successors.
+        if table.number > u64::MAX / 2 {
+            return None;
+        }
+        Some(table)
     }
+}
+
+/// Splits a stored placement into its phase, source group and destination group. Without a
+/// migration, the two groups are the same.
+fn parse_placement(text: &str) -> (Option<MigrationPhase>, &str, &str) {
+    for phase in MigrationPhase::ALL {
+        if let Some((from, to)) = text.split_once(phase.separator()) {
+            return (Some(phase), from, to);
+        }
+    }
+    (None, text, text)
 }
 
 /// Formats the table without spaces, for example `2;eu/>eu;us/>default~us`.
 impl fmt::Display for RoutingTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.number)?;
-        self.places.iter().try_for_each(|(prefix, place)| {
+        for (prefix, place) in &self.places {
             write!(f, ";{}>{}", encoded(prefix), place.group())?;
-            self.phase(prefix)
-                .map_or(Ok(()), |phase| write!(f, "{}{}", phase.separator(), place.destination()))
-        })
+            if let Some(phase) = self.phase(prefix) {
+                write!(f, "{}{}", phase.separator(), place.destination())?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -486,8 +518,10 @@ fn encoded(text: &str) -> String {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'_' | b'.' | b':' | b'-' => {
                 out.push(char::from(byte))
             }
-            // Writing to a `String` cannot fail.
-            _ => drop(write!(out, "%{byte:02x}")),
+            _ => {
+                // Writing to a `String` cannot fail.
+                let _ = write!(out, "%{byte:02x}");
+            }
         }
     }
     out
