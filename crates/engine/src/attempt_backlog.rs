@@ -1,5 +1,7 @@
-//! Overload control for acquire attempts (protocol section 3). Limits the number of attempts in
-//! flight, and rejects callers that would wait too long for capacity.
+//! Overload control for acquire attempts. Limits the number of attempts in flight, and rejects
+//! callers that would wait too long for capacity.
+//!
+//! See `docs/design/protocol/leases.md`, "Overload".
 
 use std::time::Duration;
 

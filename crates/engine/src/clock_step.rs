@@ -1,4 +1,6 @@
-//! Detects steps (sudden jumps) of one node's wall clock (protocol section 6).
+//! Detects steps (sudden jumps) of one node's wall clock.
+//!
+//! See `docs/design/protocol/membership.md`, "Clock steps".
 //!
 //! Keys expire by their node's wall clock, so a forward step ends leases early. A sample is the
 //! node's time at some instant between sending a request and receiving the reply. Each sample

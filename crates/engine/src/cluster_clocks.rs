@@ -1,4 +1,6 @@
-//! Detects jumps of the nodes' clocks (protocol section 6).
+//! Detects jumps of the nodes' clocks.
+//!
+//! See `docs/design/protocol/membership.md`, "Clock steps".
 //!
 //! A suspend of the proxy's host, such as a paused VM, looks like such a jump. This module
 //! distinguishes the two.

@@ -1,4 +1,6 @@
-//! Detects deadlocks as cycles in the wait-for graph (protocol section 9).
+//! Detects deadlocks as cycles in the wait-for graph.
+//!
+//! See `docs/design/protocol/sessions.md`, "Deadlock detection".
 //!
 //! The graph is built from the leases that waiters claim to hold (`AcquireRequest.while_holding`).
 //! A cycle is therefore only a suspected deadlock until the nodes confirm every lease in it.

@@ -1,5 +1,7 @@
 //! Issues fencing tokens: numbers that increase with every grant of a lock, so that the protected
-//! resource can reject stale holders (protocol section 4).
+//! resource can reject stale holders.
+//!
+//! See `docs/design/protocol/tokens.md`, "Fencing tokens".
 
 use std::fmt;
 use std::sync::Arc;
@@ -125,8 +127,9 @@ impl TokenReservationLimiter {
 /// These counters are used only when the lock nodes themselves issue the tokens.
 pub const BUCKETS: u16 = 16_384;
 
-/// The state machine that computes a lease's fencing token from per-node counters (protocol section
-/// 4).
+/// The state machine that computes a lease's fencing token from per-node counters.
+///
+/// See `docs/design/protocol/tokens.md`, "Quorum counter".
 ///
 /// Only the nodes that granted the lock take part.
 ///

@@ -1,4 +1,6 @@
-//! Decides how to restore one lock key on a node that has lost its data (protocol section 6).
+//! Decides how to restore one lock key on a node that has lost its data.
+//!
+//! See `docs/design/protocol/recovery.md`, "Resync rules".
 //!
 //! The source nodes are the healthy nodes from which the locks are copied. A valid lease is on at
 //! least a threshold number of them, but not always as the same value: an adoption, revocation or

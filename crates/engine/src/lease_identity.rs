@@ -1,4 +1,6 @@
-//! Identifies the lease that a stored lock value belongs to (protocol section 3).
+//! Identifies the lease that a stored lock value belongs to.
+//!
+//! See `docs/design/protocol/leases.md`, "Lease identity".
 //!
 //! A lease's value is replaced when another proxy adopts the lease, when an operator revokes it,
 //! and when it is released before its minimum hold time. The replacement can reach only some nodes,

@@ -1,5 +1,6 @@
-//! Informational metadata about a lease: its start time, proxy, client address and reason (protocol
-//! section 9).
+//! Informational metadata about a lease: its start time, proxy, client address and reason.
+//!
+//! See `docs/design/protocol/sessions.md`, "Lease metadata".
 //!
 //! The metadata is stored under a separate key, so that the lock value stays compatible with other
 //! Redlock libraries.

@@ -1,5 +1,7 @@
-//! The membership record that each node stores as one line under `redlockd:member` (protocol
-//! sections 6 and 10).
+//! The membership record that each node stores as one line under `redlockd:member`.
+//!
+//! See `docs/design/protocol/membership.md`, "Membership records and incarnation IDs", and
+//! `docs/design/protocol/storage-format.md`, "Membership record".
 //!
 //! Proxies of format 1 write the line without `seen_ms`, `ahead_ms`, `id`, `seats`, `replid` and
 //! `before`, and ignore unknown fields. A missing incarnation ID is parsed as `0`, so nodes with

@@ -1,4 +1,6 @@
-//! Computes the keys that a multi-key lease must lock (protocol section 7).
+//! Computes the keys that a multi-key lease must lock.
+//!
+//! See `docs/design/protocol/lock-types.md`, "Multi-key leases".
 //!
 //! These are the requested names and, for paths, the ancestors and subtree keys that make
 //! overlapping locks conflict. All callers lock the keys in the same order, which prevents

@@ -1,4 +1,6 @@
-//! The values that tie a Redis server to one node of one cluster (protocol section 6).
+//! The values that tie a Redis server to one node of one cluster.
+//!
+//! See `docs/design/protocol/identity.md`, "Cluster identity".
 //!
 //! A server stores its *identity* under `redlockd:identity`. The key is separate from the membership
 //! record, because older proxies drop unknown record fields and every lock call reads the record.

@@ -1,5 +1,6 @@
-//! Prevents a quorum from mixing votes cast before and after a node lost its data (protocol section
-//! 6).
+//! Prevents a quorum from mixing votes cast before and after a node lost its data.
+//!
+//! See `docs/design/protocol/membership.md`, "Which votes count".
 //!
 //! A node gets a new incarnation ID whenever it might have lost data. Two votes add up only if both
 //! voters have recorded the same incarnations for each other. A vote from before a restart

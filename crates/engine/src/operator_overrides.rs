@@ -1,4 +1,6 @@
-//! Operator settings that override the proxies' configuration (protocol section 6).
+//! Operator settings that override the proxies' configuration.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Stored settings".
 //!
 //! An operator sets them with `nodes set` or `limits set`. They are also called pinned settings.
 //!

@@ -1,5 +1,7 @@
 //! Chooses the Redis server for a node whose address is discovered through Redis Cluster or
-//! Sentinel (protocol section 13).
+//! Sentinel.
+//!
+//! See `docs/design/protocol/topologies.md`, "Redis Cluster and Sentinel".
 //!
 //! With Redis Cluster, a node is one hash slot. With Sentinel, a node is the server that a majority
 //! of the configured Sentinels reports as the primary.

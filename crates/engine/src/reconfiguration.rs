@@ -1,4 +1,6 @@
-//! Rules for adding and removing nodes (protocol section 6).
+//! Rules for adding and removing nodes.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Adding or removing a node".
 //!
 //! Compares a proxy's node list with the list stored on a node. The list changes by one node at a
 //! time, with a minimum interval between changes. This ensures that quorums overlap for any two

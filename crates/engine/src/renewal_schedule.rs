@@ -1,5 +1,6 @@
-//! Schedules the renewals of a session's lease, and decides when to report it as at risk or lost
-//! (protocol section 8).
+//! Schedules the renewals of a session's lease, and decides when to report it as at risk or lost.
+//!
+//! See `docs/design/protocol/sessions.md`, "Session events".
 //!
 //! All instants are durations since the start of the session.
 

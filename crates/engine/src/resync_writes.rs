@@ -1,5 +1,6 @@
-//! Computes the writes that restore a recovering node's locks from those on the healthy nodes
-//! (protocol section 6).
+//! Computes the writes that restore a recovering node's locks from those on the healthy nodes.
+//!
+//! See `docs/design/protocol/recovery.md`, "Resync".
 //!
 //! The rule for a single key is in `key_recovery_plan`.
 

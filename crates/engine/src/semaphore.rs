@@ -1,4 +1,6 @@
-//! Finds the free slots of a semaphore (protocol section 7).
+//! Finds the free slots of a semaphore.
+//!
+//! See `docs/design/protocol/lock-types.md`, "Semaphores".
 //!
 //! Each slot is an ordinary lock: slot 0 is the semaphore's name, and slot i is `name#i`. The
 //! holders are not counted separately, so there is no count that could become inconsistent. A query

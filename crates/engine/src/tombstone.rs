@@ -1,4 +1,6 @@
-//! Tombstones: records of ended leases (protocol section 6).
+//! Tombstones: records of ended leases.
+//!
+//! See `docs/design/protocol/recovery.md`, "Tombstones".
 //!
 //! They keep a node's recovery from restoring such a lease.
 //!

@@ -1,4 +1,6 @@
-//! Decides when a proxy's waiters yield a busy lock to other proxies (protocol section 5).
+//! Decides when a proxy's waiters yield a busy lock to other proxies.
+//!
+//! See `docs/design/protocol/wait-queues.md`, "Fairness between proxies".
 //!
 //! A proxy's *turn* ends after one more grant than the handover limit. A proxy whose waiter was
 //! refused stores a *turn request* on the nodes. At the end of its turn, a proxy reads these

@@ -1,4 +1,6 @@
-//! Computes how long a holder may rely on a lease (protocol section 2).
+//! Computes how long a holder may rely on a lease.
+//!
+//! See `docs/design/protocol/leases.md`, "Calculating validity".
 //!
 //! All results are whole milliseconds. Elapsed time and drift round up, so validity is never
 //! overstated.
@@ -179,7 +181,9 @@ pub fn longest_wait(ttl: Ttl, min_validity_ms: u64, factor: DriftFactor) -> Dura
 }
 
 /// Returns how long an attempt waits for the votes of a slow minority: a tenth of the TTL, but at
-/// least 5 ms (protocol section 2).
+/// least 5 ms.
+///
+/// See `docs/design/protocol/leases.md`, "Timeouts".
 pub fn vote_timeout(ttl: Ttl) -> Duration {
     (ttl.as_duration() / 10).max(Duration::from_millis(5))
 }

@@ -1,4 +1,6 @@
-//! Counts node replies towards a quorum (protocol section 6).
+//! Counts node replies towards a quorum.
+//!
+//! See `docs/design/protocol/membership.md`, "Which votes count".
 //!
 //! Every verdict about a lock or a token is counted by a [`VoteTally`]. A reply can only be
 //! recorded together with the node's proof of membership, and only replies from voting nodes that

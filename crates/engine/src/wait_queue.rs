@@ -1,8 +1,11 @@
-//! Per-lock FIFO wait queues of one proxy (protocol section 5). A queue exists only while its lock
-//! has waiters.
+//! Per-lock FIFO wait queues of one proxy. A queue exists only while its lock has waiters.
+//!
+//! See `docs/design/protocol/wait-queues.md`, "Queueing at the proxy".
 //!
 //! Normally only the head of a queue may attempt the lock. If the head wants a shared lock, the
-//! shared waiters directly behind it are allowed to attempt the lock too (protocol section 7).
+//! shared waiters directly behind it are allowed to attempt the lock too.
+//!
+//! See `docs/design/protocol/lock-types.md`, "Queueing readers and writers".
 //!
 //! A queue is soft state: it determines who may try next, never who holds a lock. Losing it loses
 //! only queue positions.
@@ -666,7 +669,9 @@ mod tests {
         assert_eq!(queues.eligible_followers(&a).len(), MAX_SHARED_BATCH - 1);
     }
 
-    /// A waiter with an attempt in flight never gets a handover (protocol section 5).
+    /// A waiter with an attempt in flight never gets a handover.
+    ///
+    /// See `docs/design/protocol/wait-queues.md`, "Handover".
     #[test]
     fn a_waiter_with_an_attempt_in_flight_gets_no_handover() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);

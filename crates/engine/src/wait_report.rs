@@ -1,4 +1,6 @@
-//! Wait reports: the lists of waiters that each proxy publishes (protocol section 9).
+//! Wait reports: the lists of waiters that each proxy publishes.
+//!
+//! See `docs/design/protocol/sessions.md`, "Wait queue reports".
 //!
 //! Operators and deadlock detection use them. Granting a lock never depends on them.
 //!

@@ -1,4 +1,7 @@
-//! The state machine for every operation on a granted lease (protocol sections 3 and 12).
+//! The state machine for every operation on a granted lease.
+//!
+//! See `docs/design/protocol/leases.md`, "Exclusive locks", and
+//! `docs/design/protocol/groups.md`, "Leases during a migration".
 //!
 //! A lease occupies one or more keys. Each key is stored in one group of nodes, or in two while its
 //! prefix migrates. A [`KeyStateMachine`] runs an operation on one key: it consumes node replies

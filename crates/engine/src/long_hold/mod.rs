@@ -1,4 +1,6 @@
-//! Replicates long holds, which are locks that outlast their lease (protocol section 7).
+//! Replicates long holds, which are locks that outlast their lease.
+//!
+//! See `docs/design/protocol/lock-types.md`, "Long holds".
 //!
 //! A *long hold*, or *hold*, keeps a lock locked for a requested time, possibly days, even after
 //! its lease has been released or has expired. Nothing renews it. Node recovery, node list changes

@@ -1,4 +1,6 @@
-//! Decides the next step of a prefix migration between two groups of nodes (protocol section 12).
+//! Decides the next step of a prefix migration between two groups of nodes.
+//!
+//! See `docs/design/protocol/groups.md`, "Prefix migration".
 //!
 //! Proxies keep no durable state, so each one calls [`next_step`] on what it observes. Any number
 //! of proxies can do so at once, and they all arrive at the same routing table.

@@ -141,8 +141,10 @@ impl AcquireRound {
 
     /// Starts an attempt that asks the node `first` before the other nodes.
     ///
-    /// This keeps competing proxies from splitting the votes (protocol section 3). The others are
-    /// asked unless `first` refuses, even if its request fails.
+    /// This keeps competing proxies from splitting the votes. The others are asked unless `first`
+    /// refuses, even if its request fails.
+    ///
+    /// See `docs/design/protocol/leases.md`, "Split votes".
     pub fn one_first(quorum: Quorum, first: NodeIndex) -> Self {
         let mut round = Self { first: Some(first), ..Self::new(quorum) };
         for node in round.others() {
@@ -375,7 +377,9 @@ impl AcquireRound {
         })
     }
 
-    /// Checks whether a fencing token is safe to return with the granted lock (protocol section 4).
+    /// Checks whether a fencing token is safe to return with the granted lock.
+    ///
+    /// See `docs/design/protocol/tokens.md`, "Detecting an outdated counter server".
     ///
     /// `end` is the end of the token block that the token comes from.
     ///

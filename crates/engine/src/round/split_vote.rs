@@ -1,4 +1,6 @@
-//! Decides whether to retry an acquire attempt after a split vote (protocol section 3).
+//! Decides whether to retry an acquire attempt after a split vote.
+//!
+//! See `docs/design/protocol/leases.md`, "Split votes".
 //!
 //! Callers that arrive at once can split the votes, so that nobody holds the lock. A caller that
 //! does not wait must not report such a lock as held. It retries until one caller has a quorum.

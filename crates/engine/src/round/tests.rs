@@ -417,7 +417,9 @@ fn a_release_that_fails_twice_does_not_count_its_own_delete_as_a_denial() {
 }
 
 /// The other nodes are asked only if the first did not refuse, and the attempt then proceeds as
-/// usual (protocol section 3).
+/// usual.
+///
+/// See `docs/design/protocol/leases.md`, "Split votes".
 #[test]
 fn one_node_is_asked_before_the_others() {
     let round = || {

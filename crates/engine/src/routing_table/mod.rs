@@ -1,4 +1,6 @@
-//! The routing table, which assigns lock names to groups of nodes (protocol section 12).
+//! The routing table, which assigns lock names to groups of nodes.
+//!
+//! See `docs/design/protocol/groups.md`, "Routing table".
 //!
 //! The longest matching prefix selects the group, and all other names belong to the default group.
 //! Every node stores the table in its membership record, so proxies with different tables cannot
@@ -83,7 +85,9 @@ impl fmt::Display for PrefixPlacement {
     }
 }
 
-/// The phase of a prefix migration (protocol section 12).
+/// The phase of a prefix migration.
+///
+/// See `docs/design/protocol/groups.md`, "Phases".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MigrationPhase {
     /// The source group issues the fencing tokens, and every lease is also copied to the
