@@ -186,7 +186,7 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             return (None, Vec::new());
         }
 
-        // Skip the waiters that were already eligible, and a new head, which is returned separately.
+        // Skip waiters that were already eligible, and a new head, which is returned separately.
         let mut skipped = was_eligible;
         if position < was_eligible {
             skipped -= 1;

@@ -359,7 +359,7 @@ impl AcquireRound {
                 false
             }
             VoteState::Yes(_) | VoteState::Sent => true,
-            // An error is no refusal, because Redis keeps the writes of a script that fails partway.
+            // An error is no refusal: Redis keeps the writes of a script that fails partway.
             VoteState::Unknown(error) => error.may_have_landed,
         }
     }
