@@ -20,7 +20,7 @@ pub use super::grant::Grant;
 use super::request::KeyRequest;
 pub use super::request::{AcquireFailure, AcquireSpec, QueuePosition};
 use super::vote_collector::{VoteCollector, VoteResult, prepare};
-use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
+use crate::coordinator::{Coordinator, NodeDiagnostic};
 use crate::metrics::AttemptOutcome;
 use crate::node::link::STALL_GRACE;
 
@@ -52,6 +52,27 @@ impl AttemptResult {
             Self::Abandoned => None,
         }
     }
+
+    /// Returns the label of this result in the metrics and the trace.
+    fn label(&self) -> AttemptOutcome {
+        match self {
+            Self::Granted(_) => AttemptOutcome::Granted,
+            Self::Failed(AcquireFailure::Contended { .. }) => AttemptOutcome::Contended,
+            Self::Failed(AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_)) => {
+                AttemptOutcome::NoQuorum
+            }
+            Self::Failed(AcquireFailure::TooLate { .. }) => AttemptOutcome::TooLate,
+            // A full queue, overload or deadlock fails a request outside of any attempt.
+            Self::Failed(
+                AcquireFailure::Deadline
+                | AcquireFailure::Draining
+                | AcquireFailure::LineFull(_)
+                | AcquireFailure::Overloaded { .. }
+                | AcquireFailure::Circle(_),
+            )
+            | Self::Abandoned => AttemptOutcome::Abandoned,
+        }
+    }
 }
 
 /// Waits for the result of an acquire attempt and records it in the metrics. Unless the lock was
@@ -63,35 +84,24 @@ pub(crate) async fn finish(
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
     let result = await_result(coordinator, spec, &collector, answer).await;
-    let outcome = match &result {
-        AttemptResult::Granted(_) => AttemptOutcome::Granted,
-        AttemptResult::Failed(AcquireFailure::Contended { .. }) => AttemptOutcome::Contended,
-        AttemptResult::Failed(AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_)) => {
-            AttemptOutcome::NoQuorum
+    collector.end(result.label());
+
+    match result {
+        AttemptResult::Granted(_) => {
+            if collector.is_handover() {
+                coordinator.metrics.handed_over();
+            }
         }
-        AttemptResult::Failed(AcquireFailure::TooLate { .. }) => AttemptOutcome::TooLate,
-        // A full queue, overload or deadlock fails a request outside of any attempt.
-        AttemptResult::Failed(
-            AcquireFailure::Deadline
-            | AcquireFailure::Draining
-            | AcquireFailure::LineFull(_)
-            | AcquireFailure::Overloaded { .. }
-            | AcquireFailure::Circle(_),
-        )
-        | AttemptResult::Abandoned => AttemptOutcome::Abandoned,
-    };
-    collector.end(outcome);
-    if collector.is_handover() && matches!(result, AttemptResult::Granted(_)) {
-        coordinator.metrics.handed_over();
-    }
-    let left = mutant!("lost-attempt-is-left") && matches!(result, AttemptResult::Failed(_));
-    if !matches!(result, AttemptResult::Granted(_)) && !left {
-        let was_held = collector.lock().round.has_quorum();
-        collector.roll_back();
-        // Local waiters may have seen the lock as held, so wake them. A caller that is itself
-        // waiting retries without a wake-up.
-        if was_held && spec.wait.is_zero() {
-            coordinator.wait_queues.on_freed(&collector.name);
+        AttemptResult::Failed(_) if mutant!("lost-attempt-is-left") => {}
+        AttemptResult::Failed(_) | AttemptResult::Abandoned => {
+            let was_held = collector.lock().round.has_quorum();
+            collector.roll_back();
+
+            // Local waiters may have seen the lock as held, so wake them. A caller that is itself
+            // waiting retries without a wake-up.
+            if was_held && spec.wait.is_zero() {
+                coordinator.wait_queues.on_freed(&collector.name);
+            }
         }
     }
     result
@@ -123,20 +133,15 @@ pub(crate) fn start_attempt(
 ) -> Arc<VoteCollector> {
     match order {
         FanOutOrder::AllAtOnce => {
-            let collector =
-                prepare(coordinator, spec, slot, AcquireRound::new(coordinator.quorum()), 0);
+            let round = AcquireRound::new(coordinator.quorum());
+            let collector = prepare(coordinator, spec, slot, round, 0);
             collector.request_votes(0..coordinator.links.len());
             collector
         }
         FanOutOrder::OneFirst => {
             let first = coordinator.first_node(&slot);
-            let collector = prepare(
-                coordinator,
-                spec,
-                slot,
-                AcquireRound::one_first(coordinator.quorum(), first),
-                0,
-            );
+            let round = AcquireRound::one_first(coordinator.quorum(), first);
+            let collector = prepare(coordinator, spec, slot, round, 0);
             collector.request_votes([first]);
             collector
         }
@@ -159,6 +164,7 @@ async fn await_votes(
     let mut votes_timer = coordinator.env.sleep_until(votes_end);
     let mut deadline = std::pin::pin!(coordinator.deadline(spec.deadline));
     let mut stage = VoteStage::Open;
+
     loop {
         // Biased, so that replies already received are counted before any timer fires.
         tokio::select! {
@@ -215,32 +221,27 @@ fn evaluate_votes(
             return AttemptResult::Failed(failure_from_loss(coordinator, collector, loss));
         }
         VoteResult::Quorum(Err(why)) if spec.token_required => {
-            let node = match &coordinator.counter {
-                FencingCounter::Designated(fence) => fence.link().address().clone(),
-                FencingCounter::Quorum => "quorum counter".into(),
-            };
             return AttemptResult::Failed(AcquireFailure::NoToken(NodeDiagnostic {
-                node,
+                node: coordinator.counter.display_name(),
                 said: why.to_string(),
             }));
         }
         VoteResult::Quorum(token) => token,
     };
+
     if let Some(failure) = routing_failure(coordinator, spec, &collector.name) {
         return AttemptResult::Failed(failure);
     }
+
     // Read the clock after the last reply that the grant needs, including the token.
     let now = coordinator.env.now();
-    match collector.validity(now) {
-        None => AttemptResult::Failed(AcquireFailure::TooLate {
-            elapsed: now - collector.started,
-            ttl: spec.ttl,
-        }),
-        Some(left) => {
-            coordinator.metrics.granted(left.as_duration(), spec.ttl.as_duration());
-            AttemptResult::Granted(Grant::new(collector.clone(), token))
-        }
-    }
+    let Some(left) = collector.validity(now) else {
+        let elapsed = now - collector.started;
+        return AttemptResult::Failed(AcquireFailure::TooLate { elapsed, ttl: spec.ttl });
+    };
+
+    coordinator.metrics.granted(left.as_duration(), spec.ttl.as_duration());
+    AttemptResult::Granted(Grant::new(collector.clone(), token))
 }
 
 /// Returns a failure if the lock `name` has moved to another group of nodes and so cannot be
@@ -250,9 +251,10 @@ pub(super) fn routing_failure(
     spec: &KeyRequest,
     name: &LockName,
 ) -> Option<AcquireFailure> {
-    (!coordinator.serves_name(name, spec.is_migrating())).then(|| {
-        AcquireFailure::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string()))
-    })
+    if coordinator.serves_name(name, spec.is_migrating()) {
+        return None;
+    }
+    Some(AcquireFailure::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string())))
 }
 
 fn failure_from_loss(
@@ -271,19 +273,19 @@ fn failure_from_loss(
                 Some(ms) => Duration::from_millis(ms),
                 None => RETRY.delay(1, coordinator.env.random()),
             };
+
             coordinator.lease_cache.confirm(&collector.name, collector.started, |value| {
                 state.round.is_refused_for(value)
             });
             if state.round.is_refused_by_minimum_hold() {
                 coordinator.hold_hints.insert(&collector.name);
             }
-            let settled = state.round.is_settled();
-            let (owner, sharers) = (state.round.holder(), state.round.sharers());
+
             AcquireFailure::Contended {
-                owner,
+                owner: state.round.holder(),
                 retry_after,
-                settled,
-                sharers,
+                settled: state.round.is_settled(),
+                sharers: state.round.sharers(),
                 line: QueuePosition::default(),
                 name: None,
             }

@@ -54,6 +54,7 @@ pub(super) async fn acquire_permit<'a>(
     if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight) {
         return Some(Ok(permit));
     }
+
     tokio::select! {
         biased;
         () = answer.closed() => None,
@@ -66,13 +67,16 @@ async fn wait_for_permit<'a>(
     spec: &KeyRequest,
     weight: u32,
 ) -> Result<SemaphorePermit<'a>, AcquireFailure> {
-    let (attempts, began) = (&coordinator.attempts, coordinator.now());
+    let attempts = &coordinator.attempts;
+    let began = coordinator.now();
     let left = spec.deadline.map(|deadline| deadline.saturating_duration_since(began));
+
     let before = attempts
         .backlog()
         .join(weight, left)
         .map_err(|expected| AcquireFailure::Overloaded { expected })?;
     let _guard = AttemptQueueGuard { attempts, weight };
+
     tokio::select! {
         biased;
         () = coordinator.deadline(spec.deadline) => Err(AcquireFailure::Deadline),

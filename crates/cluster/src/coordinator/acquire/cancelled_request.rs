@@ -1,4 +1,5 @@
-//! Cleans up after an acquire request that the client has cancelled (protocol section 5).
+//! Cleans up after an acquire request that the client has cancelled
+//! (`docs/design/protocol/wait-queues.md`, "Queueing at the proxy").
 //!
 //! A load balancer can keep an earlier attempt of the request running, or can drop the response
 //! that grants the lock.
@@ -8,7 +9,7 @@ use std::time::Duration;
 use redlockd_engine::semaphore::SlotAvailability;
 
 use super::multi_key::request_of_keys;
-use super::request::{AcquireFailure, KeyRequest, QueuePosition};
+use super::request::{AcquireFailure, KeyRequest};
 use super::semaphore::query_slots;
 use crate::coordinator::Coordinator;
 
@@ -21,9 +22,14 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
     let request =
         if keys.is_empty() { spec.request_id.clone() } else { request_of_keys(spec, keys) };
     let Some(request) = request else { return false };
-    for name in keys.iter().map(|key| &key.name).chain(keys.is_empty().then_some(&spec.name)) {
-        coordinator.wait_queues.abandon(name, &request);
+
+    if keys.is_empty() {
+        coordinator.wait_queues.abandon(&spec.name, &request);
     }
+    for key in keys {
+        coordinator.wait_queues.abandon(&key.name, &request);
+    }
+
     let key = KeyRequest { request_id: Some(request), ..spec.clone() };
     matches!(
         query_slots(coordinator, &key).await,
@@ -33,13 +39,5 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
 
 /// Returns the failure to report when no earlier attempt of the cancelled request holds the lock.
 pub(super) fn not_granted() -> AcquireFailure {
-    let (retry_after, line) = (Duration::ZERO, QueuePosition::default());
-    AcquireFailure::Contended {
-        owner: None,
-        retry_after,
-        settled: false,
-        sharers: 0,
-        line,
-        name: None,
-    }
+    AcquireFailure::contended_without_holder(Duration::ZERO)
 }

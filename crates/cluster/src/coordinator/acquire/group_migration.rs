@@ -1,5 +1,5 @@
 //! Copies leases and raises fencing token counters while locks move from one group of Redis nodes
-//! to another (protocol section 12).
+//! to another (`docs/design/protocol/groups.md`, "Leases during a migration").
 //!
 //! The caller already holds the lease in the source group, so no other client can hold it in the
 //! destination.
@@ -42,17 +42,19 @@ impl Coordinator {
         ttl: Ttl,
         received: Instant,
     ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
-        let parts = |id: &LockId| id.parts().unwrap_or_else(|| vec![id.clone()]);
-        let (parts, previous_parts) = (parts(id), parts(before));
+        let parts = id.parts().unwrap_or_else(|| vec![id.clone()]);
+        let previous_parts = before.parts().unwrap_or_else(|| vec![before.clone()]);
         let writes = parts
             .iter()
             .zip(&previous_parts)
             .map(|(part, before)| self.store_migrating_key(part, before, ttl, received));
         let tokens = join_all(writes).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+
         let highest = match tokens.iter().cloned().collect::<Result<Vec<Token>, NodeErrorKind>>() {
             Ok(tokens) => tokens.into_iter().max().ok_or(NodeErrorKind::NotAwaited),
             Err(why) => Err(why),
         };
+
         // All keys of a multi-key lease share one token.
         if let Ok(highest) = highest {
             let keys = parts.iter().zip(tokens.into_iter().flatten()).collect();
@@ -91,8 +93,10 @@ impl Coordinator {
             trace: Default::default(),
             half: GroupMigrationRole::Second(id.value.clone()),
         });
+
         let collector = prepare(self, &spec, id.name.clone(), AcquireRound::new(self.quorum()), 0);
         collector.post_migration_copy(&before.value);
+
         let (mut answer, _answered) = oneshot::channel();
         match await_result(self, &spec, &collector, &mut answer).await {
             AttemptResult::Granted(grant) => {
@@ -124,29 +128,28 @@ impl Coordinator {
     /// Updates the cluster membership data that is stored on one node. Returns whether the node
     /// confirmed the change.
     pub async fn change_record(&self, node: NodeIndex, change: MembershipRecordChange) -> bool {
-        ask(&self.links[node], Op::Record { key: RECORD_KEY.into(), change }, &*self.env).await.0
-            == Reply::Yes
+        let op = Op::Record { key: RECORD_KEY.into(), change };
+        let (reply, _) = ask(&self.links[node], op, &*self.env).await;
+        reply == Reply::Yes
     }
 
     /// Returns an upper bound on all fencing tokens that this group has issued.
     pub async fn token_upper_bound(&self) -> Result<u64, NoQuorum> {
-        let FencingCounter::Designated(fence) = &self.counter else {
-            let (mut counters, mut read) =
-                (NodeTokenCounters::default(), VoteTally::new(self.quorum(), ()));
-            for (node, link) in self.links.iter().enumerate() {
-                read.record(
-                    node,
-                    (),
-                    counters.read(link, &*self.env).await.ok().and_then(|metadata| metadata.vote),
-                );
-            }
-            return if read.has_quorum(|()| true) {
-                Ok(counters.highest())
-            } else {
-                Err(counter_error("too few nodes returned their fencing counters"))
-            };
-        };
-        fence.above_all().await.map_err(counter_error)
+        if let FencingCounter::Designated(counter) = &self.counter {
+            return counter.above_all().await.map_err(counter_error);
+        }
+
+        let mut counters = NodeTokenCounters::default();
+        let mut tally = VoteTally::new(self.quorum(), ());
+        for (node, link) in self.links.iter().enumerate() {
+            let metadata = counters.read(link, &*self.env).await.ok();
+            tally.record(node, (), metadata.and_then(|metadata| metadata.vote));
+        }
+
+        if !tally.has_quorum(|()| true) {
+            return Err(counter_error("too few nodes returned their fencing counters"));
+        }
+        Ok(counters.highest())
     }
 
     /// Raises the fencing counters above the nodes' current Unix time in microseconds.
@@ -166,6 +169,7 @@ impl Coordinator {
         if let FencingCounter::Designated(fence) = &self.counter {
             return fence.raise_above(above).await.map_err(counter_error);
         }
+
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
         let op = Op::LiftCounters {
             key: COUNTERS_KEY.into(),
@@ -174,6 +178,7 @@ impl Coordinator {
             numbers: "".into(),
         };
         self.broadcast(&fan_out, self.now(), op);
+
         match fan_out.answer().await {
             LeaseVerdict::Held => Ok(()),
             _ => Err(self.no_quorum(fan_out.with(|state| state.round.report()))),

@@ -1,5 +1,5 @@
 //! Performs a handover: releases a lock and grants it to a waiter at this proxy in one round trip
-//! (protocol section 5).
+//! (`docs/design/protocol/wait-queues.md`, "Handover").
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use redlockd_engine::round::AcquireRound;
 use super::request::KeyRequest;
 use super::vote_collector::{VoteCollector, prepare};
 use crate::coordinator::Coordinator;
-use crate::node::link::NodeLink;
 use crate::node::operation_queue::ReplyHandler;
 use crate::node::{Op, ReplyMetadata};
 
@@ -53,17 +52,17 @@ pub(crate) fn hand_over(
     handovers: u32,
     release: &Arc<impl ReplyHandler + 'static>,
 ) -> Arc<VoteCollector> {
-    let collector = prepare(
-        coordinator,
-        spec,
-        name.clone(),
-        AcquireRound::new(coordinator.quorum()),
-        handovers,
-    );
-    let (key, wake) = (coordinator.key(name), coordinator.wake_up());
-    let (old, new) = (old.clone(), collector.value.clone());
-    let op =
-        Arc::new(Op::HandOver { key, old, new, ttl: spec.ttl, bucket: collector.bucket, wake });
+    let round = AcquireRound::new(coordinator.quorum());
+    let collector = prepare(coordinator, spec, name.clone(), round, handovers);
+    let op = Arc::new(Op::HandOver {
+        key: coordinator.key(name),
+        old: old.clone(),
+        new: collector.value.clone(),
+        ttl: spec.ttl,
+        bucket: collector.bucket,
+        wake: coordinator.wake_up(),
+    });
+
     let release: Arc<dyn ReplyHandler> =
         match coordinator.current_tracing_handler(release, collector.started) {
             None => release.clone(),
@@ -71,8 +70,11 @@ pub(crate) fn hand_over(
         };
     let reply_to = collector
         .with_tracing(Arc::new(HandoverReplyHandler { collector: collector.clone(), release }));
-    let post =
-        |link: &Arc<NodeLink>| link.post_acquire(op.clone(), reply_to.clone(), collector.started);
-    collector.store_release_permits(coordinator.links.iter().map(post).enumerate().collect());
+
+    let permits = coordinator
+        .links
+        .iter()
+        .map(|link| link.post_acquire(op.clone(), reply_to.clone(), collector.started));
+    collector.store_release_permits(permits.enumerate().collect());
     collector
 }

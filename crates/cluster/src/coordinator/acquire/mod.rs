@@ -43,6 +43,7 @@ pub(crate) async fn run(
     if spec.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
         return drop(answer.send(Err(cancelled_request::not_granted())));
     }
+
     let outcome = loop {
         let may_skip_queue =
             spec.keys.is_none() && (spec.is_retry() || !spec.caller.holds.is_empty());
@@ -51,6 +52,7 @@ pub(crate) async fn run(
         } else {
             None
         };
+
         let outcome = if let Some(grant) = early {
             Some(Ok(grant))
         } else if let Some(keys) = &spec.keys {
@@ -68,13 +70,16 @@ pub(crate) async fn run(
             // Boxed so that non-waiting requests do not pay for the size of the wait future.
             Box::pin(retry_loop::wait(&coordinator, &spec, &mut answer)).await
         };
+
         let was_interrupted = matches!(outcome, Some(Err(AcquireFailure::Draining)));
         // A multi-key request moves as a whole, so its keys do not move one by one.
         if !(was_interrupted && coordinator.is_replaced()) || spec.is_part {
             break outcome;
         }
-        (coordinator, spec.is_requeued) = (coordinator.latest().clone(), true);
+        coordinator = coordinator.latest().clone();
+        spec.is_requeued = true;
     };
+
     if let Some(outcome) = outcome {
         // If the caller is gone, `send` returns the grant, and dropping it releases the lock.
         drop(answer.send(outcome));
@@ -90,34 +95,40 @@ async fn skip_queue(
     spec: &KeyRequest,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Grant> {
-    let would_queue = || !spec.wait.is_zero() && coordinator.wait_queues.has_waiters(&spec.name);
-    // A semaphore's retry must also not take a second slot.
-    if spec.is_retry()
-        && (spec.is_semaphore() || (would_queue() && !mutant!("retry-waits-in-queue")))
-        && !spec.passes_writers()
-    {
+    if spec.is_retry() && reclaims_before_queueing(coordinator, spec) && !spec.passes_writers() {
         return semaphore::reclaim_previous_slot(coordinator, spec, answer).await;
     }
+
     let wait_ends = spec.wait_ends(coordinator.drift());
-    for failures in (1..)
-        .take_while(|_| spec.passes_writers() && would_queue() && coordinator.now() < wait_ends)
-    {
+    let mut failures = 0;
+    while spec.passes_writers() && would_queue(coordinator, spec) && coordinator.now() < wait_ends {
         match no_wait::acquire(coordinator, spec, answer).await? {
             Ok(grant) => return Some(grant),
             Err(failure) if failure.is_final() || failure.shows_holder() => break,
             Err(_) => {
-                coordinator
-                    .env
-                    .sleep_until(
-                        wait_ends.min(
-                            coordinator.now() + RETRY.delay(failures, coordinator.env.random()),
-                        ),
-                    )
-                    .await
+                failures += 1;
+                let retry_at = coordinator.now() + RETRY.delay(failures, coordinator.env.random());
+                coordinator.env.sleep_until(wait_ends.min(retry_at)).await;
             }
         }
     }
     None
+}
+
+/// Returns whether a retry must first search for a lease of one of its earlier attempts.
+fn reclaims_before_queueing(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
+    // A semaphore's retry must not take a second slot.
+    if spec.is_semaphore() {
+        return true;
+    }
+    if mutant!("retry-waits-in-queue") {
+        return false;
+    }
+    would_queue(coordinator, spec)
+}
+
+fn would_queue(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
+    !spec.wait.is_zero() && coordinator.wait_queues.has_waiters(&spec.name)
 }
 
 /// Returns a cached "lock is held" failure, without contacting the nodes.
@@ -129,15 +140,23 @@ fn cached_refusal(coordinator: &Coordinator, spec: &KeyRequest) -> Option<Acquir
     if spec.is_semaphore() {
         return None;
     }
+
     // Check the cache first: most names are free, and reading the clock is slower.
-    let now = coordinator.lease_cache.contains(&spec.name).then(|| coordinator.env.now())?;
+    if !coordinator.lease_cache.contains(&spec.name) {
+        return None;
+    }
+    let now = coordinator.env.now();
     let (value, ends) = coordinator.lease_cache.hint(&spec.name, now)?;
+
     // A retry must reach the nodes so that it can replace its own earlier attempt.
     if request_hash(spec).is_some_and(|request| value.is_for_request(request)) {
         return None;
     }
+
     let left = u64::try_from((ends - now).as_millis()).unwrap_or(u64::MAX);
+    // Within the drift margin of its end, the lease may already have expired on the nodes.
     validity::remaining(left, RequestTimeSpent::default(), coordinator.settings.drift)?;
+
     coordinator.metrics.hint();
     let owner = LockValue::public_label(value.as_str().as_bytes());
     Some(AcquireFailure::Contended {

@@ -1,4 +1,5 @@
-//! Acquires several keys as one lease, all or none (protocol section 7).
+//! Acquires several keys as one lease, all or none
+//! (`docs/design/protocol/lock-types.md`, "Multi-key leases").
 //!
 //! Each key is an ordinary lock. One attempt renews the keys already held and acquires the missing
 //! ones in parallel. A waiting caller keeps the keys before the first missing one and joins that
@@ -26,12 +27,10 @@ use tokio::time::Instant;
 
 use super::attempt;
 use super::grant::{Grant, GrantedLocks};
-use super::request::{
-    AcquireFailure, CallerInfo, KeyRequest, LeaseRequestContext, QueuePosition, digest,
-};
+use super::request::{AcquireFailure, CallerInfo, KeyRequest, LeaseRequestContext, digest};
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
+use crate::coordinator::{Coordinator, NodeDiagnostic};
 
 /// The maximum number of retries for a non-waiting request that acquired only some of its keys.
 const MAX_SPLIT_RETRIES: u32 = 2;
@@ -70,10 +69,18 @@ struct AcquiredKey {
 
 impl AcquiredKey {
     fn new(coordinator: &Arc<Coordinator>, grant: Grant) -> Self {
-        let (id, token) = (grant.lock_id(), grant.token.clone());
+        let id = grant.lock_id();
+        let token = grant.token.clone();
+
         // Take over the responsibility for releasing the key.
         grant.delivered();
         Self { coordinator: coordinator.clone(), id, token, is_delivered: AtomicBool::new(false) }
+    }
+
+    /// Returns whether this key can have caused a competitor's refusal. `mode` is the mode of the
+    /// whole request.
+    fn may_block_competitor(&self, mode: HoldMode) -> bool {
+        self.id.mode == HoldMode::Exclusive || is_requested(&self.id.name, self.id.mode, mode)
     }
 
     fn as_held(&self) -> HeldLease {
@@ -87,7 +94,10 @@ impl AcquiredKey {
 
 impl Drop for AcquiredKey {
     fn drop(&mut self) {
-        if !self.is_delivered.load(Ordering::Relaxed) && !mutant!("failed-multi-key-leaves-keys") {
+        if mutant!("failed-multi-key-leaves-keys") {
+            return;
+        }
+        if !self.is_delivered.load(Ordering::Relaxed) {
             self.coordinator.release_undelivered(&self.id);
         }
     }
@@ -116,7 +126,10 @@ impl GrantedLocks for MultiKeyGrant {
 
     fn delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>) {
         let id = self.lock_id(token);
-        self.parts.iter().for_each(|part| part.is_delivered.store(true, Ordering::Relaxed));
+        for part in &self.parts {
+            part.is_delivered.store(true, Ordering::Relaxed);
+        }
+
         for part in id.parts().into_iter().flatten() {
             let handovers = self.coordinator.lease_cache.handovers(&part).unwrap_or_default();
             // Replace the cache entry so that queries return the lease's token, not the key's own.
@@ -128,8 +141,10 @@ impl GrantedLocks for MultiKeyGrant {
                 &caller_info_for_key(&self.spec, part.mode),
             );
         }
+
         if let Some(observer) = observer {
-            let (now, owner) = (self.coordinator.now(), self.spec.owner.as_ref());
+            let now = self.coordinator.now();
+            let owner = self.spec.owner.as_ref();
             let waited = self.spec.total_wait(now);
             let event =
                 LeaseEvent::Granted { ttl: self.spec.ttl, owner, waited, handed_over: false };
@@ -148,6 +163,7 @@ impl MultiKeyGrant {
         if self.coordinator.suspend_count() != self.suspend_count {
             return None;
         }
+
         let spent = RequestTimeSpent::between(self.spec.received, self.started, now);
         let left = validity::validity(self.spec.ttl, spent, self.coordinator.settings.drift)?;
         (left.as_millis() >= self.spec.min_validity_ms).then_some(left)
@@ -189,11 +205,12 @@ pub(super) async fn run(
     keys: &[KeyToLock],
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
-    let (request, wait_ends) =
-        (request_of_keys(spec, keys), spec.wait_ends(coordinator.settings.drift));
+    let request = request_of_keys(spec, keys);
+    let wait_ends = spec.wait_ends(coordinator.settings.drift);
     let lease_keys = Mutex::new(new_lease_keys(coordinator, spec, keys));
     let acquisition =
         MultiKeyAcquisition { coordinator, spec, keys, lease_keys, request, wait_ends };
+
     tokio::select! {
         biased;
         () = answer.closed() => None,
@@ -232,56 +249,26 @@ struct MultiKeyAcquisition<'a> {
 
 impl MultiKeyAcquisition<'_> {
     async fn acquire_all(&self) -> Result<Grant, AcquireFailure> {
-        let (mut kept, mut failures, mut retries) = (
-            Vec::new(),
-            0,
-            MultiKeyRetryBudget {
-                keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(),
-                all: MAX_SPLIT_RETRIES,
-            },
-        );
+        let mut kept = Vec::new();
+        let mut failures = 0;
+        let mut retries = MultiKeyRetryBudget {
+            keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(),
+            all: MAX_SPLIT_RETRIES,
+        };
+
         loop {
-            let (started, sleeps) = (self.coordinator.now(), self.coordinator.suspend_count());
-            let failure = match self.try_all(&mut kept).await {
-                Ok(()) => match self.common_token(&kept).await {
-                    Ok(token) => {
-                        let (coordinator, spec) = (self.coordinator.clone(), self.spec.clone());
-                        let grant = MultiKeyGrant {
-                            coordinator,
-                            spec,
-                            parts: kept,
-                            started,
-                            suspend_count: sleeps,
-                        };
-                        let now = self.coordinator.now();
-                        if grant.validity(now).is_some() {
-                            return Ok(Grant::new(Arc::new(grant), token));
-                        }
-                        // The next attempt renews the keys, and may be fast enough.
-                        kept = grant.parts;
-                        AcquireFailure::TooLate { elapsed: now - started, ttl: self.spec.ttl }
-                    }
-                    Err(failure) => failure,
-                },
+            let started = self.coordinator.now();
+            let failure = match self.attempt(&mut kept, started).await {
+                Ok(grant) => return Ok(grant),
                 Err(failure) => failure,
             };
-            let has_migrated =
-                || attempt::routing_failure(self.coordinator, self.spec, &self.spec.name).is_some();
-            let is_over = || {
-                self.spec.wait.is_zero()
-                    || self.coordinator.now() >= self.wait_ends
-                    || has_migrated()
-            };
-            if failure.is_final() || is_over() {
-                self.prepare_retry(
-                    failure,
-                    &mut kept,
-                    &mut retries,
-                    self.coordinator.now() - started,
-                )
-                .await?;
+
+            if failure.is_final() || self.is_wait_over() {
+                let round_trip = self.coordinator.now() - started;
+                self.prepare_retry(failure, &mut kept, &mut retries, round_trip).await?;
                 continue;
             }
+
             // A caller that has waited in a queue does not compete with simultaneous ones.
             retries.all = 0;
             if matches!(failure, AcquireFailure::Contended { .. }) {
@@ -289,18 +276,51 @@ impl MultiKeyAcquisition<'_> {
             } else {
                 failures += 1;
                 let pause = RETRY.delay(failures, self.coordinator.env.random());
-                self.coordinator
-                    .env
-                    .sleep_until((self.coordinator.now() + pause).min(self.wait_ends))
-                    .await;
+                let retry_at = (self.coordinator.now() + pause).min(self.wait_ends);
+                self.coordinator.env.sleep_until(retry_at).await;
             }
         }
+    }
+
+    /// Makes one attempt to grant the lease. On success, the keys move from `kept` to the grant.
+    async fn attempt(
+        &self,
+        kept: &mut Vec<AcquiredKey>,
+        started: Instant,
+    ) -> Result<Grant, AcquireFailure> {
+        let suspend_count = self.coordinator.suspend_count();
+        self.try_all(kept).await?;
+        let token = self.common_token(kept).await?;
+
+        let grant = MultiKeyGrant {
+            coordinator: self.coordinator.clone(),
+            spec: self.spec.clone(),
+            parts: std::mem::take(kept),
+            started,
+            suspend_count,
+        };
+        let now = self.coordinator.now();
+        if grant.validity(now).is_some() {
+            return Ok(Grant::new(Arc::new(grant), token));
+        }
+
+        // The next attempt renews the keys, and may be fast enough.
+        *kept = grant.parts;
+        Err(AcquireFailure::TooLate { elapsed: now - started, ttl: self.spec.ttl })
+    }
+
+    /// Returns whether the wait has ended, or the lock has migrated to another group.
+    fn is_wait_over(&self) -> bool {
+        self.spec.wait.is_zero()
+            || self.coordinator.now() >= self.wait_ends
+            || attempt::routing_failure(self.coordinator, self.spec, &self.spec.name).is_some()
     }
 
     /// Prepares another attempt after a split vote, even though the request's wait is over.
     ///
     /// Applies if the request might have failed only because a competing request took some of the
-    /// votes (protocol section 3). Otherwise returns `failure` as `Err`.
+    /// votes (`docs/design/protocol/leases.md`, "Split votes"). Otherwise returns `failure` as
+    /// `Err`.
     async fn prepare_retry(
         &self,
         mut failure: AcquireFailure,
@@ -318,17 +338,18 @@ impl MultiKeyAcquisition<'_> {
                 Err(refusal) => failure = with_contended_name(refusal, &self.keys[kept.len()].name),
             }
         }
+
         // The competitor may have been refused by a kept key. Only the one with the earlier key
         // retries.
-        let is_contested = |key: &AcquiredKey| {
-            key.id.mode == HoldMode::Exclusive
-                || is_requested(&key.id.name, key.id.mode, self.spec.mode)
-        };
-        let may_be_split =
-            matches!(failure, AcquireFailure::Contended { .. }) && kept.iter().any(is_contested);
-        if !may_be_split || retries.all == 0 || mutant!("split-keys-are-contended") {
+        let may_be_split = matches!(failure, AcquireFailure::Contended { .. })
+            && kept.iter().any(|key| key.may_block_competitor(self.spec.mode));
+        if !may_be_split || retries.all == 0 {
             return Err(failure);
         }
+        if mutant!("split-keys-are-contended") {
+            return Err(failure);
+        }
+
         kept.clear();
         let delay =
             retry_delay(round_trip, MAX_SPLIT_RETRIES - retries.all, self.coordinator.env.random());
@@ -363,24 +384,29 @@ impl MultiKeyAcquisition<'_> {
     /// this one attempt, because a key from an earlier attempt might have expired.
     async fn try_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
         let missing = &self.keys[kept.len()..];
-        // A retry of one key would keep the later ones from their competitors for too long.
-        let request = |index| KeyRequest {
-            retries_split_vote: false,
-            ..self.key_request(index, Duration::ZERO)
-        };
         // A key that is yielded to other proxies must be acquired through its wait queue.
         let yielded = missing.iter().position(|key| self.must_yield(&key.name));
         let end = kept.len() + yielded.unwrap_or(missing.len());
-        let takes = (kept.len()..end).map(|index| acquire(self.coordinator, request(index)));
-        let (renewed, taken) = join(self.renew(kept), join_all(takes)).await;
+
+        let acquires = (kept.len()..end).map(|index| {
+            let mut request = self.key_request(index, Duration::ZERO);
+            // A retry of one key would keep the later ones from their competitors for too long.
+            request.retries_split_vote = false;
+            acquire(self.coordinator, request)
+        });
+        let (renewed, results) = join(self.renew(kept), join_all(acquires)).await;
         renewed?;
-        for (key, taken) in missing.iter().zip(taken) {
-            match taken {
+
+        for (key, result) in missing.iter().zip(results) {
+            match result {
                 Ok(grant) => kept.push(AcquiredKey::new(self.coordinator, grant)),
                 Err(failure) => return Err(with_contended_name(failure, &key.name)),
             }
         }
-        yielded.map_or(Ok(()), |index| Err(contended_on(&missing[index].name)))
+        match yielded {
+            Some(index) => Err(contended_on(&missing[index].name)),
+            None => Ok(()),
+        }
     }
 
     fn must_yield(&self, key: &LockName) -> bool {
@@ -399,32 +425,43 @@ impl MultiKeyAcquisition<'_> {
         if mutant!("multi-key-skips-renewal") {
             return Ok(());
         }
-        let demand = LeaseRequestContext {
+
+        let context = LeaseRequestContext {
             received: self.coordinator.now(),
             is_half: self.spec.is_migrating(),
         };
-        let renewals = join_all(
-            kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, demand)),
-        )
-        .await;
+        let renewals =
+            kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, context));
+        let renewals = join_all(renewals).await;
+
         let lost = renewals.iter().position(|lease| lease.as_ref().is_ok_and(|lease| !lease.held));
         if let Some(lost) = lost {
             let name = kept[lost].id.name.clone();
             kept.truncate(lost);
-            // A revocation's tombstone would end every later lease with the same secret.
-            if self.lease_keys.lock().iter().any(Option::is_some)
-                && !mutant!("revoked-secret-is-reused")
-            {
-                kept.clear();
-                *self.lease_keys.lock() = new_lease_keys(self.coordinator, self.spec, self.keys);
-            }
+            self.restart_with_new_secrets(kept);
             return Err(contended_on(&name));
         }
+
         // A key whose renewal had no quorum may still be held, so keep it.
-        renewals
-            .into_iter()
-            .find_map(Result::err)
-            .map_or(Ok(()), |no_quorum| Err(AcquireFailure::NoQuorum(no_quorum)))
+        match renewals.into_iter().find_map(Result::err) {
+            Some(no_quorum) => Err(AcquireFailure::NoQuorum(no_quorum)),
+            None => Ok(()),
+        }
+    }
+
+    /// Releases all keys and replaces the lease secrets, if the request is for a path.
+    ///
+    /// A revocation's tombstone would end every later lease with the same secret.
+    fn restart_with_new_secrets(&self, kept: &mut Vec<AcquiredKey>) {
+        if mutant!("revoked-secret-is-reused") {
+            return;
+        }
+
+        let has_secrets = self.lease_keys.lock().iter().any(Option::is_some);
+        if has_secrets {
+            kept.clear();
+            *self.lease_keys.lock() = new_lease_keys(self.coordinator, self.spec, self.keys);
+        }
     }
 
     /// Waits for the first key that is not acquired yet. Meanwhile, renews the acquired keys every
@@ -436,14 +473,19 @@ impl MultiKeyAcquisition<'_> {
             // Other callers may be waiting for the kept keys, so deadlock detection must see them.
             Arc::make_mut(&mut request.caller).holds.extend(kept.iter().map(AcquiredKey::as_held));
         }
+
         let mut waiting = acquire(self.coordinator, request);
         loop {
-            let renewal = (!kept.is_empty())
-                .then(|| self.coordinator.now() + self.spec.ttl.as_duration() / 3);
+            let renewal = if kept.is_empty() {
+                None
+            } else {
+                Some(self.coordinator.now() + self.spec.ttl.as_duration() / 3)
+            };
             tokio::select! {
                 biased;
-                got = &mut waiting => {
-                    kept.push(AcquiredKey::new(self.coordinator, got.map_err(|failure| with_contended_name(failure, &key.name))?));
+                result = &mut waiting => {
+                    let grant = result.map_err(|failure| with_contended_name(failure, &key.name))?;
+                    kept.push(AcquiredKey::new(self.coordinator, grant));
                     return Ok(());
                 }
                 () = self.coordinator.deadline(renewal) => {
@@ -473,22 +515,22 @@ impl MultiKeyAcquisition<'_> {
             Err(why) => return Ok(Err(why)),
         };
         let Some(highest) = highest else { return Ok(Err(NodeErrorKind::NotAwaited)) };
-        let keys =
-            kept.iter().filter_map(|part| Some((&part.id, *part.token.as_ref().ok()?))).collect();
-        if mutant!("multi-key-token-is-not-stored")
-            || self.coordinator.raise_keys_to(keys, highest).await
-        {
+
+        if mutant!("multi-key-token-is-not-stored") {
             return Ok(Ok(highest));
         }
+        let keys =
+            kept.iter().filter_map(|part| Some((&part.id, *part.token.as_ref().ok()?))).collect();
+        if self.coordinator.raise_keys_to(keys, highest).await {
+            return Ok(Ok(highest));
+        }
+
         let reason = "all locks of the request were granted, but their common fencing token could \
             not be stored on a quorum of nodes";
         if !self.spec.token_required {
             return Ok(Err(NodeErrorKind::ServerError(reason.into())));
         }
-        let node = match &self.coordinator.counter {
-            FencingCounter::Designated(counter) => counter.link().address().clone(),
-            FencingCounter::Quorum => "quorum counter".into(),
-        };
+        let node = self.coordinator.counter.display_name();
         Err(AcquireFailure::NoToken(NodeDiagnostic { node, said: reason.to_owned() }))
     }
 }
@@ -504,18 +546,7 @@ fn with_contended_name(mut failure: AcquireFailure, key: &LockName) -> AcquireFa
 }
 
 fn contended_on(key: &LockName) -> AcquireFailure {
-    let (retry_after, line) = (Duration::from_millis(1), QueuePosition::default());
-    with_contended_name(
-        AcquireFailure::Contended {
-            owner: None,
-            retry_after,
-            settled: false,
-            sharers: 0,
-            line,
-            name: None,
-        },
-        key,
-    )
+    with_contended_name(AcquireFailure::contended_without_holder(Duration::from_millis(1)), key)
 }
 
 /// Acquires one key like an ordinary request. Boxed because single-key and multi-key acquisition

@@ -1,4 +1,5 @@
-//! Establishes one fencing token for a multi-key lease (protocol section 7).
+//! Establishes one fencing token for a multi-key lease
+//! (`docs/design/protocol/lock-types.md`, "Fencing token of a multi-key lease").
 //!
 //! Each key is granted with its own token. The lease uses the highest, so later grants of every key
 //! must exceed that one.
@@ -9,9 +10,10 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use redlockd_engine::fencing::{BLOCK_SIZE, Token};
+use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::round::{LeaseRound, LeaseVerdict};
 
-use crate::coordinator::fanout::ask;
+use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, FencingCounter};
 use crate::node::Op;
@@ -37,11 +39,10 @@ impl Coordinator {
                 true
             }
             FencingCounter::Designated(counter) => {
-                let owner = counter
-                    .link()
-                    .status()
-                    .probe
-                    .map_or_else(|| "none".into(), |probe| probe.run_id);
+                let owner = match counter.link().status().probe {
+                    Some(probe) => probe.run_id,
+                    None => "none".into(),
+                };
                 Box::pin(self.raise_ceiling_to(id, highest, &owner)).await
             }
         }
@@ -53,18 +54,10 @@ impl Coordinator {
     /// stores at least that value and still holds the lock. The next grant needs a vote from one of
     /// those nodes, so it cannot get a token from an earlier block.
     async fn raise_ceiling_to(&self, id: &LockId, token: Token, owner: &Arc<str>) -> bool {
-        let raise_and_check = |node: usize| async move {
-            let (link, env) = (&self.links[node], &*self.env);
-            ask(
-                link,
-                Op::RaiseBlock { key: BLOCK_KEY.into(), end: token.get(), owner: owner.clone() },
-                env,
-            )
-            .await;
-            // A second call, because a reply reports the ceiling as it was before its batch.
-            (node, ask(link, Op::check(id.mode, self.key(&id.name), id.value.clone()), env).await)
-        };
-        let mut replies: FuturesUnordered<_> = (0..self.links.len()).map(raise_and_check).collect();
+        let mut replies: FuturesUnordered<_> = (0..self.links.len())
+            .map(|node| self.raise_and_check(node, id, token, owner))
+            .collect();
+
         let mut round = LeaseRound::new(self.quorum());
         while let Some((node, (reply, metadata))) = replies.next().await {
             let vote = metadata
@@ -75,5 +68,23 @@ impl Coordinator {
             }
         }
         false
+    }
+
+    /// Raises one node's token block end to `token`, and then checks that it holds the lease.
+    async fn raise_and_check(
+        &self,
+        node: NodeIndex,
+        id: &LockId,
+        token: Token,
+        owner: &Arc<str>,
+    ) -> (NodeIndex, ReplyWithMetadata) {
+        let link = &self.links[node];
+        let raise =
+            Op::RaiseBlock { key: BLOCK_KEY.into(), end: token.get(), owner: owner.clone() };
+        ask(link, raise, &*self.env).await;
+
+        // A second call, because a reply reports the ceiling as it was before its batch.
+        let check = Op::check(id.mode, self.key(&id.name), id.value.clone());
+        (node, ask(link, check, &*self.env).await)
     }
 }

@@ -23,6 +23,7 @@ pub(super) async fn acquire(
         Ok(permit) => permit,
         Err(failure) => return Some(Err(failure)),
     };
+
     let slot = match spec.is_semaphore() {
         true => semaphore::first_slot(coordinator, spec, None),
         false => spec.name.clone(),
@@ -34,15 +35,20 @@ pub(super) async fn acquire(
         false => attempt::finish(coordinator, spec, collector.clone(), answer).await,
     };
     drop(permit);
-    if !is_unsettled(&result, &collector) || mutant!("split-vote-is-contended") {
+
+    if !is_unsettled(&result, &collector) {
         return result.outcome();
     }
-    if let (AttemptResult::Failed(AcquireFailure::Contended { settled, .. }), false) =
-        (&mut result, spec.retries_split_vote)
+    if mutant!("split-vote-is-contended") {
+        return result.outcome();
+    }
+    if !spec.retries_split_vote
+        && let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result
     {
         *settled = false;
         return result.outcome();
     }
+
     // Boxed so that other requests do not pay for the size of this future.
     Box::pin(retry(coordinator, spec, collector, result, answer)).await.outcome()
 }
@@ -69,17 +75,22 @@ async fn retry(
     mut result: AttemptResult,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    let (mut retries, refused_at) = (SplitVoteRetries::default(), coordinator.now());
+    let mut retries = SplitVoteRetries::default();
+    let refused_at = coordinator.now();
     let round_trip = refused_at - collector.started;
+
     while is_unsettled(&result, &collector) {
         let delay = retry_delay(round_trip, retries.count(), coordinator.env.random());
         tokio::select! {
             biased;
             () = answer.closed() => return AttemptResult::Abandoned,
             () = coordinator.waits_end() => return AttemptResult::Failed(AcquireFailure::Draining),
-            () = coordinator.deadline(spec.deadline) => return AttemptResult::Failed(AcquireFailure::Deadline),
+            () = coordinator.deadline(spec.deadline) => {
+                return AttemptResult::Failed(AcquireFailure::Deadline);
+            }
             () = coordinator.env.sleep_until(coordinator.now() + delay) => {}
         }
+
         let is_full = matches!(&result, AttemptResult::Failed(failure) if failure.shows_holder());
         let step = retries.next(
             &collector.lock().round,
@@ -96,6 +107,7 @@ async fn retry(
             SplitVoteAction::RetryOneFirst => FanOutOrder::OneFirst,
             SplitVoteAction::RetryAll => FanOutOrder::AllAtOnce,
         };
+
         collector = start_attempt(coordinator, spec, collector.name.clone(), order);
         result = attempt::finish(coordinator, spec, collector.clone(), answer).await;
         if spec.is_semaphore() {

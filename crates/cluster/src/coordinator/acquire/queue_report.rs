@@ -40,17 +40,16 @@ impl LocalWaitQueues {
         now: Instant,
         wall_ms: u64,
     ) -> (Vec<wait_report::ReportedQueue>, bool) {
-        let (any_holds_locks, mut may_deadlock) = (self.holding.load(Ordering::Relaxed) > 0, false);
-        let may_block_others = |waiter: &Arc<Waiter>| {
-            holds_locks(waiter) && waiter.spec.total_wait(now) >= HOLDER_REPORT_THRESHOLD
-        };
-        let some = self.snapshot(|first, all| {
+        let any_holds_locks = self.holding.load(Ordering::Relaxed) > 0;
+        let mut may_deadlock = false;
+
+        let queues = self.snapshot(|first, all| {
             let blocks_others =
-                any_holds_locks && all.iter().any(|waiter| may_block_others(&waiter.wakes));
+                any_holds_locks && all.iter().any(|waiter| may_block_others(&waiter.wakes, now));
             may_deadlock |= blocks_others;
             blocks_others || first.spec.total_wait(now) >= REPORT_THRESHOLD
         });
-        (build_report(some, now, wall_ms), may_deadlock)
+        (build_report(queues, now, wall_ms), may_deadlock)
     }
 
     /// Returns a report of all wait queues.
@@ -64,20 +63,23 @@ impl LocalWaitQueues {
         &self,
         mut is_wanted: impl FnMut(&Waiter, &VecDeque<wait_queue::QueuedWaiter<Arc<Waiter>>>) -> bool,
     ) -> Vec<QueueSnapshot> {
-        let (queues, mut left) = (self.queues(), MAX_TOTAL_REPORTED_WAITERS);
+        let queues = self.queues();
+        let mut left = MAX_TOTAL_REPORTED_WAITERS;
         let mut found = Vec::new();
+
         for (name, waiters) in queues.all() {
             let Some(first) = waiters.front() else { continue };
             if left > 0 && is_wanted(&first.wakes, waiters) {
                 let all = waiters.iter().map(|waiter| &waiter.wakes).enumerate();
-                let some: Vec<_> = all
+                let reported: Vec<_> = all
                     .filter(|(at, waiter)| *at < MAX_REPORTED_WAITERS || holds_locks(waiter))
                     .map(|(_, waiter)| waiter.clone())
                     .collect();
-                left = left.saturating_sub(some.len());
-                found.push((name.clone(), waiters.len(), some));
+                left = left.saturating_sub(reported.len());
+                found.push((name.clone(), waiters.len(), reported));
             }
         }
+
         // The map's iteration order is arbitrary. Sort to keep simulations reproducible.
         found.sort_unstable_by(|(one, ..), (other, ..)| one.cmp(other));
         found
@@ -85,22 +87,27 @@ impl LocalWaitQueues {
 
     /// Fails the waiter that was chosen to break the deadlock `cycle`.
     pub(crate) fn refuse(&self, victim: &DeadlockParticipant, cycle: &Arc<DeadlockCycle>) {
-        let is_victim = |waiter: &&Arc<Waiter>| {
-            waiter.spec.caller.holds.contains(&victim.holds) && waiter.spec.caller.refuses
-        };
-        let waiters = self
+        let waiters: Vec<_> = self
             .snapshot(|_, _| true)
             .into_iter()
             .filter(|(name, _, _)| *name == victim.wants)
-            .flat_map(|(_, _, some)| some);
-        for waiter in waiters.collect::<Vec<_>>().iter().filter(is_victim) {
+            .flat_map(|(_, _, waiters)| waiters)
+            .collect();
+
+        for waiter in &waiters {
+            let caller = &waiter.spec.caller;
+            let is_victim = caller.holds.contains(&victim.holds) && caller.refuses;
+            if !is_victim {
+                continue;
+            }
+
             // A caller who may not see all locks gets only its own part of the cycle.
-            let seen = if waiter.spec.caller.sees_all {
+            let visible_cycle = if caller.sees_all {
                 cycle.clone()
             } else {
                 Arc::new(DeadlockCycle(vec![victim.clone()]))
             };
-            waiter.refuse(seen);
+            waiter.refuse(visible_cycle);
         }
     }
 }
@@ -109,32 +116,38 @@ fn holds_locks(waiter: &Waiter) -> bool {
     !waiter.spec.caller.holds.is_empty()
 }
 
+fn may_block_others(waiter: &Waiter, now: Instant) -> bool {
+    holds_locks(waiter) && waiter.spec.total_wait(now) >= HOLDER_REPORT_THRESHOLD
+}
+
 fn build_report(
     queues: Vec<QueueSnapshot>,
     now: Instant,
     wall_ms: u64,
 ) -> Vec<wait_report::ReportedQueue> {
-    let waiter = |waiter: &Arc<Waiter>| {
-        let KeyRequest { owner, received, wait, mode, slots, caller, .. } = &waiter.spec;
-        let waited = waiter.spec.total_wait(now);
-        wait_report::ReportedWaiter {
-            owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
-            since_ms: wall_ms.saturating_sub(whole_millis(waited)),
-            waited_ms: whole_millis(waited),
-            more_ms: whole_millis(
-                wait.saturating_sub(now.saturating_duration_since(*received))
-                    + waiter.spec.further_wait,
-            ),
-            mode: *mode,
-            any_slot: *slots > 1,
-            refuses: caller.refuses,
-            holds: caller.holds.clone(),
-        }
-    };
-    let queue = |(name, waiters, some): QueueSnapshot| wait_report::ReportedQueue {
-        name,
-        waiters: u32::try_from(waiters).unwrap_or(u32::MAX),
-        first: some.iter().map(waiter).collect(),
-    };
-    queues.into_iter().map(queue).collect()
+    queues
+        .into_iter()
+        .map(|(name, length, reported)| wait_report::ReportedQueue {
+            name,
+            waiters: u32::try_from(length).unwrap_or(u32::MAX),
+            first: reported.iter().map(|waiter| report_waiter(waiter, now, wall_ms)).collect(),
+        })
+        .collect()
+}
+
+fn report_waiter(waiter: &Waiter, now: Instant, wall_ms: u64) -> wait_report::ReportedWaiter {
+    let KeyRequest { owner, received, wait, mode, slots, caller, .. } = &waiter.spec;
+    let waited = waiter.spec.total_wait(now);
+    let wait_left = wait.saturating_sub(now.saturating_duration_since(*received));
+
+    wait_report::ReportedWaiter {
+        owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
+        since_ms: wall_ms.saturating_sub(whole_millis(waited)),
+        waited_ms: whole_millis(waited),
+        more_ms: whole_millis(wait_left + waiter.spec.further_wait),
+        mode: *mode,
+        any_slot: *slots > 1,
+        refuses: caller.refuses,
+        holds: caller.holds.clone(),
+    }
 }

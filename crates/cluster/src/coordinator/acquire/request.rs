@@ -54,7 +54,8 @@ pub struct AcquireSpec {
 
 /// Which node group an acquire targets while its lock is migrating between two groups.
 ///
-/// During the migration, a lease needs a quorum in both groups (protocol section 12).
+/// During the migration, a lease needs a quorum in both groups
+/// (`docs/design/protocol/groups.md`, "Leases during a migration").
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum GroupMigrationRole {
     /// The lock is not moving and is stored in a single group of nodes.
@@ -197,10 +198,11 @@ impl KeyRequest {
     /// Returns whether the caller requests a shared lock that it already holds. Such a request
     /// skips ahead of waiting writers, because they are waiting for this caller.
     pub(crate) fn passes_writers(&self) -> bool {
-        let is_held = || {
-            self.caller.holds.iter().any(|held| held.name == self.name && held.mode == self.mode)
-        };
-        self.mode == HoldMode::Shared && is_held() && !mutant!("holder-waits-for-writer")
+        if mutant!("holder-waits-for-writer") {
+            return false;
+        }
+        self.mode == HoldMode::Shared
+            && self.caller.holds.iter().any(|held| held.name == self.name && held.mode == self.mode)
     }
 
     /// Returns whether this is a retry, in which case an earlier attempt might already hold the
@@ -238,7 +240,8 @@ fn requested_names<'a>(
 ) -> impl Iterator<Item = &'a LockName> {
     let requested =
         keys.unwrap_or_default().iter().filter(move |key| is_requested(&key.name, key.mode, mode));
-    keys.is_none().then_some(name).into_iter().chain(requested.map(|key| &key.name))
+    let single = if keys.is_none() { Some(name) } else { None };
+    single.into_iter().chain(requested.map(|key| &key.name))
 }
 
 /// The reason why an acquire failed. Any values that the attempt wrote are cleaned up.
@@ -288,6 +291,18 @@ pub enum AcquireFailure {
 }
 
 impl AcquireFailure {
+    /// Returns the failure for a lock that is unavailable although no holder is known.
+    pub(super) fn contended_without_holder(retry_after: Duration) -> Self {
+        Self::Contended {
+            owner: None,
+            retry_after,
+            settled: false,
+            sharers: 0,
+            line: QueuePosition::default(),
+            name: None,
+        }
+    }
+
     /// Returns whether the request must end even if its wait is not over.
     pub(crate) fn is_final(&self) -> bool {
         matches!(self, Self::Deadline | Self::Draining | Self::Circle(_) | Self::LineFull(_))

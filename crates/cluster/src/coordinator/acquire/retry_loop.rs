@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::attempt::{self, AttemptResult, FanOutOrder};
 use super::attempt_limiter;
 use super::grant::Grant;
-use super::request::{AcquireFailure, KeyRequest, QueuePosition};
+use super::request::{AcquireFailure, KeyRequest};
 use super::turn_request::TurnRequest;
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
@@ -56,8 +56,10 @@ pub(crate) async fn wait(
         Err(full) => return Some(Err(AcquireFailure::LineFull(full))),
     };
     coordinator.metrics.wait_begins();
+
     let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
     let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;
+
     if matches!(outcome, Some(Err(AcquireFailure::Contended { .. }))) {
         let position = queue.view();
         if schedule.has_attempted && !schedule.has_seen_holder {
@@ -69,43 +71,56 @@ pub(crate) async fn wait(
             *line = position;
         }
     }
+
+    record_wait(coordinator, spec, &outcome);
+    outcome
+}
+
+/// Records a finished wait in the metrics, the trace and the lock history.
+fn record_wait(
+    coordinator: &Coordinator,
+    spec: &KeyRequest,
+    outcome: &Option<Result<Grant, AcquireFailure>>,
+) {
     let now = coordinator.env.now();
     let waited = spec.total_wait(now);
+
     // A wait that continues in another request or at another coordinator is reported at its end.
-    let continues = match &outcome {
+    let continues = match outcome {
         Some(Err(AcquireFailure::Contended { .. })) => !spec.further_wait.is_zero(),
         Some(Err(AcquireFailure::Draining)) => coordinator.is_replaced(),
         _ => false,
     };
-    match continues {
-        true => coordinator.metrics.wait_pauses(),
-        false => coordinator.metrics.wait_ends(waited),
+    if continues {
+        coordinator.metrics.wait_pauses();
+    } else {
+        coordinator.metrics.wait_ends(waited);
     }
+
     if let Some(recorder) = spec.trace.recorder() {
-        let until = if let Some(Ok(grant)) = &outcome { grant.started() } else { now };
+        let until = if let Some(Ok(grant)) = outcome { grant.started() } else { now };
         recorder.ended(TraceSpan::WaitQueue, spec.received, until);
     }
-    if !continues && !matches!(outcome, Some(Ok(_))) {
-        if matches!(
-            outcome,
-            None | Some(Err(AcquireFailure::Contended { .. } | AcquireFailure::Deadline))
-        ) {
-            coordinator.metrics.wait_given_up();
-        }
-        // Record a wait for a subtree key under the name of the subtree's root.
-        let name = spec.name.subtree_root().and_then(|top| LockName::new(top).ok());
-        let why = outcome
-            .as_ref()
-            .and_then(|outcome| outcome.as_ref().err())
-            .map_or("the caller cancelled the wait".to_owned(), failure_summary);
-        coordinator.record_refusal(
-            name.as_ref().unwrap_or(&spec.name),
-            spec.owner.as_ref(),
-            waited,
-            &why,
-        );
+    if continues {
+        return;
     }
-    outcome
+
+    let why = match outcome {
+        Some(Ok(_)) => return,
+        Some(Err(failure)) => failure_summary(failure),
+        None => "the caller cancelled the wait".to_owned(),
+    };
+    if matches!(
+        outcome,
+        None | Some(Err(AcquireFailure::Contended { .. } | AcquireFailure::Deadline))
+    ) {
+        coordinator.metrics.wait_given_up();
+    }
+
+    // Record a wait for a subtree key under the name of the subtree's root.
+    let root = spec.name.subtree_root().and_then(|root| LockName::new(root).ok());
+    let name = root.as_ref().unwrap_or(&spec.name);
+    coordinator.record_refusal(name, spec.owner.as_ref(), waited, &why);
 }
 
 /// Summarizes why a caller did not get the lock. The text is recorded in the lock history.
@@ -149,6 +164,7 @@ async fn admit_and_wait(
         },
         false => Ok(None),
     };
+
     match permit {
         Ok(permit) => wait_in_queue(coordinator, spec, queue, schedule, permit, answer).await,
         Err(failure) => Some(Err(failure)),
@@ -167,6 +183,7 @@ async fn wait_in_queue(
 ) -> Option<Result<Grant, AcquireFailure>> {
     let mut writer_intent = WaitingWriterMarker::new(coordinator, spec);
     let mut turn_request = TurnRequest::new(coordinator, spec);
+
     loop {
         // When thousands of waiters cancel at once, each briefly becomes the head. Skip their
         // attempts.
@@ -182,7 +199,7 @@ async fn wait_in_queue(
 
         let action = next(coordinator, spec, queue, schedule);
         // A waiter whose first attempt overlapped a release has not lost to another caller yet.
-        let is_first_retry = matches!(action, WaiterAction::Try(_)) && schedule.failures <= 1;
+        let is_first_retry = matches!(action, WaiterAction::Attempt(_)) && schedule.failures <= 1;
         if !schedule.wants_turn || queue.view().before > 0 {
             turn_request.withdraw();
         } else if !is_first_retry {
@@ -197,26 +214,31 @@ async fn wait_in_queue(
             WaiterAction::Yield(YieldStep::Begin | YieldStep::Read) => {
                 tokio::select! {
                     biased;
-                    () = coordinator.deadline(spec.deadline) => return Some(Err(AcquireFailure::Deadline)),
+                    () = coordinator.deadline(spec.deadline) => {
+                        return Some(Err(AcquireFailure::Deadline));
+                    }
                     () = coordinator.deadline(Some(schedule.wait_ends)) => {}
                     // Boxed so that other waiters do not pay for the size of this future.
                     stored = Box::pin(turn_request.read_others()) => {
-                        coordinator.turns.update(&spec.name, coordinator.now(), |turn, now| turn.on_requests(stored, now));
+                        coordinator.turns.update(&spec.name, coordinator.now(), |turn, now| {
+                            turn.on_requests(stored, now)
+                        });
                     }
                 }
                 continue;
             }
-            WaiterAction::Over(failure) => return Some(Err(failure)),
-            WaiterAction::Try(mut collector) => {
+            WaiterAction::Fail(failure) => return Some(Err(failure)),
+            WaiterAction::Attempt(mut collector) => {
                 let is_handover = collector.is_handover();
                 // Only the head may try other slots. Free slots belong to the waiters in front.
-                let tried = match spec.is_semaphore() && queue.has_turn() {
+                let result = match spec.is_semaphore() && queue.has_turn() {
                     true => {
                         Box::pin(semaphore::finish(coordinator, spec, &mut collector, answer)).await
                     }
                     false => attempt::finish(coordinator, spec, collector, answer).await,
                 };
-                let failure = match tried {
+
+                let failure = match result {
                     AttemptResult::Granted(grant) => {
                         if !is_handover {
                             coordinator
@@ -229,23 +251,11 @@ async fn wait_in_queue(
                     AttemptResult::Abandoned => return None,
                     AttemptResult::Failed(failure) => failure,
                 };
+
                 queue.failed(&failure);
-                if matches!(failure, AcquireFailure::Contended { .. })
-                    && (schedule.has_attempted || !spec.waited.is_zero())
-                {
-                    coordinator.metrics.wait_retry();
-                }
-                schedule.has_attempted = true;
-                schedule.has_seen_holder |= failure.shows_holder();
                 writer_intent.on_refusal(&failure);
-                // The release of a holder at this proxy reaches the waiter without a request.
-                schedule.wants_turn = matches!(failure, AcquireFailure::Contended { .. })
-                    && coordinator.lease_cache.hint(&spec.name, coordinator.now()).is_none();
-                // Failures before a handover are irrelevant to the next delay, so reset the
-                // backoff.
-                if is_handover {
-                    schedule.failures = 0;
-                }
+                schedule.record_attempt(&failure, is_handover, coordinator, spec);
+
                 if failure.is_final() || schedule.is_over(coordinator) {
                     return Some(Err(failure));
                 }
@@ -254,6 +264,7 @@ async fn wait_in_queue(
                 continue;
             }
         };
+
         drop(permit.take());
         let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
         tokio::select! {
@@ -263,7 +274,9 @@ async fn wait_in_queue(
             () = coordinator.deadline(deadline) => return Some(Err(AcquireFailure::Deadline)),
             () = queue.woken() => {}
             () = coordinator.deadline(until) => {}
-            () = coordinator.deadline(writer_intent.due()), if writer_intent.due().is_some() => writer_intent.refresh(),
+            () = coordinator.deadline(writer_intent.due()), if writer_intent.due().is_some() => {
+                writer_intent.refresh();
+            }
         }
     }
 }
@@ -278,7 +291,7 @@ struct RetrySchedule {
     one_first: u32,
     /// The time of the next attempt. `None` until the waiter reaches the head of the queue and a
     /// delay is scheduled.
-    next_try: Option<Instant>,
+    next_attempt: Option<Instant>,
     /// The event that triggers the next attempt, or `None` if it is the retry timer.
     cause: Option<WakeCause>,
     /// The earliest time to retry after an error other than "lock is held".
@@ -299,7 +312,7 @@ impl RetrySchedule {
             wait_ends,
             failures: 0,
             one_first: 0,
-            next_try: None,
+            next_attempt: None,
             cause: None,
             not_before: None,
             has_attempted: false,
@@ -312,6 +325,33 @@ impl RetrySchedule {
         coordinator.env.now() >= self.wait_ends
     }
 
+    /// Records what a failed attempt has shown about the lock.
+    fn record_attempt(
+        &mut self,
+        failure: &AcquireFailure,
+        is_handover: bool,
+        coordinator: &Coordinator,
+        spec: &KeyRequest,
+    ) {
+        let is_contended = matches!(failure, AcquireFailure::Contended { .. });
+        let is_retry = self.has_attempted || !spec.waited.is_zero();
+        if is_contended && is_retry {
+            coordinator.metrics.wait_retry();
+        }
+
+        self.has_attempted = true;
+        self.has_seen_holder |= failure.shows_holder();
+
+        // The release of a holder at this proxy reaches the waiter without a request.
+        self.wants_turn =
+            is_contended && coordinator.lease_cache.hint(&spec.name, coordinator.now()).is_none();
+
+        // Failures before a handover are irrelevant to the next delay, so reset the backoff.
+        if is_handover {
+            self.failures = 0;
+        }
+    }
+
     /// Schedules the next attempt after a failure.
     fn on_failure(
         &mut self,
@@ -321,36 +361,35 @@ impl RetrySchedule {
     ) {
         self.failures += 1;
         let failures = if self.one_first == 0 { self.failures } else { self.one_first };
+        let is_subscribed = coordinator.receives_all_releases(&spec.name);
+        let delay = pause(failure, failures, is_subscribed, coordinator.env.random());
+
         self.not_before = None;
-        self.retry_in(
-            pause(
-                failure,
-                failures,
-                coordinator.receives_all_releases(&spec.name),
-                coordinator.env.random(),
-            ),
-            coordinator,
-        );
+        self.retry_in(delay, coordinator);
+
         if !matches!(failure, AcquireFailure::Contended { .. }) {
-            self.not_before = self.next_try;
+            self.not_before = self.next_attempt;
         }
     }
 
     fn retry_in(&mut self, delay: Duration, coordinator: &Coordinator) {
         let at = (coordinator.env.now() + delay).min(self.wait_ends);
-        self.next_try = Some(self.not_before.map_or(at, |not_before| not_before.max(at)));
+        self.next_attempt = Some(self.not_before.map_or(at, |not_before| not_before.max(at)));
     }
 
     /// Schedules an attempt within `delay`, keeping an earlier one if it is already scheduled.
     fn retry_within(&mut self, delay: Duration, coordinator: &Coordinator) {
-        let before = self.next_try;
+        let before = self.next_attempt;
         self.retry_in(delay, coordinator);
-        self.next_try = self.next_try.min(before.or(self.next_try));
+        if before.is_some() {
+            self.next_attempt = self.next_attempt.min(before);
+        }
     }
 
     /// Chooses whether the next attempt asks all nodes at once or a single node first.
     ///
-    /// After a failure, attempts ask one node first to avoid split votes (protocol section 3).
+    /// After a failure, attempts ask one node first to avoid split votes
+    /// (`docs/design/protocol/leases.md`, "Split votes").
     fn next_order(&mut self) -> FanOutOrder {
         self.one_first = if self.failures == 0 {
             0
@@ -369,8 +408,8 @@ fn pause(failure: &AcquireFailure, failures: u32, is_subscribed: bool, random: u
         AcquireFailure::Contended { retry_after, settled, .. } => {
             // Poll slowly only if a quorum reported the holder. One node's refusal shows little
             // about the others, and a split vote publishes no release.
-            let delay = if *settled && is_subscribed { FALLBACK_POLL } else { RETRY }
-                .delay(failures, random);
+            let backoff = if *settled && is_subscribed { FALLBACK_POLL } else { RETRY };
+            let delay = backoff.delay(failures, random);
             delay.min(*retry_after + Duration::from_millis(1))
         }
         _ => RETRY.delay(failures, random),
@@ -384,13 +423,14 @@ enum WaiterAction {
     /// Wait for the result of this in-flight acquire attempt.
     ///
     /// The previous holder's release might have started the attempt.
-    Try(Arc<VoteCollector>),
+    Attempt(Arc<VoteCollector>),
     /// Let the waiters at other proxies go first.
     Yield(YieldStep),
     /// Stop waiting and return the failure.
-    Over(AcquireFailure),
+    Fail(AcquireFailure),
 }
 
+/// Chooses a waiter's next step, and starts its attempt if one is due.
 fn next(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -398,38 +438,38 @@ fn next(
     schedule: &mut RetrySchedule,
 ) -> WaiterAction {
     if let Some(collector) = queue.take_handover() {
-        return WaiterAction::Try(collector);
+        return WaiterAction::Attempt(collector);
     }
     if let Some(cycle) = queue.take_deadlock() {
-        return WaiterAction::Over(AcquireFailure::Circle(cycle));
+        return WaiterAction::Fail(AcquireFailure::Circle(cycle));
     }
+
     if spec.is_semaphore()
         && coordinator.turns.yield_step(&spec.name, coordinator.now()).is_none()
         && let Some(slot) = queue.try_spare()
     {
-        return WaiterAction::Try(attempt::start_attempt(
-            coordinator,
-            spec,
-            slot_name(&spec.name, slot),
-            FanOutOrder::AllAtOnce,
-        ));
+        let slot = slot_name(&spec.name, slot);
+        let collector = attempt::start_attempt(coordinator, spec, slot, FanOutOrder::AllAtOnce);
+        return WaiterAction::Attempt(collector);
     }
-    if !queue.has_turn() && !mutant!("every-waiter-attempts") {
+
+    let ignores_queue = mutant!("every-waiter-attempts");
+    if !queue.has_turn() && !ignores_queue {
         // Earlier waiters are still queued, so this one may not attempt yet.
-        let over = schedule.is_over(coordinator);
-        return if over {
-            WaiterAction::Over(queue_timeout_failure(coordinator, queue))
-        } else {
-            WaiterAction::Wait(Some(schedule.wait_ends))
-        };
+        if schedule.is_over(coordinator) {
+            return WaiterAction::Fail(queue_timeout_failure(coordinator, queue));
+        }
+        return WaiterAction::Wait(Some(schedule.wait_ends));
     }
+
     let (cause, order) = apply_wake_reason(coordinator, spec, queue, schedule);
     let now = coordinator.env.now();
     // Keep the cause until the attempt starts, because a delay may come first.
     schedule.cause = cause.or(schedule.cause);
-    if schedule.next_try.is_some_and(|at| at > now) {
-        return WaiterAction::Wait(schedule.next_try);
+    if schedule.next_attempt.is_some_and(|at| at > now) {
+        return WaiterAction::Wait(schedule.next_attempt);
     }
+
     // The last attempt of a wait never yields, because the caller would be refused a free lock.
     if now < schedule.wait_ends
         && let Some(step) = coordinator.turns.yield_step(&spec.name, now)
@@ -439,21 +479,24 @@ fn next(
         schedule.failures = u32::from(schedule.wants_turn);
         return WaiterAction::Yield(step);
     }
-    if !queue.begin_attempt() && !mutant!("every-waiter-attempts") {
+
+    if !queue.begin_attempt() && !ignores_queue {
         // A handover to this waiter is in flight.
         return WaiterAction::Wait(None);
     }
+
     let cause = schedule.cause.take();
-    if schedule.next_try.is_some() {
+    if schedule.next_attempt.is_some() {
         coordinator.metrics.woken(cause.unwrap_or(WakeCause::Timer));
     }
+
     let order = order.unwrap_or_else(|| schedule.next_order());
     let freed = queue.take_freed();
     let slot = match spec.is_semaphore() {
         true => semaphore::first_slot(coordinator, spec, freed),
         false => spec.name.clone(),
     };
-    WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
+    WaiterAction::Attempt(attempt::start_attempt(coordinator, spec, slot, order))
 }
 
 /// Reschedules the next attempt according to why the waiter was woken.
@@ -466,7 +509,6 @@ fn apply_wake_reason(
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) -> (Option<WakeCause>, Option<FanOutOrder>) {
-    let random = || coordinator.env.random();
     match queue.take_reason() {
         // On every node, the attempt is queued behind the local release.
         WakeReason::Released => {
@@ -475,15 +517,16 @@ fn apply_wake_reason(
         }
         WakeReason::Yield => {
             schedule.failures = 0;
-            schedule.retry_in(YIELD_DELAY.delay(1, random()), coordinator);
+            schedule.retry_in(YIELD_DELAY.delay(1, coordinator.env.random()), coordinator);
             (None, None)
         }
         WakeReason::RemoteRelease { from_first_node } => {
             coordinator.turns.update(&spec.name, coordinator.now(), Turn::on_release);
+
             let delay = if from_first_node {
                 Duration::ZERO
             } else {
-                RELEASE_PROPAGATION_DELAY.delay(1, random())
+                RELEASE_PROPAGATION_DELAY.delay(1, coordinator.env.random())
             };
             schedule.failures = schedule.failures.max(1);
             schedule.retry_within(delay, coordinator);
@@ -511,7 +554,7 @@ fn reuse_last_refusal(
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) {
-    if schedule.next_try.is_none()
+    if schedule.next_attempt.is_none()
         && !schedule.is_over(coordinator)
         && let Some(refusal) = queue.last_refusal().filter(|refusal| refusal.applies_to(spec))
     {
@@ -529,14 +572,7 @@ fn queue_timeout_failure(coordinator: &Coordinator, queue: &WaitQueueGuard) -> A
         Some(refusal) => refusal.aged(coordinator.env.now()),
         None => {
             let retry_after = RETRY.delay(1, coordinator.env.random());
-            AcquireFailure::Contended {
-                owner: None,
-                retry_after,
-                settled: false,
-                sharers: 0,
-                line: QueuePosition::default(),
-                name: None,
-            }
+            AcquireFailure::contended_without_holder(retry_after)
         }
     }
 }
@@ -544,6 +580,7 @@ fn queue_timeout_failure(coordinator: &Coordinator, queue: &WaitQueueGuard) -> A
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::coordinator::acquire::request::QueuePosition;
 
     fn contended(settled: bool, retry_after: Duration) -> AcquireFailure {
         AcquireFailure::Contended {

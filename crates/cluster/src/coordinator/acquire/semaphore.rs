@@ -1,4 +1,4 @@
-//! Acquires any free slot of a semaphore (protocol section 7).
+//! Acquires any free slot of a semaphore (`docs/design/protocol/lock-types.md`, "Semaphores").
 //!
 //! Each attempt targets one slot as an ordinary lock. After a refusal, the nodes are queried for
 //! free slots.
@@ -33,15 +33,19 @@ pub(super) fn first_slot(
     spec: &KeyRequest,
     freed: Option<u32>,
 ) -> LockName {
-    let any = || {
-        request_hash(spec).map_or_else(|| coordinator.env.random(), |hash| hash as u64)
-            % u64::from(spec.slots)
-    };
     let known = freed
         .filter(|slot| *slot < spec.slots)
         .or_else(|| coordinator.wait_queues.take_spare(&spec.name, spec.slots));
+    if let Some(slot) = known {
+        return slot_name(&spec.name, slot);
+    }
+
+    let seed = match request_hash(spec) {
+        Some(hash) => hash as u64,
+        None => coordinator.env.random(),
+    };
     // The cast is lossless: the value is below `spec.slots`.
-    slot_name(&spec.name, known.unwrap_or_else(|| any() as u32))
+    slot_name(&spec.name, (seed % u64::from(spec.slots)) as u32)
 }
 
 /// Reacquires the semaphore slot that an earlier attempt of this request holds, if any. This keeps
@@ -99,6 +103,7 @@ pub(super) async fn try_other_slots(
         else {
             return result;
         };
+
         let slot = match query_slots(coordinator, spec).await {
             SlotAvailability::Ours(slot) => slot,
             // Truncating the random number is harmless, because there are few slots.
@@ -110,6 +115,7 @@ pub(super) async fn try_other_slots(
             }
             SlotAvailability::Unknown => return result,
         };
+
         *collector =
             start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
         result = as_one_slot(attempt::finish(coordinator, spec, collector.clone(), answer).await);

@@ -1,5 +1,5 @@
 //! Stores and reads turn requests, with which waiters at different proxies take turns at a busy
-//! lock (protocol section 5).
+//! lock (`docs/design/protocol/wait-queues.md`, "Fairness between proxies").
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -99,17 +99,20 @@ impl VoteCollector {
 
     /// Posts the acquire operation to `nodes`.
     pub(crate) fn request_votes(self: &Arc<Self>, nodes: impl IntoIterator<Item = NodeIndex>) {
-        let (links, key) = (&self.coordinator.links, self.coordinator.key(&self.name));
-        let (value, ttl, bucket) = (self.value.clone(), self.ttl, self.bucket);
+        let key = self.coordinator.key(&self.name);
+        let value = self.value.clone();
+        let Self { ttl, bucket, .. } = **self;
         let op = Arc::new(match self.mode {
             HoldMode::Exclusive => Op::Acquire { key, value, ttl, bucket },
             HoldMode::Shared => Op::Join { key, value, ttl, waited_ms: self.waited_ms(), bucket },
         });
+
         let reply_to = self.with_tracing(self.clone());
-        let post = |node: NodeIndex| {
-            (node, links[node].post_acquire(op.clone(), reply_to.clone(), self.started))
-        };
-        self.store_release_permits(nodes.into_iter().map(post).collect());
+        let permits = nodes.into_iter().map(|node| {
+            let link = &self.coordinator.links[node];
+            (node, link.post_acquire(op.clone(), reply_to.clone(), self.started))
+        });
+        self.store_release_permits(permits.collect());
     }
 
     /// Returns how long this request for a shared lock has waited, in milliseconds.
@@ -128,30 +131,33 @@ impl VoteCollector {
     ///
     /// The copy replaces the lease's previous value, `before`.
     pub(super) fn post_migration_copy(self: &Arc<Self>, before: &LockValue) {
-        let (key, value, before) =
-            (self.coordinator.key(&self.name), self.value.clone(), before.clone());
-        let op =
-            Op::Half { key, value, before, ttl: self.ttl, bucket: self.bucket, mode: self.mode };
+        let op = Arc::new(Op::Half {
+            key: self.coordinator.key(&self.name),
+            value: self.value.clone(),
+            before: before.clone(),
+            ttl: self.ttl,
+            bucket: self.bucket,
+            mode: self.mode,
+        });
+
         let reply_to = self.with_tracing(self.clone());
-        let op = Arc::new(op);
-        self.coordinator
-            .links
-            .iter()
-            .for_each(|link| link.post(op.clone(), reply_to.clone(), self.started));
+        for link in &self.coordinator.links {
+            link.post(op.clone(), reply_to.clone(), self.started);
+        }
     }
 
     pub(super) fn with_tracing(&self, reply_to: Arc<dyn ReplyHandler>) -> Arc<dyn ReplyHandler> {
         match &self.vote_trace {
             None => reply_to,
-            Some(followed) => followed.wrap_handler(&self.coordinator, reply_to, self.started),
+            Some(trace) => trace.wrap_handler(&self.coordinator, reply_to, self.started),
         }
     }
 
     /// Records the attempt's outcome in the metrics and the trace.
     pub(crate) fn end(&self, outcome: AttemptOutcome) {
         self.coordinator.metrics.attempt(outcome);
-        if let Some(followed) = &self.vote_trace {
-            followed.end(self.started, self.coordinator.env.now(), outcome);
+        if let Some(trace) = &self.vote_trace {
+            trace.end(self.started, self.coordinator.env.now(), outcome);
         }
     }
 
@@ -159,10 +165,12 @@ impl VoteCollector {
     /// attempt fails.
     ///
     /// Does nothing if the attempt is already rolled back.
-    pub(super) fn store_release_permits(&self, places: Vec<(NodeIndex, Option<QueuePermit>)>) {
+    pub(super) fn store_release_permits(&self, permits: Vec<(NodeIndex, Option<QueuePermit>)>) {
         let state = &mut *self.lock();
         if !state.round.is_given_up() {
-            places.into_iter().for_each(|(node, place)| state.release_permits[node] = place);
+            for (node, permit) in permits {
+                state.release_permits[node] = permit;
+            }
         }
     }
 
@@ -178,8 +186,8 @@ impl VoteCollector {
             }
             AcquireStep::GiveUp(loss) => self.conclude(VoteResult::Lost(loss)),
             AcquireStep::Grant => {
-                if let Some(followed) = &self.vote_trace {
-                    followed.record_quorum(self.coordinator.env.now());
+                if let Some(trace) = &self.vote_trace {
+                    trace.record_quorum(self.coordinator.env.now());
                 }
                 self.fetch_token();
             }
@@ -188,13 +196,16 @@ impl VoteCollector {
 
     fn fetch_token(&self) {
         // The upgrade succeeds because the caller holds a reference to the collector.
-        match (&self.coordinator.counter, self.this.upgrade()) {
-            (FencingCounter::Designated(fence), Some(this)) => fence.request(this),
-            (FencingCounter::Quorum, Some(this)) => {
-                let count = self.lock().counts.as_mut().map(QuorumTokenRound::on_quorum);
-                count.into_iter().for_each(|count| this.advance_quorum_counter(count));
+        let Some(this) = self.this.upgrade() else { return };
+
+        match &self.coordinator.counter {
+            FencingCounter::Designated(counter) => counter.request(this),
+            FencingCounter::Quorum => {
+                let action = self.lock().counts.as_mut().map(QuorumTokenRound::on_quorum);
+                if let Some(action) = action {
+                    this.advance_quorum_counter(action);
+                }
             }
-            (_, None) => {}
         }
     }
 
@@ -203,11 +214,12 @@ impl VoteCollector {
     /// Tokens come from reserved ranges (token blocks), and each voter reports the latest block
     /// that it knows. Requests a new token if a voter knows a later block. Stores the token's block
     /// on voters that lack it.
-    fn validate_token(self: &Arc<Self>, minted: IssuedToken) {
+    fn validate_token(self: &Arc<Self>, issued: IssuedToken) {
         let FencingCounter::Designated(fence) = &self.coordinator.counter else { return };
-        let step = self.lock().round.check_token(minted.block_end);
+        let step = self.lock().round.check_token(issued.block_end);
+
         match step {
-            FencingTokenVerdict::Good => self.conclude(VoteResult::Quorum(Ok(minted.token))),
+            FencingTokenVerdict::Good => self.conclude(VoteResult::Quorum(Ok(issued.token))),
             FencingTokenVerdict::LeftBehind { later } => {
                 fence.on_stale_block(later);
                 fence.request(self.clone());
@@ -217,37 +229,42 @@ impl VoteCollector {
                     newly reserved range of fencing tokens";
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
-            FencingTokenVerdict::Tell(nodes) => {
-                let (now, end, owner) =
-                    (self.coordinator.env.now(), minted.block_end, minted.owner.clone());
-                let acks = Arc::new(TokenBlockAckCollector {
-                    collector: self.clone(),
-                    minted,
-                    missing: Mutex::new(nodes.len()),
-                });
-                for node in nodes {
-                    let op = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
-                    self.coordinator.links[node].post(op, acks.clone(), now);
-                }
-            }
+            FencingTokenVerdict::Tell(nodes) => self.store_token_block(issued, nodes),
+        }
+    }
+
+    /// Stores a token's block on `nodes`. Their replies validate the token again.
+    fn store_token_block(self: &Arc<Self>, issued: IssuedToken, nodes: Vec<NodeIndex>) {
+        let now = self.coordinator.env.now();
+        let end = issued.block_end;
+        let owner = issued.owner.clone();
+        let acks = Arc::new(TokenBlockAckCollector {
+            collector: self.clone(),
+            issued,
+            missing: Mutex::new(nodes.len()),
+        });
+
+        for node in nodes {
+            let op = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
+            self.coordinator.links[node].post(op, acks.clone(), now);
         }
     }
 
     /// Performs the next step in getting a fencing token from the nodes' counters.
     ///
-    /// Depending on `count`, it delivers the token, reports a failure, or raises the counters that
+    /// Depending on `action`, it delivers the token, reports a failure, or raises the counters that
     /// are too low.
-    fn advance_quorum_counter(self: &Arc<Self>, count: TokenRoundAction) {
-        match count {
+    fn advance_quorum_counter(self: &Arc<Self>, action: TokenRoundAction) {
+        match action {
             TokenRoundAction::Token(number) => {
-                let out_of_range = || {
-                    NodeErrorKind::ServerError(
-                        format!("the fencing counter value {number} is not a valid fencing token")
-                            .into(),
-                    )
-                };
+                let token = Token::new(number).ok_or_else(|| {
+                    let why =
+                        format!("the fencing counter value {number} is not a valid fencing token");
+                    NodeErrorKind::ServerError(why.into())
+                });
+
                 self.coordinator.metrics.tokens(1, number);
-                self.conclude(VoteResult::Quorum(Token::new(number).ok_or_else(out_of_range)));
+                self.conclude(VoteResult::Quorum(token));
             }
             TokenRoundAction::Failed => {
                 self.coordinator.metrics.tokens_unavailable(1);
@@ -256,15 +273,14 @@ impl VoteCollector {
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
             TokenRoundAction::Raise(nodes) => {
-                let (now, bucket) = (self.coordinator.env.now(), bucket(self.name.as_str()));
+                let now = self.coordinator.env.now();
+                let bucket = bucket(self.name.as_str());
+
                 for (node, token) in nodes {
-                    let (key, value) = (self.coordinator.key(&self.name), self.value.clone());
-                    let op = Op::RaiseBucket { key, value, bucket, token };
-                    self.coordinator.links[node].post(
-                        op,
-                        Arc::new(CounterRaiseReplyHandler(self.clone())),
-                        now,
-                    );
+                    let key = self.coordinator.key(&self.name);
+                    let op = Op::RaiseBucket { key, value: self.value.clone(), bucket, token };
+                    let reply_to = Arc::new(CounterRaiseReplyHandler(self.clone()));
+                    self.coordinator.links[node].post(op, reply_to, now);
                 }
             }
         }
@@ -281,6 +297,7 @@ impl VoteCollector {
         if self.coordinator.suspend_count() != self.suspend_count {
             return None;
         }
+
         let spent = RequestTimeSpent::between(self.received, self.started, now);
         let left = validity::validity(self.ttl, spent, self.coordinator.settings.drift)?;
         (left.as_millis() >= self.min_validity_ms).then_some(left)
@@ -290,30 +307,32 @@ impl VoteCollector {
     /// operations not yet sent.
     pub(crate) fn roll_back(self: &Arc<Self>) {
         let coordinator = &self.coordinator;
-        let (releases, publish_release): (Vec<(NodeIndex, Option<QueuePermit>)>, bool) = {
-            let state = &mut *self.lock();
-            let nodes = state.round.give_up();
-            let releases =
-                nodes.into_iter().map(|node| (node, state.release_permits[node].take())).collect();
-            state.release_permits.fill_with(|| None);
-            // Publish a release only if others could have seen the lock as held. Otherwise failed
-            // attempts would wake each other forever.
-            let publish_release = self.is_handover() || state.round.has_quorum();
-            (releases, publish_release)
-        };
+        let mut state = self.lock();
+        let nodes = state.round.give_up();
+        let releases: Vec<(NodeIndex, Option<QueuePermit>)> =
+            nodes.into_iter().map(|node| (node, state.release_permits[node].take())).collect();
+        state.release_permits.fill_with(|| None);
+
+        // Publish a release only if others could have seen the lock as held. Otherwise failed
+        // attempts would wake each other forever.
+        let publish_release = self.is_handover() || state.round.has_quorum();
+        drop(state);
+
         if releases.is_empty() {
             return;
         }
+
         let now = coordinator.env.now();
-        let wake = publish_release.then(|| coordinator.wake_up());
+        let wake = if publish_release { Some(coordinator.wake_up()) } else { None };
         let op =
             Arc::new(Op::release(self.mode, coordinator.key(&self.name), self.value.clone(), wake));
         let cleanup = Arc::new(RollbackReplyHandler(self.clone()));
-        for (node, place) in releases {
-            let (link, op, cleanup) = (&coordinator.links[node], op.clone(), cleanup.clone());
-            match place {
-                Some(place) => link.post_reserved(place, op, cleanup, now),
-                None => link.post(op, cleanup, now),
+
+        for (node, permit) in releases {
+            let link = &coordinator.links[node];
+            match permit {
+                Some(permit) => link.post_reserved(permit, op.clone(), cleanup.clone(), now),
+                None => link.post(op.clone(), cleanup.clone(), now),
             }
         }
     }
@@ -329,11 +348,15 @@ impl GrantedLocks for VoteCollector {
     }
 
     fn lock_id(&self, token: Option<Token>) -> LockId {
-        let first =
-            || slot_of(self.name.as_str()).and_then(|(semaphore, _)| LockName::new(semaphore).ok());
-        let misnamed = if mutant!("slot-is-called-like-its-semaphore") { first() } else { None };
+        let mut name = self.name.clone();
+        if mutant!("slot-is-called-like-its-semaphore") {
+            let semaphore = slot_of(self.name.as_str())
+                .and_then(|(semaphore, _)| LockName::new(semaphore).ok());
+            name = semaphore.unwrap_or(name);
+        }
+
         LockId {
-            name: misnamed.unwrap_or_else(|| self.name.clone()),
+            name,
             mode: self.mode,
             value: self.value.clone(),
             token,
@@ -346,11 +369,15 @@ impl GrantedLocks for VoteCollector {
         let id = self.lock_id(token);
         if let Some(observer) = observer {
             let now = self.coordinator.env.now();
-            let (ttl, owner) = (self.ttl, self.owner.as_ref());
-            let waited = now.saturating_duration_since(self.received) + self.waited;
-            let event = LeaseEvent::Granted { ttl, owner, waited, handed_over: self.is_handover() };
+            let event = LeaseEvent::Granted {
+                ttl: self.ttl,
+                owner: self.owner.as_ref(),
+                waited: now.saturating_duration_since(self.received) + self.waited,
+                handed_over: self.is_handover(),
+            };
             self.coordinator.record_event(&id, event, now, observer);
         }
+
         self.lock().release_permits.fill_with(|| None);
         self.coordinator.on_granted(
             &id,
@@ -367,13 +394,12 @@ impl GrantedLocks for VoteCollector {
     fn contention_error(&self) -> AcquireFailure {
         let ends = self.started + self.ttl.as_duration();
         let retry_after = ends.saturating_duration_since(self.coordinator.env.now());
-        let (owner, line) = (self.owner.clone(), QueuePosition::default());
         AcquireFailure::Contended {
-            owner,
+            owner: self.owner.clone(),
             retry_after,
             settled: true,
             sharers: 0,
-            line,
+            line: QueuePosition::default(),
             name: None,
         }
     }
@@ -383,6 +409,7 @@ impl GrantedLocks for VoteCollector {
         if mutant!("grant-without-receiver-is-left") {
             return;
         }
+
         // The upgrade succeeds because the caller holds a reference to the collector.
         if let Some(this) = self.this.upgrade() {
             this.roll_back();
@@ -406,11 +433,9 @@ impl ReplyHandler for VoteCollector {
             let state = &mut *self.lock();
             if let Reply::Counted { number }
             | Reply::HandedOver { number: Some(number), no_vote: None, .. } = reply
+                && let Some(counts) = &mut state.counts
             {
-                state
-                    .counts
-                    .iter_mut()
-                    .for_each(|counts| counts.record_grant(node, number, counter_proof(metadata)));
+                counts.record_grant(node, number, counter_proof(metadata));
             }
             state.round.record(node, reply, vote)
         };
@@ -421,10 +446,9 @@ impl ReplyHandler for VoteCollector {
 /// Returns a reply's proof that the node could vote when it updated its fencing token counter.
 fn counter_proof(metadata: Option<ReplyMetadata>) -> Option<MembershipProof> {
     if mutant!("raise-ignores-incarnation") {
-        Some(MembershipProof::default())
-    } else {
-        metadata?.vote
+        return Some(MembershipProof::default());
     }
+    metadata?.vote
 }
 
 /// The reply handler for a request that raises a node's fencing token counter.
@@ -434,11 +458,11 @@ struct CounterRaiseReplyHandler(Arc<VoteCollector>);
 
 impl ReplyHandler for CounterRaiseReplyHandler {
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
-        let vote = counter_proof(metadata).filter(|_| reply == Reply::Yes);
-        let count =
+        let vote = if reply == Reply::Yes { counter_proof(metadata) } else { None };
+        let action =
             self.0.lock().counts.as_mut().and_then(|counts| counts.record_raise(node, vote));
-        if let Some(count) = count {
-            self.0.advance_quorum_counter(count);
+        if let Some(action) = action {
+            self.0.advance_quorum_counter(action);
         }
     }
 }
@@ -447,8 +471,8 @@ impl TokenReceiver for VoteCollector {
     fn on_token(&self, token: Result<IssuedToken, NodeErrorKind>) {
         match (token, self.this.upgrade()) {
             // The upgrade succeeds because the caller holds a reference to the collector.
-            (Ok(minted), Some(this)) => this.validate_token(minted),
-            (token, _) => self.conclude(VoteResult::Quorum(token.map(|minted| minted.token))),
+            (Ok(issued), Some(this)) => this.validate_token(issued),
+            (token, _) => self.conclude(VoteResult::Quorum(token.map(|issued| issued.token))),
         }
     }
 }
@@ -460,7 +484,7 @@ impl TokenReceiver for VoteCollector {
 /// block.
 struct TokenBlockAckCollector {
     collector: Arc<VoteCollector>,
-    minted: IssuedToken,
+    issued: IssuedToken,
     /// The number of replies still awaited.
     ///
     /// Set to zero as soon as there are enough replies to validate the fencing token again. Later
@@ -470,28 +494,33 @@ struct TokenBlockAckCollector {
 
 impl ReplyHandler for TokenBlockAckCollector {
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
-        let knows = matches!(reply, Reply::Yes | Reply::Other(_));
-        let vote = metadata.and_then(|metadata| metadata.vote).filter(|_| knows);
+        let has_block = matches!(reply, Reply::Yes | Reply::Other(_));
+        let vote = if has_block { metadata.and_then(|metadata| metadata.vote) } else { None };
+
         let mut state = self.collector.lock();
-        state.round.on_block_stored(node, self.minted.block_end, vote);
-        let verdict = state.round.check_token(self.minted.block_end);
+        state.round.on_block_stored(node, self.issued.block_end, vote);
+        let verdict = state.round.check_token(self.issued.block_end);
+
         let mut missing = self.missing.lock();
         if *missing == 0 || state.result.is_some() {
             return;
         }
+
         // Continue after the reply that completes the quorum or shows a later range, or after the
         // last reply.
         *missing = if matches!(verdict, FencingTokenVerdict::Tell(_)) { *missing - 1 } else { 0 };
-        if *missing == 0 {
-            drop((missing, state));
-            if matches!(verdict, FencingTokenVerdict::LeftBehind { .. })
-                && mutant!("later-block-fails-the-grant")
-            {
-                return self.collector.conclude(VoteResult::Quorum(Err(
-                    NodeErrorKind::ServerError("mutant".into()),
-                )));
+        if *missing > 0 {
+            return;
+        }
+        drop(missing);
+        drop(state);
+
+        match verdict {
+            FencingTokenVerdict::LeftBehind { .. } if mutant!("later-block-fails-the-grant") => {
+                let error = NodeErrorKind::ServerError("mutant".into());
+                self.collector.conclude(VoteResult::Quorum(Err(error)));
             }
-            self.collector.validate_token(self.minted.clone());
+            _ => self.collector.validate_token(self.issued.clone()),
         }
     }
 }
@@ -521,9 +550,11 @@ pub(crate) fn prepare(
     round: AcquireRound,
     handovers: u32,
 ) -> Arc<VoteCollector> {
-    let bucket =
-        matches!(coordinator.counter, FencingCounter::Quorum).then(|| bucket(slot.as_str()));
-    let no_places = || std::iter::repeat_with(|| None).take(coordinator.links.len()).collect();
+    let bucket = match coordinator.counter {
+        FencingCounter::Quorum => Some(bucket(slot.as_str())),
+        FencingCounter::Designated(_) => None,
+    };
+
     Arc::new_cyclic(|this| VoteCollector {
         name: slot,
         mode: spec.mode,
@@ -555,7 +586,7 @@ pub(crate) fn prepare(
         state: Mutex::new(VoteCollectorState {
             counts: bucket.map(|_| QuorumTokenRound::new(round.quorum())),
             round,
-            release_permits: no_places(),
+            release_permits: coordinator.links.iter().map(|_| None).collect(),
             result: None,
         }),
         decided: Notify::new(),
@@ -578,7 +609,8 @@ fn nonce(coordinator: &Coordinator, spec: &KeyRequest) -> u128 {
 }
 
 fn request_key(coordinator: &Coordinator, spec: &KeyRequest) -> Option<AcquireAttemptId> {
-    let (request, attempt) = (request_hash(spec)?, spec.request_id.as_ref()?.1);
+    let request = request_hash(spec)?;
+    let (_, attempt) = *spec.request_id.as_ref()?;
     let try_number = coordinator.next_try_number.fetch_add(1, Ordering::Relaxed);
     Some(AcquireAttemptId { request, attempt, try_number })
 }

@@ -1,4 +1,5 @@
-//! Connects waiting callers to this proxy's per-lock FIFO wait queues (protocol section 5).
+//! Connects waiting callers to this proxy's per-lock FIFO wait queues
+//! (`docs/design/protocol/wait-queues.md`, "Queueing at the proxy").
 //!
 //! Only the head of a queue contacts the nodes, so a thousand waiters cost as much as one. A lock
 //! released through this proxy is handed over to the head. Otherwise the head retries when another
@@ -106,6 +107,12 @@ impl Waiter {
         self.wake_state.lock()
     }
 
+    /// Returns whether this waiter belongs to the request `id`, and precedes `attempt`.
+    fn is_earlier_attempt(&self, id: &[u8], attempt: u32) -> bool {
+        let Some((own_id, own_attempt)) = &self.spec.request_id else { return false };
+        own_id == id && *own_attempt < attempt
+    }
+
     /// Wakes the waiter. Returns `false` if it has left the queue.
     pub(crate) fn wake(&self, new: WakeReason) -> bool {
         let mut wake_state = self.wake_state();
@@ -173,16 +180,24 @@ impl LocalWaitQueues {
     pub(crate) fn on_release(
         &self,
         name: &LockName,
-        limit_reached: bool,
+        mut limit_reached: bool,
     ) -> ReleaseAction<Arc<Waiter>> {
-        let limit_reached = limit_reached && !mutant!("handovers-without-limit");
-        let mut queues = self.queues();
-        let (mut next, mut slot) = (queues.on_release(name, 0, limit_reached), 0);
-        if let (ReleaseAction::Empty, Some((semaphore, of_it))) =
-            (&next, semaphore_of(&queues, name))
-        {
-            (next, slot) = (queues.on_release(&semaphore, of_it, limit_reached), of_it);
+        if mutant!("handovers-without-limit") {
+            limit_reached = false;
         }
+
+        let mut queues = self.queues();
+        let mut next = queues.on_release(name, 0, limit_reached);
+        let mut slot = 0;
+
+        // A slot's waiters are queued under the name of its semaphore.
+        if matches!(next, ReleaseAction::Empty)
+            && let Some((semaphore, index)) = semaphore_of(&queues, name)
+        {
+            next = queues.on_release(&semaphore, index, limit_reached);
+            slot = index;
+        }
+
         if let ReleaseAction::Yields(recipient) = &next {
             recipient.note_freed_slot(slot);
         }
@@ -203,15 +218,13 @@ impl LocalWaitQueues {
 
     /// Cancels the earlier attempts of a request that are still waiting for the lock `name`.
     pub(super) fn abandon(&self, name: &LockName, (id, attempt): &(Vec<u8>, u32)) {
-        let is_earlier = |waiter: &&Arc<Waiter>| {
-            waiter
-                .spec
-                .request_id
-                .as_ref()
-                .is_some_and(|other| other.0 == *id && other.1 < *attempt)
-        };
-        let earlier: Vec<Arc<Waiter>> =
-            self.queues().waiters(name).filter(is_earlier).cloned().collect();
+        let earlier: Vec<Arc<Waiter>> = self
+            .queues()
+            .waiters(name)
+            .filter(|waiter| waiter.is_earlier_attempt(id, *attempt))
+            .cloned()
+            .collect();
+
         for waiter in earlier {
             waiter.wake_state().is_abandoned = true;
             waiter.woken.notify_one();
@@ -235,6 +248,7 @@ impl LocalWaitQueues {
             head.note_freed_slot(0);
             wake(head)
         });
+
         let semaphore = semaphore_of(&self.queues(), name);
         if let Some((semaphore, slot)) = semaphore {
             self.wake_head(&semaphore, |head| {
@@ -299,6 +313,10 @@ fn semaphore_of(
     Some((LockName::new(semaphore).ok()?, slot))
 }
 
+fn signed_micros(duration: Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
+}
+
 /// Gives a waiter the in-flight attempt that hands the released lock directly to it.
 ///
 /// If the waiter has left the queue, abandons the attempt, which wakes the next waiter.
@@ -333,17 +351,18 @@ impl WaitQueueGuard {
             woken: Notify::new(),
             wake_state: Mutex::default(),
         });
-        let (ticket, is_first) = {
-            let mut queues = coordinator.wait_queues.queues();
-            let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap_or(i64::MAX);
-            let now = coordinator.now();
-            let waited = if spec.is_requeued { spec.total_wait(now) } else { spec.waited };
-            let since_us = micros(now.saturating_duration_since(coordinator.wait_queues.epoch))
-                - micros(waited);
-            let ticket =
-                queues.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
-            (ticket, queues.len(&spec.name) == 1)
-        };
+
+        let mut queues = coordinator.wait_queues.queues();
+        let now = coordinator.now();
+        let waited = if spec.is_requeued { spec.total_wait(now) } else { spec.waited };
+        let since_epoch = now.saturating_duration_since(coordinator.wait_queues.epoch);
+        let since_us = signed_micros(since_epoch) - signed_micros(waited);
+
+        let ticket =
+            queues.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
+        let is_first = queues.len(&spec.name) == 1;
+        drop(queues);
+
         if !spec.caller.holds.is_empty() {
             coordinator.wait_queues.holding.fetch_add(1, Ordering::Relaxed);
         }
@@ -434,16 +453,15 @@ impl WaitQueueGuard {
     /// Contention and quorum failures are stored for later waiters. Other failures are specific to
     /// this request.
     pub(crate) fn failed(&self, failure: &AcquireFailure) {
-        let is_news =
-            matches!(failure, AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_));
         let KeyRequest { slots, mode, .. } = self.waiter.spec;
-        let news = is_news.then(|| LastAcquireFailure {
-            failure: failure.clone(),
-            slots,
-            mode,
-            at: self.coordinator.now(),
-        });
-        self.queues().on_failure(self.name(), self.ticket, news);
+        let refusal = match failure {
+            AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_) => {
+                let at = self.coordinator.now();
+                Some(LastAcquireFailure { failure: failure.clone(), slots, mode, at })
+            }
+            _ => None,
+        };
+        self.queues().on_failure(self.name(), self.ticket, refusal);
     }
 
     /// Records that this waiter was granted the lock.
@@ -451,16 +469,17 @@ impl WaitQueueGuard {
     /// For an exclusive lock, also caches a "lock is held" failure, so that the next waiter skips
     /// an attempt that would fail. Semaphores and shared locks might still admit others.
     pub(crate) fn granted(&self, grant: &Grant) {
-        let (waiting, at) = (&self.coordinator.wait_queues, self.coordinator.now());
+        let at = self.coordinator.now();
         let KeyRequest { slots, mode, .. } = self.waiter.spec;
         let keeps_others_out = slots == 1 && mode == HoldMode::Exclusive;
-        let news = keeps_others_out.then(|| LastAcquireFailure {
-            failure: grant.contention_error(),
-            slots,
-            mode,
-            at,
-        });
-        self.queues().on_grant(self.name(), self.ticket, news, at - waiting.epoch);
+        let refusal = if keeps_others_out {
+            Some(LastAcquireFailure { failure: grant.contention_error(), slots, mode, at })
+        } else {
+            None
+        };
+
+        let since_epoch = at - self.coordinator.wait_queues.epoch;
+        self.queues().on_grant(self.name(), self.ticket, refusal, since_epoch);
     }
 }
 
@@ -469,26 +488,33 @@ impl Drop for WaitQueueGuard {
         if !self.waiter.spec.caller.holds.is_empty() {
             self.coordinator.wait_queues.holding.fetch_sub(1, Ordering::Relaxed);
         }
-        let ((next, others), is_empty) = {
-            let mut queues = self.queues();
-            (queues.leave(self.name(), self.ticket), queues.len(self.name()) == 0)
-        };
+
+        let mut queues = self.queues();
+        let (next, others) = queues.leave(self.name(), self.ticket);
+        let is_empty = queues.len(self.name()) == 0;
+        drop(queues);
         if is_empty {
             self.coordinator.stop_listening_for(self.name());
         }
+
         let left = WaiterNotifications { gone: true, ..WaiterNotifications::default() };
-        let WaiterNotifications { reason, handover: handed, freed, .. } =
+        let WaiterNotifications { reason, handover, freed, .. } =
             std::mem::replace(&mut *self.waiter.wake_state(), left);
+
         // Pass unread notifications on to the next waiter.
         if let Some(next) = next {
-            freed.into_iter().for_each(|slot| next.note_freed_slot(slot));
+            if let Some(slot) = freed {
+                next.note_freed_slot(slot);
+            }
             next.wake(reason);
         }
+
         // These waiters share the new head's turn.
         for waiter in others {
             waiter.wake(WakeReason::None);
         }
-        if let Some(collector) = handed {
+
+        if let Some(collector) = handover {
             collector.abandon();
         }
     }

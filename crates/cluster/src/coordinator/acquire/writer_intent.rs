@@ -1,4 +1,5 @@
-//! Prevents writer starvation on shared locks (protocol section 7).
+//! Prevents writer starvation on shared locks
+//! (`docs/design/protocol/lock-types.md`, "Preventing writer starvation").
 //!
 //! A waiting writer stores a marker on the nodes that blocks readers who have waited for less time.
 //! Without it, overlapping readers could hold the lock forever.
@@ -47,12 +48,12 @@ impl<'a> WaitingWriterMarker<'a> {
     pub(super) fn on_refusal(&mut self, failure: &AcquireFailure) {
         let AcquireFailure::Contended { sharers, .. } = failure else { return };
         let is_exclusive = self.spec.mode == HoldMode::Exclusive && self.spec.slots == 1;
+
         match &self.marker {
-            None if *sharers > 0 && is_exclusive && !mutant!("no-writer-intent") => {
-                self.marker = Some((
-                    format!("{:016x}", self.coordinator.env.random()).into(),
-                    self.coordinator.now(),
-                ));
+            None if mutant!("no-writer-intent") => {}
+            None if *sharers > 0 && is_exclusive => {
+                let waiter_id = format!("{:016x}", self.coordinator.env.random());
+                self.marker = Some((waiter_id.into(), self.coordinator.now()));
                 self.refresh();
             }
             Some(_) if *sharers == 0 => self.clear(),
@@ -83,8 +84,8 @@ impl<'a> WaitingWriterMarker<'a> {
 
     fn post(&self, waiter_id: &Arc<str>, ttl: Duration) {
         let now = self.coordinator.now();
-        let (key, waited_ms) =
-            (self.coordinator.key(&self.spec.name), whole_millis(self.spec.total_wait(now)));
+        let key = self.coordinator.key(&self.spec.name);
+        let waited_ms = whole_millis(self.spec.total_wait(now));
         let op = Op::GoFirst { key, who: waiter_id.clone(), waited_ms, ms: whole_millis(ttl) };
         self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, op);
     }

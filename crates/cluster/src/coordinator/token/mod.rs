@@ -1,5 +1,5 @@
 //! Issues fencing tokens, either from one dedicated Redis server (the counter server) or from
-//! counters on the lock nodes (protocol section 4).
+//! counters on the lock nodes (`docs/design/protocol/tokens.md`, "Fencing tokens").
 
 use std::sync::Arc;
 
@@ -16,4 +16,14 @@ pub enum FencingCounter {
     Designated(Arc<CounterServerClient>),
     /// Each lock node increments a counter with its vote, and the highest value is the token.
     Quorum,
+}
+
+impl FencingCounter {
+    /// Returns the name of the counter in an error message.
+    pub(super) fn display_name(&self) -> Arc<str> {
+        match self {
+            Self::Designated(counter) => counter.link().address().clone(),
+            Self::Quorum => "quorum counter".into(),
+        }
+    }
 }
