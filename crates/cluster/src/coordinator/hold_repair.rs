@@ -43,11 +43,13 @@ pub(crate) fn index_page(reply: Reply) -> Result<(HoldIndexPage, Option<Arc<str>
 }
 
 async fn read_index(link: &NodeLink, env: &dyn Env) -> Result<HoldIndexPage, NodeErrorKind> {
-    let (mut members, mut cursor) = (Vec::new(), Some(Arc::from("0")));
+    let mut members = Vec::new();
+    let mut cursor = Some(Arc::from("0"));
     while let Some(from) = cursor {
-        let page;
-        (page, cursor) = index_page(ask(link, Op::read_hold_index(from), env).await.0)?;
+        let (reply, _) = ask(link, Op::read_hold_index(from), env).await;
+        let (page, next) = index_page(reply)?;
         members.extend(page);
+        cursor = next;
     }
     Ok(members)
 }
@@ -58,9 +60,8 @@ fn error_of(reply: Reply) -> NodeErrorKind {
 
 /// Returns whether an error means that the Redis user may not run a command or access a key.
 pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
-    let is_acl_error =
-        |text: &str| ["NOPERM", "ACL", "The user executing"].iter().any(|word| text.contains(word));
-    matches!(error, NodeErrorKind::ServerError(text) if is_acl_error(text))
+    let NodeErrorKind::ServerError(text) = error else { return false };
+    ["NOPERM", "ACL", "The user executing"].iter().any(|word| text.contains(word))
 }
 
 /// Whether a node group serves a lock name, for the purpose of repairing its long holds.
@@ -138,13 +139,15 @@ impl<'a> HoldStore<'a> {
             nodes: NodeSet::default(),
             index: HoldIndex::default(),
         };
+
         let mut error = None;
-        for (node, members) in
-            nodes.iter().zip(join_all(nodes.iter().map(|node| read_index(&links[node], env))).await)
-        {
+        let indexes = join_all(nodes.iter().map(|node| read_index(&links[node], env))).await;
+        for (node, members) in nodes.iter().zip(indexes) {
             match members {
                 Ok(members) => {
-                    members.iter().for_each(|(member, ms)| store.index.add(node, member, *ms));
+                    for (member, ms) in &members {
+                        store.index.add(node, member, *ms);
+                    }
                     store.nodes = store.nodes.with(node);
                 }
                 Err(why) => error = Some(why),
@@ -172,10 +175,8 @@ impl<'a> HoldStore<'a> {
     }
 
     async fn ask_all(&self, op: Op) -> Vec<(NodeIndex, ReplyWithMetadata)> {
-        self.nodes
-            .iter()
-            .zip(join_all(self.nodes.iter().map(|node| self.ask(node, op.clone()))).await)
-            .collect()
+        let replies = join_all(self.nodes.iter().map(|node| self.ask(node, op.clone()))).await;
+        self.nodes.iter().zip(replies).collect()
     }
 
     /// Reads `keys` on every node of this store.
@@ -185,15 +186,13 @@ impl<'a> HoldStore<'a> {
     ) -> Result<Vec<LockValuesByNode<'k>>, NodeErrorKind> {
         let mut readings: Vec<_> =
             keys.iter().map(|key| LockValuesByNode::new(key, &self.index, self.quorum)).collect();
+
         for (node, (reply, metadata)) in self.ask_all(Op::read_keys(keys)).await {
             let Reply::Scanned { locks, .. } = reply else { return Err(error_of(reply)) };
             let mut locks: BTreeMap<Key, StoredLock> = locks.into_iter().collect();
+            let vote = metadata.and_then(|metadata| metadata.vote);
             for (key, reading) in keys.iter().zip(&mut readings) {
-                reading.record(
-                    node,
-                    locks.remove(key),
-                    metadata.and_then(|metadata| metadata.vote),
-                );
+                reading.record(node, locks.remove(key), vote);
             }
         }
         Ok(readings)
@@ -217,19 +216,24 @@ impl<'a> HoldStore<'a> {
 
     /// Repairs missing and outdated copies of long holds on this store's nodes.
     ///
-    /// `part_of` returns the group's role for a lock name, and is called after the nodes were read.
+    /// `role_of` returns the group's role for a lock name, and is called after the nodes were read.
     /// Fails unless a quorum then stores every long hold that might still be active.
     pub(crate) async fn repair(
         &self,
-        part_of: impl Fn(&str) -> GroupRoleInRepair,
+        role_of: impl Fn(&str) -> GroupRoleInRepair,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
-        let (mut totals, mut outcome) = (HoldReplicationTotals::default(), Ok(()));
+        let mut totals = HoldReplicationTotals::default();
+        let mut outcome = Ok(());
+
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
             let readings = self.read(&keys).await?;
-            let (mut goals, mut index_updates, mut left) = (Vec::new(), Vec::new(), Vec::new());
+
+            let mut goals = Vec::new();
+            let mut index_updates = Vec::new();
+            let mut deletions = Vec::new();
             for ((name, key), reading) in names.iter().zip(&keys).zip(&readings) {
-                goals.push(match part_of(name) {
+                goals.push(match role_of(name) {
                     GroupRoleInRepair::Serves => {
                         index_updates.extend(reading.index_updates());
                         self.goal(reading.best_copy(), Some(reading))
@@ -237,23 +241,25 @@ impl<'a> HoldStore<'a> {
                     GroupRoleInRepair::Undecided => self.goal(reading.best_copy(), None),
                     GroupRoleInRepair::Receives => self.goal(None, None),
                     GroupRoleInRepair::Left(table) => {
-                        left.push(self.drop_holds(key, reading.best_copy(), table));
+                        deletions.push(self.drop_holds(key, reading.best_copy(), table));
                         self.goal(None, None)
                     }
                 });
             }
+
             if !index_updates.is_empty() {
                 self.ask_all(Op::update_hold_index(&index_updates)).await;
             }
             let copied = self
                 .copy_to_quorum(self, &keys, &readings, &goals, &CopyPrecondition::Always)
                 .await;
+
             // One blocked hold must not keep the later ones from being repaired.
-            for result in join_all(left).await.into_iter().chain([copied]) {
+            for result in join_all(deletions).await.into_iter().chain([copied]) {
                 match result {
                     Ok(more) => {
-                        (totals.writes, totals.failures) =
-                            (totals.writes + more.writes, totals.failures + more.failures)
+                        totals.writes += more.writes;
+                        totals.failures += more.failures;
                     }
                     Err(error) => outcome = Err(error),
                 }
@@ -274,11 +280,10 @@ impl<'a> HoldStore<'a> {
             .index
             .entry_texts(key)
             .flat_map(|(entry, nodes)| nodes.iter().map(move |node| (node, entry.clone())));
-        let replies =
-            join_all(entries.map(|(node, entry)| {
-                self.ask(node, Op::drop_moved_hold(key.clone(), entry, table))
-            }))
-            .await;
+        let deletions = entries
+            .map(|(node, entry)| self.ask(node, Op::drop_moved_hold(key.clone(), entry, table)));
+
+        let replies = join_all(deletions).await;
         if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
             return Err(NodeErrorKind::ServerError(
                 "a node failed to delete its copy of a long hold whose lock has migrated to \
@@ -286,6 +291,7 @@ impl<'a> HoldStore<'a> {
                     .into(),
             ));
         }
+
         if let Some(hold) = hold {
             self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
         }
@@ -303,10 +309,11 @@ impl<'a> HoldStore<'a> {
         condition: &CopyPrecondition,
     ) -> Result<HoldReplicationTotals, NodeErrorKind> {
         let outcomes = self.copy(source, self.nodes, keys, readings, goals, condition).await;
-        match outcomes
+        let without_quorum = outcomes
             .iter()
-            .find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures))
-        {
+            .find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures));
+
+        match without_quorum {
             Some(HoldReplicationResult { error: Some(error), .. }) => Err(error.clone()),
             Some(_) => Err(NodeErrorKind::ServerError(
                 "too few nodes accepted a copy of a long hold".into(),
@@ -331,18 +338,14 @@ impl<'a> HoldStore<'a> {
         goals: &[DesiredHoldState<'_>],
         condition: &CopyPrecondition,
     ) -> Vec<HoldReplicationResult> {
-        let copies = keys.iter().zip(readings).zip(goals);
-        let outcomes =
-            join_all(copies.map(|((key, reading), goal)| {
+        let copies =
+            keys.iter().zip(readings).zip(goals).map(|((key, reading), goal)| {
                 self.copy_key(targets, key, reading, goal, condition)
-            }))
-            .await;
-        self.copy_metadata(
-            source,
-            targets,
-            goals.iter().filter_map(|goal| goal.hold.as_ref()).collect(),
-        )
-        .await;
+            });
+        let outcomes = join_all(copies).await;
+
+        let holds = goals.iter().filter_map(|goal| goal.hold.as_ref()).collect();
+        self.copy_metadata(source, targets, holds).await;
         outcomes
     }
 
@@ -354,23 +357,24 @@ impl<'a> HoldStore<'a> {
         goal: &DesiredHoldState<'_>,
         condition: &CopyPrecondition,
     ) -> HoldReplicationResult {
-        let write = |node| match reading.step(node, goal) {
-            NodeHoldUpdate::Keep => None,
-            NodeHoldUpdate::Store(write) => {
-                Some(self.ask(node, Op::copy_hold(key.clone(), &write, condition)))
-            }
-            NodeHoldUpdate::Delete(value) => {
-                Some(self.ask(node, Op::drop_hold(key.clone(), value, 0)))
-            }
-        };
+        let writes = targets.iter().filter_map(|node| {
+            let op = match reading.step(node, goal) {
+                NodeHoldUpdate::Keep => return None,
+                NodeHoldUpdate::Store(write) => Op::copy_hold(key.clone(), &write, condition),
+                NodeHoldUpdate::Delete(value) => Op::drop_hold(key.clone(), value, 0),
+            };
+            Some(self.ask(node, op))
+        });
+
         let mut outcome = HoldReplicationResult::default();
-        for (reply, _) in join_all(targets.iter().filter_map(write)).await {
+        for (reply, _) in join_all(writes).await {
             match reply {
                 Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
                 // The node knows that the hold has ended, or no longer stores the value to delete.
                 Reply::Absent => {}
                 Reply::Unknown(error) => {
-                    (outcome.failures, outcome.error) = (outcome.failures + 1, Some(error.kind))
+                    outcome.failures += 1;
+                    outcome.error = Some(error.kind);
                 }
                 _ => outcome.failures += 1,
             }
@@ -386,28 +390,32 @@ impl<'a> HoldStore<'a> {
             .map(|hold| metadata_key(lease_id(hold.value.as_str().as_bytes())))
             .collect();
         let Some(first) = keys.first() else { return };
+
         let read = Op::ReadNotes { key: first.clone(), keys: pack(&keys) };
-        let notes = |(node, (reply, _))| {
-            if let Reply::Notes(notes) = reply { Some((node, notes)) } else { None }
-        };
-        let known: BTreeMap<NodeIndex, HoldIndexPage> =
-            source.ask_all(read).await.into_iter().filter_map(notes).collect();
+        let mut known: BTreeMap<NodeIndex, HoldIndexPage> = BTreeMap::new();
+        for (node, (reply, _)) in source.ask_all(read).await {
+            if let Reply::Notes(notes) = reply {
+                known.insert(node, notes);
+            }
+        }
+
+        // The node indexes of another group refer to other servers.
+        let is_same_group = std::ptr::eq(self.links, source.links);
         let mut writes = Vec::new();
         for (at, (key, hold)) in keys.iter().zip(holds).enumerate() {
             let copies = known.values().filter_map(|notes| notes.get(at)).filter(|(_, ms)| *ms > 0);
             let Some((line, _)) = copies.max_by_key(|(_, ms)| *ms) else { continue };
+
             for node in targets.iter() {
-                let own = known
-                    .get(&node)
-                    .filter(|_| std::ptr::eq(self.links, source.links))
-                    .and_then(|notes| notes.get(at));
-                let write = |ms| {
-                    self.ask(
-                        node,
-                        Op::Describe { key: key.clone(), line: line.clone(), ms, before: None },
-                    )
+                let own_ms = match known.get(&node).and_then(|notes| notes.get(at)) {
+                    Some((_, ms)) if is_same_group => *ms,
+                    _ => 0,
                 };
-                writes.extend(hold.metadata_renewal(own.map_or(0, |(_, ms)| *ms)).map(write));
+                if let Some(ms) = hold.metadata_renewal(own_ms) {
+                    let op =
+                        Op::Describe { key: key.clone(), line: line.clone(), ms, before: None };
+                    writes.push(self.ask(node, op));
+                }
             }
         }
         join_all(writes).await;

@@ -109,19 +109,20 @@ impl LeaseCache {
         caller_info: Option<Arc<CallerInfo>>,
     ) -> Option<EndedLease> {
         let mut entries = self.entries();
+
         // A client can forge the token in its lock ID, so prefer the cached token.
         let granted =
             entries.peek(&id.name).filter(|entry| entry.value == id.value).map(|entry| entry.token);
-        let (value, token) = (id.value.clone(), granted.unwrap_or(id.token));
         let entry = CachedLease {
-            value,
-            token,
+            value: id.value.clone(),
+            token: granted.unwrap_or(id.token),
             ends,
             seen,
             handovers,
             granted_at: id.granted_at,
             caller_info,
         };
+
         let before = entries.put(id.name.clone(), entry).filter(|before| before.value != id.value);
         before.map(|before| before.into_ended(id.name.clone()))
     }
@@ -134,23 +135,24 @@ impl LeaseCache {
         &self,
         now: Instant,
     ) -> Vec<(LockId, Arc<CallerInfo>, Duration)> {
-        let mut entries = self.entries();
-        let old = entries
-            .iter_mut()
-            .filter(|(_, entry)| entry.caller_info.is_some() && now - entry.seen >= METADATA_DELAY);
-        let take_pending = |(name, entry): (&LockName, &mut CachedLease)| {
-            let (value, caller_info) = (entry.value.clone(), entry.caller_info.take()?);
+        let mut due = Vec::new();
+        for (name, entry) in self.entries().iter_mut() {
+            if now - entry.seen < METADATA_DELAY {
+                continue;
+            }
+            let Some(caller_info) = entry.caller_info.take() else { continue };
+
             let id = LockId {
                 name: name.clone(),
                 mode: HoldMode::Exclusive,
-                value,
+                value: entry.value.clone(),
                 token: None,
                 granted_at: entry.granted_at,
                 bundle: None,
             };
-            Some((id, caller_info, entry.ends.saturating_duration_since(now)))
-        };
-        old.filter_map(take_pending).collect()
+            due.push((id, caller_info, entry.ends.saturating_duration_since(now)));
+        }
+        due
     }
 
     /// Returns the number of consecutive holder-to-waiter handovers that led to the lease `id`.
@@ -200,7 +202,9 @@ impl LeaseCache {
     /// Returns how many times in a row the lock was passed directly to a waiter, up to that lease.
     pub(super) fn remove(&self, id: &LockId) -> Option<u32> {
         let mut entries = self.entries();
-        entries.peek(&id.name).filter(|entry| entry.value == id.value)?;
+        if entries.peek(&id.name)?.value != id.value {
+            return None;
+        }
         entries.pop(&id.name).map(|entry| entry.handovers)
     }
 

@@ -28,6 +28,10 @@ pub(super) fn metadata_key(lease: LeaseId) -> Key {
     format!("redlockd:about:{lease}").into()
 }
 
+fn metadata_key_of(value: &LockValue) -> Key {
+    metadata_key(lease_id(value.as_str().as_bytes()))
+}
+
 /// Returns the operation that deletes a lease's metadata.
 pub(super) fn delete_metadata(lease: LeaseId) -> Op {
     Op::Describe { key: metadata_key(lease), line: "".into(), ms: 0, before: None }
@@ -52,6 +56,7 @@ impl Coordinator {
         ttl: Duration,
     ) {
         self.delete_metadata(lease);
+
         let ms = ceil_millis(LeaseMetadata::key_ttl(ttl));
         let op = Op::Describe {
             key: metadata_key(lease),
@@ -81,9 +86,10 @@ impl Coordinator {
         let has_reason = !caller_info.reason.is_empty();
         // Cache exclusive leases only: a cache entry implies that its holder excludes all others.
         if id.mode == HoldMode::Exclusive {
-            let unpublished = (!has_reason).then(|| caller_info.clone());
+            let unpublished = if has_reason { None } else { Some(caller_info.clone()) };
             self.cache_lease(id, started, started + ttl.as_duration(), handovers, unpublished);
         }
+
         if has_reason {
             self.write_metadata(id, caller_info, ttl.as_duration(), None);
         }
@@ -101,16 +107,11 @@ impl Coordinator {
         before: Option<&LockValue>,
     ) {
         let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
-        if before.is_some()
-            || is_refresh_due(age, ttl.as_duration())
-            || hides_renewals(left, ttl.as_duration())
-        {
-            self.write_metadata(
-                id,
-                &CallerInfo::default(),
-                ttl.as_duration(),
-                before.or(Some(&id.value)),
-            );
+        let ttl = ttl.as_duration();
+
+        if before.is_some() || is_refresh_due(age, ttl) || hides_renewals(left, ttl) {
+            let before = before.unwrap_or(&id.value);
+            self.write_metadata(id, &CallerInfo::default(), ttl, Some(before));
         }
     }
 
@@ -131,11 +132,11 @@ impl Coordinator {
             peer: caller_info.peer.clone(),
             reason: caller_info.reason.clone(),
         };
-        let key_of = |value: &LockValue| metadata_key(lease_id(value.as_str().as_bytes()));
+
         let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);
-        let key = key_of(&id.value);
-        let before =
-            before.map(|before| if *before == id.value { key.clone() } else { key_of(before) });
+        let key = metadata_key_of(&id.value);
+        let before = before
+            .map(|before| if *before == id.value { key.clone() } else { metadata_key_of(before) });
         let op = Op::Describe { key, line: metadata.write().into(), ms, before };
         post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), op);
     }
@@ -149,12 +150,9 @@ impl Coordinator {
     ) -> Vec<Option<u64>> {
         let keys: Vec<Key> = leases.map(metadata_key).collect();
         let Some(first) = keys.first().cloned() else { return Vec::new() };
-        let (reply, _) = ask(
-            &self.links[node],
-            Op::ReadNotes { key: first, keys: lua_scripts::pack(&keys) },
-            &*self.env,
-        )
-        .await;
+        let read = Op::ReadNotes { key: first, keys: lua_scripts::pack(&keys) };
+        let (reply, _) = ask(&self.links[node], read, &*self.env).await;
+
         let Reply::Notes(notes) = reply else { return Vec::new() };
         notes
             .iter()
@@ -168,30 +166,29 @@ impl Coordinator {
         &self,
         leases: &[(LeaseId, Duration)],
     ) -> Vec<Option<Duration>> {
-        let records = self
-            .read_notes(
-                leases
-                    .iter()
-                    .map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into())
-                    .collect(),
-            )
-            .await;
-        let estimate = |record: Option<(Arc<str>, u64)>, validity: Duration| {
-            let (record_ttl, record_left) =
-                record.map(|(text, ms)| (text, Duration::from_millis(ms)))?;
-            let left = validity
-                + Duration::from_millis(self.settings.drift.drift_ms(ceil_millis(validity)));
-            Some(time_since_renewal(
-                Duration::from_millis(record_ttl.parse().ok()?),
-                record_left,
-                left,
-            ))
-        };
+        let keys = leases
+            .iter()
+            .map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into())
+            .collect();
+        let records = self.read_notes(keys).await;
+
         records
             .into_iter()
             .zip(leases)
-            .map(|(record, (_, validity))| estimate(record, *validity))
+            .map(|(record, (_, validity))| self.renewal_age(record?, *validity))
             .collect()
+    }
+
+    /// Estimates the time since a renewal from its record, whose text is the record's initial TTL.
+    fn renewal_age(
+        &self,
+        (text, left_ms): (Arc<str>, u64),
+        validity: Duration,
+    ) -> Option<Duration> {
+        let record_ttl = Duration::from_millis(text.parse().ok()?);
+        let record_left = Duration::from_millis(left_ms);
+        let drift = Duration::from_millis(self.settings.drift.drift_ms(ceil_millis(validity)));
+        Some(time_since_renewal(record_ttl, record_left, validity + drift))
     }
 
     /// Returns each lease's stored metadata and how long it has been held, or `None` for a lease
@@ -202,11 +199,15 @@ impl Coordinator {
     ) -> Vec<Option<(LeaseMetadata, Duration)>> {
         let notes = self.read_notes(leases.map(metadata_key).collect()).await;
         let now = Duration::from_millis(self.wall_ms());
-        let read = |text: &str| {
-            let metadata = LeaseMetadata::read(text)?;
-            let held_for = now.saturating_sub(Duration::from_millis(metadata.since_ms));
-            Some((metadata, held_for))
-        };
-        notes.into_iter().map(|note| read(&note?.0)).collect()
+
+        notes
+            .into_iter()
+            .map(|note| {
+                let (text, _) = note?;
+                let metadata = LeaseMetadata::read(&text)?;
+                let held_for = now.saturating_sub(Duration::from_millis(metadata.since_ms));
+                Some((metadata, held_for))
+            })
+            .collect()
     }
 }

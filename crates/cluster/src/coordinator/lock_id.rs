@@ -96,10 +96,11 @@ impl LockId {
     /// Returns the ID that this lease has after a downgrade to shared mode.
     pub fn shared(&self) -> Self {
         let mut id = Self { mode: HoldMode::Shared, ..self.clone() };
-        id.bundle
-            .iter_mut()
-            .flat_map(|keys| &mut keys.0)
-            .for_each(|key| key.mode = HoldMode::Shared);
+        if let Some(keys) = &mut id.bundle {
+            for key in &mut keys.0 {
+                key.mode = HoldMode::Shared;
+            }
+        }
         id
     }
 
@@ -107,9 +108,10 @@ impl LockId {
     ///
     /// `parts` has one single-key ID per key.
     pub fn with_parts(&self, parts: Vec<Self>) -> Self {
-        let main = parts.iter().find(|part| part.name == self.name);
-        let (mode, value) =
-            main.map_or((self.mode, self.value.clone()), |part| (part.mode, part.value.clone()));
+        let main = parts.iter().find(|part| part.name == self.name).unwrap_or(self);
+        let mode = main.mode;
+        let value = main.value.clone();
+
         let keys = parts
             .into_iter()
             .map(|Self { name, mode, value, .. }| HeldKey { name, mode, value })
@@ -119,15 +121,16 @@ impl LockId {
 
     /// Splits a multi-key lease into one ID per key. Returns `None` for a single-key lease.
     pub fn parts(&self) -> Option<Vec<Self>> {
-        let part = |HeldKey { name, mode, value }: &HeldKey| Self {
+        let keys = self.bundle.as_ref()?;
+        let parts = keys.0.iter().map(|HeldKey { name, mode, value }| Self {
             name: name.clone(),
             mode: *mode,
             value: value.clone(),
             token: self.token,
             granted_at: self.granted_at,
             bundle: None,
-        };
-        self.bundle.as_ref().map(|keys| keys.0.iter().map(part).collect())
+        });
+        Some(parts.collect())
     }
 
     /// Returns the name of every key, in the order of [`Self::parts`].
@@ -185,14 +188,17 @@ impl LockId {
 
     /// Encodes this ID as the string that clients receive.
     pub fn encode(&self) -> String {
-        let (name, value) = (self.name.as_str().as_bytes(), self.value.as_str().as_bytes());
+        let name = self.name.as_str().as_bytes();
+        let value = self.value.as_str().as_bytes();
         let granted_ms = self.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+
         let mut bytes = Vec::with_capacity(23 + name.len() + value.len());
-        let (version, mode) =
+        let (version, tag) =
             if self.bundle.is_some() { ("2", MULTI_KEY_TAG) } else { version_and_tag(self.mode) };
-        bytes.push(mode);
+        bytes.push(tag);
         bytes.extend(u64::try_from(granted_ms).unwrap_or_default().to_be_bytes());
         bytes.extend(self.token.map_or(0, Token::get).to_be_bytes());
+
         match &self.bundle {
             Some(keys) => keys.write(&self.name, &mut bytes),
             None => {
@@ -203,6 +209,7 @@ impl LockId {
             }
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
+
         let mut text = String::with_capacity(8 + bytes.len() * 4 / 3);
         text.extend([ID_PREFIX, version, "_"]);
         URL_SAFE_NO_PAD.encode_string(bytes, &mut text);
@@ -228,6 +235,7 @@ impl LockId {
                 LockIdError::NotALockId
             });
         };
+
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| LockIdError::Damaged)?;
         let (bytes, checksum) = bytes.split_last_chunk::<4>().ok_or(LockIdError::Damaged)?;
         if crc32fast::hash(bytes).to_be_bytes() != *checksum {
@@ -237,25 +245,35 @@ impl LockId {
     }
 
     fn from_bytes(mode: HoldMode, bytes: &[u8]) -> Option<Self> {
-        let (first, rest) = bytes.split_first()?;
+        let (tag, rest) = bytes.split_first()?;
         let (granted_ms, rest) = rest.split_first_chunk::<8>()?;
         let (token, rest) = rest.split_first_chunk::<8>()?;
+
         let token = u64::from_be_bytes(*token);
         let granted_at =
             UNIX_EPOCH.checked_add(Duration::from_millis(u64::from_be_bytes(*granted_ms)))?;
-        (token < Token::LIMIT).then_some(())?;
+        if token >= Token::LIMIT {
+            return None;
+        }
         let token = Token::new(token);
-        if (mode, *first) == (HoldMode::Shared, MULTI_KEY_TAG) {
+
+        if mode == HoldMode::Shared && *tag == MULTI_KEY_TAG {
             let (main, keys) = MultiKeyLeaseLocks::read(rest)?;
             let HeldKey { name, mode, value } = keys.0.get(main)?.clone();
             // Encoding finds the first requested key by name, so no earlier key may have that name.
-            keys.0[..main].iter().all(|key| key.name != name).then_some(())?;
+            if keys.0[..main].iter().any(|key| key.name == name) {
+                return None;
+            }
             let id = Self { name, mode, value, token, granted_at, bundle: Some(Box::new(keys)) };
             return id.names_cover_all_keys().then_some(id);
         }
+
         let (name_len, rest) = rest.split_first_chunk::<2>()?;
         let (name, value) = rest.split_at_checked(u16::from_be_bytes(*name_len).into())?;
-        (*first == version_and_tag(mode).1).then_some(())?;
+        if *tag != version_and_tag(mode).1 {
+            return None;
+        }
+
         Some(Self {
             name: LockName::new(std::str::from_utf8(name).ok()?).ok()?,
             mode,
@@ -291,6 +309,7 @@ impl MultiKeyLeaseLocks {
         bytes.extend((main as u16).to_be_bytes());
         bytes.push(label.len() as u8);
         bytes.extend(label.as_bytes());
+
         for HeldKey { name, mode, value } in &self.0 {
             let secret = value.as_str().split(';').next().unwrap_or_default();
             bytes.push(version_and_tag(*mode).1);
@@ -307,12 +326,14 @@ impl MultiKeyLeaseLocks {
         let (label_len, rest) = rest.split_first()?;
         let (label, mut rest) = rest.split_at_checked((*label_len).into())?;
         let label = std::str::from_utf8(label).ok()?;
+
         let mut keys = Vec::new();
         while let Some((mode, after)) = rest.split_first() {
             let (name_len, after) = after.split_first_chunk::<2>()?;
             let (name, after) = after.split_at_checked(u16::from_be_bytes(*name_len).into())?;
             let (secret_len, after) = after.split_first()?;
             let (secret, after) = after.split_at_checked((*secret_len).into())?;
+
             // All keys share one owner label, so a secret must not carry its own.
             let secret = std::str::from_utf8(secret).ok().filter(|secret| !secret.contains(';'))?;
             let value =
@@ -326,7 +347,11 @@ impl MultiKeyLeaseLocks {
             });
             rest = after;
         }
-        (keys.len() <= MAX_KEYS).then_some((u16::from_be_bytes(*main).into(), Self(keys)))
+
+        if keys.len() > MAX_KEYS {
+            return None;
+        }
+        Some((u16::from_be_bytes(*main).into(), Self(keys)))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Creates long holds, which keep a lock taken after its lease ends (protocol section 7).
+//! Creates long holds, which keep a lock taken after its lease ends
+//! (`docs/design/protocol/lock-types.md`, "Long holds").
 //!
 //! A long hold is a lock key that outlives its lease: the lock stays taken for a requested time
 //! without renewals. This module also detects acquires that were refused because of one.
@@ -47,7 +48,11 @@ impl Drop for UndeliveredLongHold {
     /// hold expires. Nothing waits for the replies, because no client relies on the lease.
     fn drop(&mut self) {
         let LockId { name, value, .. } = self.lease.lock_id();
-        for group in self.groups.iter().filter(|_| !self.is_delivered.load(Ordering::Relaxed)) {
+        if self.is_delivered.load(Ordering::Relaxed) {
+            return;
+        }
+
+        for group in &self.groups {
             let tombstone = group.tombstone(TombstoneKind::Deleted, group.key(&name), &value);
             post_to_all(&group.links, &Arc::new(DiscardReplyHandler), group.now(), tombstone);
         }
@@ -74,19 +79,16 @@ impl GrantedLocks for UndeliveredLongHold {
     fn delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>) {
         self.is_delivered.store(true, Ordering::Relaxed);
         self.lease.mark_delivered(token, observer);
-        let (id, serving) = (self.lock_id(token), &self.groups[0]);
-        serving.describe_last_event(
-            &id.name,
-            &id.value,
-            serving.hold_terms(self.hold_for, &self.caller_info.peer, &self.caller_info.reason),
-        );
+
+        let id = self.lock_id(token);
+        let serving = &self.groups[0];
+        let terms =
+            serving.hold_terms(self.hold_for, &self.caller_info.peer, &self.caller_info.reason);
+        serving.describe_last_event(&id.name, &id.value, terms);
+
+        let metadata_ttl = self.hold_for.min(ACTIVE_METADATA_TTL);
         for group in &self.groups {
-            group.write_metadata(
-                &id,
-                &self.caller_info,
-                self.hold_for.min(ACTIVE_METADATA_TTL),
-                None,
-            );
+            group.write_metadata(&id, &self.caller_info, metadata_ttl, None);
             group.hold_hints.insert(&id.name);
             group.hold_changes.fetch_add(1, Ordering::Relaxed);
         }
@@ -104,7 +106,8 @@ pub(crate) async fn extend(
     hold_for: Duration,
     spec: &KeyRequest,
 ) -> Result<Grant, AcquireFailure> {
-    let (id, token) = (lease.lock_id(), lease.token.clone());
+    let id = lease.lock_id();
+    let token = lease.token.clone();
     let hold = UndeliveredLongHold {
         lease,
         groups,
@@ -112,10 +115,14 @@ pub(crate) async fn extend(
         caller_info: spec.caller.clone(),
         is_delivered: false.into(),
     };
-    for group in hold.groups.iter().take(if mutant!("hold-skips-the-destination") { 1 } else { 2 })
-    {
+
+    for group in hold.groups.iter().take(2) {
         group.extend_key(&id, ceil_millis(hold_for)).await.map_err(AcquireFailure::NoQuorum)?;
+        if mutant!("hold-skips-the-destination") {
+            break;
+        }
     }
+
     match hold.answer() {
         Some(_) => Ok(Grant::new(Arc::new(hold), token)),
         None => Err(AcquireFailure::TooLate {
@@ -158,10 +165,15 @@ impl LongHoldHintCache {
 }
 
 impl Coordinator {
-    async fn extend_key(&self, id: &LockId, ms: u64) -> Result<(), NoQuorum> {
-        let ms = ms + if mutant!("hold-without-drift") { 0 } else { self.drift().drift_ms(ms) };
+    async fn extend_key(&self, id: &LockId, hold_ms: u64) -> Result<(), NoQuorum> {
+        let mut ms = hold_ms + self.drift().drift_ms(hold_ms);
+        if mutant!("hold-without-drift") {
+            ms = hold_ms;
+        }
+
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
         self.broadcast(&fan_out, self.now(), Op::extend_hold(self.key(&id.name), &id.value, ms));
+
         match fan_out.answer().await {
             LeaseVerdict::Held => Ok(()),
             LeaseVerdict::NotHeld | LeaseVerdict::Unknown => {
@@ -183,10 +195,8 @@ impl Coordinator {
     pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
         let identity =
             HoldRequestMetadata::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
-        let (by, colon) = (
-            if identity.is_empty() { "" } else { " by " },
-            if reason.is_empty() { "" } else { ": " },
-        );
+        let by = if identity.is_empty() { "" } else { " by " };
+        let colon = if reason.is_empty() { "" } else { ": " };
         format!("hold until {}{by}{identity}{colon}{reason}", self.hold_end(hold_for))
     }
 
@@ -223,10 +233,9 @@ impl Coordinator {
     /// one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let op = Op::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
-        join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env)))
-            .await
-            .iter()
-            .any(|(reply, _)| *reply == Reply::Yes)
+        let replies =
+            join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
+        replies.iter().any(|(reply, _)| *reply == Reply::Yes)
     }
 
     /// Cleans up after an operator has deleted a long hold.
@@ -269,6 +278,7 @@ impl Coordinator {
         let (store, error) =
             HoldStore::open_available(&self.links, &*self.env, key_prefix, (quorum, self.voters()))
                 .await;
+
         if !quorum.reached(store.nodes().count()) {
             return Err(error
                 .unwrap_or_else(|| NodeErrorKind::ServerError("too few nodes can vote".into())));

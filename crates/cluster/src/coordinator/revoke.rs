@@ -105,14 +105,15 @@ pub(crate) async fn revoke(
         let Some((held, value)) =
             leases.iter().find(|(held, _)| only.is_none_or(|lease| lease == held.lease)).cloned()
         else {
-            return Ok(leases
-                .into_iter()
-                .next()
-                .map_or(RevokeOutcome::Free, |(held, _)| RevokeOutcome::Other(held)));
+            return Ok(match leases.into_iter().next() {
+                Some((other, _)) => RevokeOutcome::Other(other),
+                None => RevokeOutcome::Free,
+            });
         };
         let Some(value) = std::str::from_utf8(&value).ok().and_then(LockValue::parse) else {
             return Ok(RevokeOutcome::Foreign);
         };
+
         let id = LockId {
             name: name.clone(),
             mode: held.mode,
@@ -124,28 +125,40 @@ pub(crate) async fn revoke(
         if !store.end_lease(&id, LeaseRequest::Revoke).await? {
             continue;
         }
-        let revoke_key = async |name| {
-            let key = LockId { name, ..id.clone() };
-            if store.end_lease(&key, LeaseRequest::Revoke).await? && revoke_mode == RevokeMode::Now
-            {
-                store.end_lease(&key, LeaseRequest::Delete).await?;
-            }
-            Ok::<(), NoQuorum>(())
-        };
-        try_join_all(implied_keys(name).into_iter().map(revoke_key)).await?;
-        let taken = RevokedLease {
+
+        let implied = implied_keys(name)
+            .into_iter()
+            .map(|name| revoke_implied_key(store, LockId { name, ..id.clone() }, revoke_mode));
+        try_join_all(implied).await?;
+
+        let revoked = RevokedLease {
             lease: held.lease,
             value: id.value.clone(),
             owner: held.owner,
             left: held.left,
         };
         if revoke_mode == RevokeMode::RunsOut {
-            return Ok(RevokeOutcome::Ending(taken));
+            return Ok(RevokeOutcome::Ending(revoked));
         }
+
         // The name goes last, because a repeated revocation finds the other keys through it.
         store.end_lease(&id, LeaseRequest::Delete).await?;
-        return Ok(RevokeOutcome::Deleted(taken));
+        return Ok(RevokeOutcome::Deleted(revoked));
     }
+
     let said = "the lock changed its holder during every attempt to revoke it; retry".to_owned();
     Err(NoQuorum { needed: 0, nodes: vec![NodeDiagnostic { node: name.as_str().into(), said }] })
+}
+
+/// Revokes one of the ancestor or subtree keys that belong to the lease of a hierarchical name.
+async fn revoke_implied_key(
+    store: &impl LeaseStore,
+    key: LockId,
+    revoke_mode: RevokeMode,
+) -> Result<(), NoQuorum> {
+    let was_held = store.end_lease(&key, LeaseRequest::Revoke).await?;
+    if was_held && revoke_mode == RevokeMode::Now {
+        store.end_lease(&key, LeaseRequest::Delete).await?;
+    }
+    Ok(())
 }

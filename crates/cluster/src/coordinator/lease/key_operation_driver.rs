@@ -150,32 +150,35 @@ impl KeyOperationDriver {
             is_applied,
             uses_previous_list,
         } = groups;
+
         if operation.ttl().is_some() {
             serving.renewals.begin(operation.new_value(&id.value));
         } else if operation.ends_lease() {
             serving.renewals.mark_released(&id.value);
         }
-        let handovers = (operation.ends_lease()
-            || matches!(operation, LeaseOperation::Downgrade(_)))
-        .then(|| serving.lease_cache.remove(&id))
-        .flatten();
+
+        let ends_exclusive_lease =
+            operation.ends_lease() || matches!(operation, LeaseOperation::Downgrade(_));
+        let handovers = if ends_exclusive_lease { serving.lease_cache.remove(&id) } else { None };
+
+        let previous_quorum = if uses_previous_list { serving.previous_quorum() } else { None };
         let entry = LeasedKey {
             value: id.value.clone(),
             mode: id.mode,
-            serving: uses_previous_list
-                .then(|| serving.previous_quorum())
-                .flatten()
-                .unwrap_or_else(|| serving.quorum()),
+            serving: previous_quorum.unwrap_or_else(|| serving.quorum()),
             destination: destination.map(|group| group.quorum()),
             may_receive_copies,
         };
-        let (mut machine, mut actions) = (KeyStateMachine::new(operation, entry), Vec::new());
+
+        let mut machine = KeyStateMachine::new(operation, entry);
+        let mut actions = Vec::new();
         let primary = if is_applied {
             machine.resume(&mut actions);
             None
         } else {
             Some(machine.start(&mut actions))
         };
+
         let driver = Arc::new_cyclic(|this| Self {
             key: serving.key(&id.name),
             id,
@@ -194,7 +197,10 @@ impl KeyOperationDriver {
             finished: Notify::new(),
             this: this.clone(),
         });
-        actions.into_iter().for_each(|action| driver.perform(action));
+
+        for action in actions {
+            driver.perform(action);
+        }
         match primary {
             Some(NodeRequest::Release) => driver.release_or_hand_over(handovers),
             Some(request) => driver.send(GroupRole::Serving, &driver, request),
@@ -228,7 +234,9 @@ impl KeyOperationDriver {
     pub(super) fn skip_slow_nodes(&self) {
         let mut actions = Vec::new();
         self.state.lock().machine.skip_slow_nodes(&mut actions);
-        actions.into_iter().for_each(|action| self.perform(action));
+        for action in actions {
+            self.perform(action);
+        }
     }
 
     pub(super) fn inspect<T>(&self, read: impl FnOnce(&KeyStateMachine) -> T) -> T {
@@ -241,37 +249,34 @@ impl KeyOperationDriver {
     /// release with an outdated routing table deletes it there, although the source group lacks it.
     pub(super) fn applied_in(&self) -> Option<Arc<Coordinator>> {
         let state = self.state.lock();
+        let outcome = state.machine.verdict().map(|verdict| verdict.outcome);
+
         // An operation without its tombstone is undecided, although a quorum has applied it.
-        let is_undecided = state
-            .machine
-            .verdict()
-            .is_some_and(|verdict| verdict.outcome == Outcome::Undecided(GroupRole::Serving));
+        let is_undecided = outcome == Some(Outcome::Undecided(GroupRole::Serving));
         if state.machine.is_applied() && !is_undecided {
             return Some(self.serving.clone());
         }
-        let has_quorum = state
-            .machine
-            .verdict()
-            .is_some_and(|verdict| matches!(verdict.outcome, Outcome::NotHeld(_)));
-        self.destination.clone().filter(|_| has_quorum && state.is_deleted_in_destination)
+
+        let has_quorum = matches!(outcome, Some(Outcome::NotHeld(_)));
+        if has_quorum && state.is_deleted_in_destination { self.destination.clone() } else { None }
     }
 
     /// Builds the error for an operation that got no quorum in the group `role`.
     pub(super) fn no_quorum(&self, role: GroupRole) -> NoQuorum {
         let mut error = self.group(role).no_quorum(self.inspect(KeyStateMachine::report));
         if role == GroupRole::Destination {
-            error.nodes.iter_mut().for_each(|node| {
-                node.said.push_str(" (in the destination group of a running migration)")
-            });
+            for node in &mut error.nodes {
+                node.said.push_str(" (in the destination group of a running migration)");
+            }
         }
         error
     }
 
     fn group(&self, role: GroupRole) -> &Arc<Coordinator> {
-        self.destination
-            .as_ref()
-            .filter(|_| role == GroupRole::Destination)
-            .unwrap_or(&self.serving)
+        match &self.destination {
+            Some(destination) if role == GroupRole::Destination => destination,
+            _ => &self.serving,
+        }
     }
 
     fn record(
@@ -281,7 +286,8 @@ impl KeyOperationDriver {
         reply: Reply,
         metadata: Option<ReplyMetadata>,
     ) {
-        let (mut actions, mut state) = (Vec::new(), self.state.lock());
+        let mut actions = Vec::new();
+        let mut state = self.state.lock();
         if state.grants.is_some() && step == LeaseOperationStep::Primary {
             state.others_wait |= self.notified_other_proxies(node, &reply);
         }
@@ -290,17 +296,19 @@ impl KeyOperationDriver {
         {
             state.is_deleted_in_destination |= matches!(reply, Reply::Yes | Reply::Released { .. });
         }
-        let (was_finished, had_quorum) =
-            (state.machine.verdict().is_some(), has_quorum_or_verdict(&state.machine));
-        let (proof, node_us) = (
-            metadata.and_then(|metadata| metadata.vote),
-            metadata.map(|metadata| metadata.time.micros),
-        );
+
+        let was_finished = state.machine.verdict().is_some();
+        let had_quorum = has_quorum_or_verdict(&state.machine);
+        let proof = metadata.and_then(|metadata| metadata.vote);
+        let node_us = metadata.map(|metadata| metadata.time.micros);
         state.machine.record(step, NodeResponse { node, reply, proof, node_us }, &mut actions);
+
         let is_finishing = !was_finished && state.machine.verdict().is_some();
         let has_new_quorum = !had_quorum && has_quorum_or_verdict(&state.machine);
         let is_free = is_finishing || (has_new_quorum && self.destination.is_none());
-        let (yielding, others_wait) = (state.yielding.take_if(|_| is_free), state.others_wait);
+        let yielding = if is_free { state.yielding.take() } else { None };
+        let others_wait = state.others_wait;
+
         // The turn must end before the caller can see the verdict and acquire the lock again.
         if is_free
             && others_wait
@@ -308,9 +316,13 @@ impl KeyOperationDriver {
         {
             self.serving.turns.on_own_release(&self.id.name, grants, self.serving.now());
         }
+
         // An unreachable node replies from within the call that posts to it.
         drop(state);
-        actions.into_iter().for_each(|action| self.perform(action));
+        for action in actions {
+            self.perform(action);
+        }
+
         if let Some(head) = yielding {
             self.wake_skipped_waiter(&head, others_wait);
         }
@@ -335,14 +347,14 @@ impl KeyOperationDriver {
 
     /// Returns whether the release notification on `node` might have reached another proxy.
     fn notified_other_proxies(&self, node: NodeIndex, reply: &Reply) -> bool {
-        let is_subscribed = || {
-            self.serving.links[node]
-                .subscription()
-                .is_subscribed(self.serving.wake_channel(&self.id.name))
-        };
         match reply {
             Reply::Released { heard: Some(0) } => false,
-            Reply::Released { heard: Some(heard) } => *heard > u32::from(is_subscribed()),
+            Reply::Released { heard: Some(subscribers) } => {
+                // The count includes this proxy's own subscription.
+                let channel = self.serving.wake_channel(&self.id.name);
+                let is_subscribed = self.serving.links[node].subscription().is_subscribed(channel);
+                *subscribers > u32::from(is_subscribed)
+            }
             // The subscriber count is unknown, so assume that other proxies are waiting.
             Reply::Released { heard: None } => true,
             _ => false,
@@ -360,21 +372,14 @@ impl KeyOperationDriver {
                 self.send(role, &Arc::new(DiscardReplyHandler), request)
             }
             DriverAction::Repair { node, mode, ends_at_us } => {
-                let value = self.inspect(KeyStateMachine::new_value);
-                let op = Op::repair(
-                    mode,
-                    self.key.clone(),
-                    value.clone(),
-                    NodeTimestamp { micros: ends_at_us },
-                );
-                let post = || {
-                    self.serving.links[node].post(
-                        op,
-                        Arc::new(DiscardReplyHandler),
-                        self.serving.now(),
-                    )
-                };
-                self.serving.renewals.unless_released(&value, post);
+                let value = self.new_value();
+                let ends_at = NodeTimestamp { micros: ends_at_us };
+                let op = Op::repair(mode, self.key.clone(), value.clone(), ends_at);
+
+                let link = &self.serving.links[node];
+                self.serving.renewals.unless_released(&value, || {
+                    link.post(op, Arc::new(DiscardReplyHandler), self.serving.now());
+                });
             }
             DriverAction::WakeWaiters => self.serving.wait_queues.on_freed(&self.id.name),
         }
@@ -392,24 +397,29 @@ impl KeyOperationDriver {
         group.broadcast_traced(&self.trace, reply_to, group.now(), self.to_op(request, group, key));
     }
 
+    /// Returns the value that the key stores after the operation.
+    pub(super) fn new_value(&self) -> LockValue {
+        self.inspect(KeyStateMachine::new_value)
+    }
+
     fn to_op(&self, request: NodeRequest, group: &Coordinator, key: Key) -> Op {
-        let (value, new) =
-            (self.id.value.clone(), || -> LockValue { self.inspect(KeyStateMachine::new_value) });
+        let value = self.id.value.clone();
+
         match request {
             NodeRequest::Check => Op::Check { key, value },
             NodeRequest::Renew(ttl) => Op::renew(HoldMode::Exclusive, key, value, ttl),
             NodeRequest::RenewShared(ttl) => Op::renew(HoldMode::Shared, key, value, ttl),
-            NodeRequest::Adopt(mode, ttl) => Op::adopt(mode, key, value, new(), ttl),
+            NodeRequest::Adopt(mode, ttl) => Op::adopt(mode, key, value, self.new_value(), ttl),
             NodeRequest::Copy(mode, ttl) => {
-                Op::Half { key, value: new(), before: value, ttl, bucket: None, mode }
+                Op::Half { key, value: self.new_value(), before: value, ttl, bucket: None, mode }
             }
-            NodeRequest::Revoke => Op::Revoke { key, old: value, new: new() },
+            NodeRequest::Revoke => Op::Revoke { key, old: value, new: self.new_value() },
             NodeRequest::Release => {
                 Op::release(HoldMode::Exclusive, key, value, Some(group.wake_up()))
             }
             NodeRequest::Leave => Op::release(HoldMode::Shared, key, value, Some(group.wake_up())),
-            NodeRequest::End(ms) => Op::Keep { key, value, keeper: new(), ms },
-            NodeRequest::Delete => Op::Keep { key, value: new(), keeper: value, ms: 0 },
+            NodeRequest::End(ms) => Op::Keep { key, value, keeper: self.new_value(), ms },
+            NodeRequest::Delete => Op::Keep { key, value: self.new_value(), keeper: value, ms: 0 },
             NodeRequest::Tombstone(kind) => group.tombstone(kind, key, &value),
         }
     }
@@ -418,10 +428,12 @@ impl KeyOperationDriver {
     ///
     /// `handovers` is the number of consecutive handovers that led to the lease, if it was cached.
     fn release_or_hand_over(self: &Arc<Self>, handovers: Option<u32>) {
-        let (coordinator, LockId { name, value, .. }) = (&self.serving, &self.id);
+        let coordinator = &self.serving;
+        let LockId { name, value, .. } = &self.id;
         let handovers = handovers.unwrap_or_else(|| coordinator.random_handover_count());
         let grants = handovers + 1;
         let ends_turn = coordinator.turns.ends_after(name, grants);
+
         let heads = match coordinator.wait_queues.on_release(name, ends_turn) {
             ReleaseAction::Heir(recipient) => {
                 let attempt = hand_over(coordinator, &recipient.spec, (name, value), grants, self);
@@ -435,8 +447,10 @@ impl KeyOperationDriver {
             ReleaseAction::Sharers(heads) => heads,
             _ => Vec::new(),
         };
+
         self.state.lock().grants = Some(grants);
         self.send(GroupRole::Serving, self, NodeRequest::Release);
+
         // Wake waiters only now, so that their attempts are queued behind the release.
         for head in heads {
             head.wake(WakeReason::Released);

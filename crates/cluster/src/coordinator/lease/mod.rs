@@ -95,7 +95,8 @@ impl LeaseAdoption {
     /// downgraded.
     pub(crate) fn update_mode(&mut self, run: &RunningLeaseRequest) {
         if run.is_downgraded() {
-            (self.old, self.new) = (self.old.shared(), self.new.shared());
+            self.old = self.old.shared();
+            self.new = self.new.shared();
         }
     }
 }
@@ -147,28 +148,29 @@ impl Coordinator {
     /// Generates the new lock ID that the lease `old` will be moved to. A retry must use a higher
     /// `attempt`.
     pub fn adoption(&self, old: LockId, ttl: Ttl, attempt: u32) -> LeaseAdoption {
-        let adopted = |key: &LockId| {
-            // The cast is lossless, because the limit is below 2^64.
-            let try_number = (self.env.secret() % ADOPTION_TRY_LIMIT) as u64;
-            let value = key.value.adopted(AcquireAttemptId {
-                request: adoption_request_hash(&key.value),
-                attempt,
-                try_number,
-            });
-            LockId {
-                value: if mutant!("adoption-keeps-the-old-value") {
-                    key.value.clone()
-                } else {
-                    value
-                },
-                ..key.clone()
+        let new = match old.parts() {
+            None => self.adopted_key(&old, attempt),
+            Some(keys) => {
+                old.with_parts(keys.iter().map(|key| self.adopted_key(key, attempt)).collect())
             }
         };
-        let new = old.parts().map_or_else(
-            || adopted(&old),
-            |keys| old.with_parts(keys.iter().map(adopted).collect()),
-        );
         LeaseAdoption { old, new, ttl }
+    }
+
+    /// Generates the lock ID that one key has after an adoption.
+    fn adopted_key(&self, key: &LockId, attempt: u32) -> LockId {
+        // The cast is lossless, because the limit is below 2^64.
+        let try_number = (self.env.secret() % ADOPTION_TRY_LIMIT) as u64;
+        let value = key.value.adopted(AcquireAttemptId {
+            request: adoption_request_hash(&key.value),
+            attempt,
+            try_number,
+        });
+
+        if mutant!("adoption-keeps-the-old-value") {
+            return key.clone();
+        }
+        LockId { value, ..key.clone() }
     }
 
     /// Releases a lease on behalf of its holder, even if the lease was revoked or downgraded.

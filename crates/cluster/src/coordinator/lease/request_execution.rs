@@ -11,7 +11,7 @@ use redlockd_engine::lease_machine::{
 };
 use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
-use redlockd_engine::validity::{self, RequestTimeSpent, ceil_millis};
+use redlockd_engine::validity::{self, RequestTimeSpent, Validity, ceil_millis};
 use tokio::time::Instant;
 
 use super::key_operation_driver::{KeyNodeGroups, KeyOperationDriver};
@@ -45,6 +45,18 @@ impl LeaseRequest<'_> {
         matches!(self, Self::Revoke | Self::Delete | Self::Release(..))
     }
 
+    /// Starts this request on `key`, which has the position `index` in `lease`.
+    fn start_key(
+        self,
+        lease: &LockId,
+        index: usize,
+        key: LockId,
+        groups: KeyNodeGroups<'_>,
+    ) -> Arc<KeyOperationDriver> {
+        let operation = self.operation(lease, index, &key, groups.serving);
+        KeyOperationDriver::start(key, operation, groups)
+    }
+
     /// Returns the operation that this request performs on one key of `lease`.
     ///
     /// `key` is a lock ID for that key alone, and `index` is the key's position in the lease.
@@ -70,9 +82,11 @@ impl LeaseRequest<'_> {
                 if !hold.is_zero() && key.mode == HoldMode::Exclusive && key.name == lease.name =>
             {
                 let ms = ceil_millis(hold);
-                LeaseOperation::MinimumHold(
-                    ms + if mutant!("kept-without-drift") { 0 } else { group.drift().drift_ms(ms) },
-                )
+                if mutant!("kept-without-drift") {
+                    return LeaseOperation::MinimumHold(ms);
+                }
+
+                LeaseOperation::MinimumHold(ms + group.drift().drift_ms(ms))
             }
             Self::Release(by, _) => LeaseOperation::Release(by),
         }
@@ -96,15 +110,19 @@ impl RunningLeaseRequest {
         groups_of: impl Fn(usize) -> KeyNodeGroups<'a>,
     ) -> Self {
         let serving = groups_of(0).serving;
-        let (started, suspend_count) = (serving.now(), serving.suspend_count());
-        let start = |(index, key): (usize, LockId)| {
-            let groups = groups_of(index);
-            let operation = request.operation(lease, index, &key, groups.serving);
-            KeyOperationDriver::start(key, operation, groups)
-        };
+        let started = serving.now();
+        let suspend_count = serving.suspend_count();
+
         let mut keys = lease.parts().unwrap_or_default().into_iter().enumerate();
-        let first = start(keys.next().unwrap_or_else(|| (0, lease.clone())));
-        Self { first, rest: keys.map(start).collect(), started, suspend_count }
+        let first_key = match keys.next() {
+            Some((_, key)) => key,
+            None => lease.clone(),
+        };
+        let first = request.start_key(lease, 0, first_key, groups_of(0));
+        let rest = keys
+            .map(|(index, key)| request.start_key(lease, index, key, groups_of(index)))
+            .collect();
+        Self { first, rest, started, suspend_count }
     }
 
     fn keys(&self) -> impl Iterator<Item = &Arc<KeyOperationDriver>> {
@@ -116,7 +134,7 @@ impl RunningLeaseRequest {
         tokio::select! {
             biased;
             verdict = self.combined_verdict() => verdict,
-            never = self.skip_slow_nodes(), if self.first.inspect(|machine| machine.operation().ends_lease()) => match never {},
+            never = self.skip_slow_nodes(), if ends_lease(&self.first) => match never {},
         }
     }
 
@@ -147,8 +165,7 @@ impl RunningLeaseRequest {
     async fn combined_verdict(&self) -> Verdict {
         let mut verdict = self.first.verdict().await;
         for key in &self.rest {
-            verdict = verdict
-                .and(key.verdict().await, key.inspect(|machine| machine.operation().ends_lease()));
+            verdict = verdict.and(key.verdict().await, ends_lease(key));
         }
         verdict
     }
@@ -164,10 +181,11 @@ impl RunningLeaseRequest {
         let Outcome::Undecided(role) = verdict.outcome else {
             return Ok(verdict.outcome == Outcome::Held);
         };
-        let is_cause = |key: &&Arc<KeyOperationDriver>| {
+
+        let cause = self.keys().find(|key| {
             key.inspect(KeyStateMachine::verdict).is_some_and(|own| own.outcome == verdict.outcome)
-        };
-        Err(self.keys().find(is_cause).unwrap_or(&self.first).no_quorum(role))
+        });
+        Err(cause.unwrap_or(&self.first).no_quorum(role))
     }
 
     /// Returns the response to a release, and records in the metrics how long the lock was held.
@@ -175,6 +193,7 @@ impl RunningLeaseRequest {
         if !self.is_held(verdict)? {
             return Ok(ReleaseOutcome::NotHeld);
         }
+
         let KeyOperationDriver { serving, id, .. } = &*self.first;
         if let Ok(held) = serving.env.wall_clock().duration_since(id.granted_at) {
             serving.metrics.released(held);
@@ -188,54 +207,72 @@ impl RunningLeaseRequest {
         verdict: Verdict,
         received: Instant,
     ) -> Result<LeaseStatus, NoQuorum> {
-        let (coordinator, ttl) =
-            (&self.first.serving, self.first.inspect(|machine| machine.operation().ttl()));
+        let coordinator = &self.first.serving;
+        let ttl = self.first.inspect(|machine| machine.operation().ttl());
         let now = coordinator.now();
-        let (spent, drift) =
-            (RequestTimeSpent::between(received, self.started, now), coordinator.drift());
-        let remaining = || {
-            // The key of a long hold outlasts the quarantine, which protects only leases.
-            let longest_ms = if mutant!("hold-is-reported-as-validity") {
-                u64::MAX
-            } else {
-                coordinator.max_ttl_ms()
-            };
-            verdict.left_ms.and_then(|ms| validity::remaining(ms.min(longest_ms), spent, drift))
-        };
-        let status = |held, validity| LeaseStatus {
-            held,
-            revoked: ttl.is_some() && verdict.outcome == Outcome::NotHeld(Loss::Revoked),
-            validity,
-            served_for: now - received,
-        };
-        let is_held = match coordinator.suspend_count() == self.suspend_count {
-            true => self.is_held(verdict),
-            false => Err(coordinator.no_quorum_for(
+        let spent = RequestTimeSpent::between(received, self.started, now);
+        let served_for = now - received;
+
+        let is_held = if coordinator.suspend_count() == self.suspend_count {
+            self.is_held(verdict)
+        } else {
+            Err(coordinator.no_quorum_for(
                 "the reply was discarded because the proxy's host was suspended during the request",
-            )),
+            ))
         };
+
+        // Only a check has no TTL.
         let Some(ttl) = ttl else {
-            let remaining = remaining();
-            if is_held == Ok(true) && remaining.is_none() && verdict.destination_ms == Some(0) {
+            let validity = self.remaining_validity(verdict, spent);
+            let is_held = is_held?;
+            if is_held && validity.is_none() && verdict.destination_ms == Some(0) {
                 return Err(coordinator.no_quorum_for(
                     "the lock is migrating to another node group, and that group does not \
                      confirm the lease",
                 ));
             }
-            return is_held.map(|_| status(remaining.is_some(), remaining));
+            return Ok(LeaseStatus {
+                held: validity.is_some(),
+                revoked: false,
+                validity,
+                served_for,
+            });
         };
-        is_held.inspect_err(|_| coordinator.metrics.renewal(RenewalOutcome::NoQuorum))?;
+
+        if let Err(no_quorum) = is_held {
+            coordinator.metrics.renewal(RenewalOutcome::NoQuorum);
+            return Err(no_quorum);
+        }
         if let Outcome::NotHeld(loss) = verdict.outcome {
             self.on_lost(loss);
-            return Ok(status(false, remaining()));
+            let revoked = loss == Loss::Revoked;
+            let validity = self.remaining_validity(verdict, spent);
+            return Ok(LeaseStatus { held: false, revoked, validity, served_for });
         }
-        let validity = validity::validity(ttl, spent, drift);
+
+        let validity = validity::validity(ttl, spent, coordinator.drift());
         if validity.is_none() {
-            return Err(self.on_too_late(ttl, spent, remaining().is_some()));
+            let has_time_left = self.remaining_validity(verdict, spent).is_some();
+            return Err(self.on_too_late(ttl, spent, has_time_left));
         }
-        self.keys().for_each(|key| self.on_extended(key, ttl));
+
+        for key in self.keys() {
+            self.on_extended(key, ttl);
+        }
         coordinator.metrics.renewal(RenewalOutcome::Renewed);
-        Ok(status(true, validity))
+        Ok(LeaseStatus { held: true, revoked: false, validity, served_for })
+    }
+
+    /// Returns the validity that follows from the remaining time that the nodes have reported.
+    fn remaining_validity(&self, verdict: Verdict, spent: RequestTimeSpent) -> Option<Validity> {
+        let coordinator = &self.first.serving;
+
+        // The key of a long hold outlasts the quarantine, which protects only leases.
+        let mut longest_ms = coordinator.max_ttl_ms();
+        if mutant!("hold-is-reported-as-validity") {
+            longest_ms = u64::MAX;
+        }
+        validity::remaining(verdict.left_ms?.min(longest_ms), spent, coordinator.drift())
     }
 
     /// Returns the error for a check that found the lease but no remaining validity.
@@ -253,10 +290,9 @@ impl RunningLeaseRequest {
     }
 
     fn on_extended(&self, key: &KeyOperationDriver, ttl: Ttl) {
-        let (coordinator, id) = (
-            &key.serving,
-            LockId { value: key.inspect(KeyStateMachine::new_value), ..key.id.clone() },
-        );
+        let coordinator = &key.serving;
+        let id = LockId { value: key.new_value(), ..key.id.clone() };
+
         if !is_shared(key) {
             let handovers = coordinator
                 .lease_cache
@@ -271,11 +307,12 @@ impl RunningLeaseRequest {
         {
             coordinator.wait_queues.on_freed(&id.name);
         }
+
         let left_ms = key
             .inspect(KeyStateMachine::verdict)
             .and_then(|verdict| verdict.left_ms)
             .unwrap_or_default();
-        let before = Some(&key.id.value).filter(|before| **before != id.value);
+        let before = if key.id.value == id.value { None } else { Some(&key.id.value) };
         coordinator.refresh_metadata(&id, (ttl, Duration::from_millis(left_ms)), before);
     }
 
@@ -295,7 +332,9 @@ impl RunningLeaseRequest {
         if !has_time_left {
             coordinator.metrics.lease_lost(LossReason::TooLate);
         }
-        let (took_ms, ttl_ms) = (ceil_millis(spent.elapsed), ttl.as_millis());
+
+        let took_ms = ceil_millis(spent.elapsed);
+        let ttl_ms = ttl.as_millis();
         coordinator.no_quorum_for(&format!(
             "the renewal took {took_ms} ms, so no usable time is left of its {ttl_ms} ms TTL; \
              retry, or use a longer TTL"
@@ -322,6 +361,17 @@ fn slowest_round_trip<'a>(links: impl Iterator<Item = &'a Arc<NodeLink>>) -> Dur
     Duration::from_micros(micros.unwrap_or_default().into())
 }
 
+fn ends_lease(key: &KeyOperationDriver) -> bool {
+    key.inspect(|machine| machine.operation().ends_lease())
+}
+
+/// Returns the value that a node stores instead of the caller's, if it is a valid lock value.
+fn other_value(reply: &Reply) -> Option<LockValue> {
+    let Reply::Other(stored) = reply else { return None };
+    let text = std::str::from_utf8(stored.value.as_deref()?).ok()?;
+    LockValue::parse(text)
+}
+
 fn is_shared(key: &KeyOperationDriver) -> bool {
     key.inspect(KeyStateMachine::verdict).is_some_and(|verdict| verdict.is_shared)
 }
@@ -332,13 +382,7 @@ fn is_shared(key: &KeyOperationDriver) -> bool {
 /// to be missing.
 fn is_adopted_by_older_proxy(key: &KeyOperationDriver) -> bool {
     let request = adoption_request_hash(&key.id.value);
-    let value = |reply: &Reply| match reply {
-        Reply::Other(stored) => {
-            LockValue::parse(std::str::from_utf8(stored.value.as_deref()?).ok()?)
-        }
-        _ => None,
-    };
     key.inspect(|machine| {
-        machine.replies().filter_map(value).any(|value| value.is_for_request(request))
+        machine.replies().filter_map(other_value).any(|value| value.is_for_request(request))
     })
 }

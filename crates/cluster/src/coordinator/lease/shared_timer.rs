@@ -35,7 +35,11 @@ impl SharedTimer {
             Some((at, sleep)) if (*at..=*at + MAX_DEADLINE_GAP).contains(&deadline) => {
                 sleep.clone()
             }
-            latest => latest.insert((deadline, env.sleep_until(deadline).shared())).1.clone(),
+            latest => {
+                let sleep = env.sleep_until(deadline).shared();
+                *latest = Some((deadline, sleep.clone()));
+                sleep
+            }
         }
     }
 }
