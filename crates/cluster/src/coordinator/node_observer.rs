@@ -64,7 +64,10 @@ impl LinkObserver for NodeObserver {
 
     fn on_probe(&self, probe: &ServerInfo, took: Duration, restarted: bool) {
         self.metrics.connected(took, restarted);
-        let (node, version, run_id) = (self.metrics.address(), &*probe.version, &*probe.run_id);
+
+        let node = self.metrics.address();
+        let version = &*probe.version;
+        let run_id = &*probe.run_id;
         if restarted {
             warn!(
                 node,
@@ -80,6 +83,7 @@ impl LinkObserver for NodeObserver {
     fn on_vote_status(&self, status: &VoteStatus) {
         let node = self.metrics.address();
         self.metrics.no_vote(no_vote_reason(status));
+
         match status {
             VoteStatus::Votes => info!(node, "node can vote"),
             VoteStatus::Unread

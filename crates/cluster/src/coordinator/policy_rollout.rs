@@ -1,4 +1,5 @@
-//! Stores the `resume` policy once every running proxy asks for it (protocol section 6).
+//! Stores the `resume` policy once every running proxy asks for it
+//! (`docs/design/protocol/recovery.md`, "Changing the policy").
 //!
 //! Unlike other rollouts, this one needs no votes, so that it also ends a quarantine.
 
@@ -52,8 +53,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether any node has an announcement of `wait`, or `None` if this proxy wants no change or
-/// reaches no quorum.
+/// Returns whether any node has an announcement of `wait`, or `None` if this proxy wants no change
+/// or reaches no quorum.
 async fn is_wait_announced(
     membership: &SharedMembershipState,
     links: &[Arc<NodeLink>],

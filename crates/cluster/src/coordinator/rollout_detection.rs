@@ -1,4 +1,5 @@
-//! Detects the end of a rollout that changes the node list or `max_ttl` (protocol section 6).
+//! Detects the end of a rollout that changes the node list or `max_ttl`
+//! (`docs/design/protocol/reconfiguration.md`, "Stored settings").
 //!
 //! The rollout has ended once no running proxy is configured with the value that the nodes store.
 //!
@@ -33,19 +34,26 @@ pub(super) async fn run(
     links: &[Arc<NodeLink>],
     env: &dyn Env,
 ) {
-    let (mut logged, mut serving_since) = (None, None);
+    let mut logged = None;
+    let mut serving_since = None;
+
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
-        let Some(settings) = membership.stored_settings().filter(|_| !membership.is_read_only())
-        else {
+        let Some(settings) = membership.stored_settings() else { continue };
+        if membership.is_read_only() {
             continue;
-        };
+        }
         let wanted = membership.wanted_changes();
+
         // Give other proxies time to announce themselves after a common start or an outage.
         let has_quorum =
             membership.quorum().reached(links.iter().filter(|link| link.can_serve()).count());
-        serving_since = serving_since.or(Some(env.now())).filter(|_| has_quorum);
+        serving_since.get_or_insert(env.now());
+        if !has_quorum {
+            serving_since = None;
+        }
         let may_change = serving_since.is_some_and(|since| env.now() - since >= ANNOUNCEMENT_TTL);
+
         membership.on_unused_settings(SettingFlags {
             nodes: may_change
                 && wanted.nodes
@@ -54,7 +62,10 @@ pub(super) async fn run(
                 && wanted.max_ttl
                 && is_unused(MAX_TTL_IN_USE_KEY, membership, links, env).await,
         });
-        logged.iter().for_each(|before| log_changes(before, &settings));
+
+        if let Some(before) = &logged {
+            log_changes(before, &settings);
+        }
         logged = Some(settings);
     }
 }
@@ -82,7 +93,8 @@ async fn is_unused(
 /// preflight checks instead.
 fn log_changes(before: &StoredSettings, now: &StoredSettings) {
     if before.nodes != now.nodes {
-        let (stored, configured) = (now.nodes.join(","), now.configured_nodes.join(","));
+        let stored = now.nodes.join(",");
+        let configured = now.configured_nodes.join(",");
         if now.nodes_differ() {
             warn!(
                 stored,
@@ -93,9 +105,14 @@ fn log_changes(before: &StoredSettings, now: &StoredSettings) {
             info!(stored, "the node list in effect has changed");
         }
     }
+
     if before.max_ttl != now.max_ttl {
         if now.max_ttl_differs() {
-            warn!(stored = ?now.max_ttl, configured = ?now.configured_max_ttl, "the max_ttl in effect differs from this proxy's file");
+            warn!(
+                stored = ?now.max_ttl,
+                configured = ?now.configured_max_ttl,
+                "the max_ttl in effect differs from this proxy's file"
+            );
         } else {
             info!(stored = ?now.max_ttl, "the max_ttl in effect has changed");
         }

@@ -1,5 +1,5 @@
-//! Restores long holds (lock keys that outlive their leases) on a quarantined node (protocol
-//! section 6).
+//! Restores long holds (lock keys that outlive their leases) on a quarantined node
+//! (`docs/design/protocol/recovery.md`, "Quarantine").
 //!
 //! A quarantined node may not vote until every lease that it could have lost has expired.
 
@@ -29,6 +29,16 @@ enum QuarantineStage {
     Over,
 }
 
+impl QuarantineStage {
+    /// Returns the long hold that the recovering node must store at this stage, if any.
+    fn hold_to_copy(self, reading: &LockValuesByNode<'_>) -> Option<Hold> {
+        match self {
+            Self::Running => reading.surviving_copy(),
+            Self::Over => reading.surviving_copy().map(Hold::without_lease),
+        }
+    }
+}
+
 impl NodeRecovery {
     fn reachable_nodes(&self) -> NodeSet {
         self.membership
@@ -43,26 +53,31 @@ impl NodeRecovery {
     /// The nodes that still have the holds might lose their data next. The copy is therefore
     /// repeated whenever the set of reachable nodes changes.
     pub(super) fn save_holds(self: &Arc<Self>) {
-        if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")]
-            .contains(&true)
-        {
+        if mutant!("quarantine-copies-holds-late") {
             return;
         }
+        if mutant!("quarantine-drops-holds") {
+            return;
+        }
+
         for recovering in self.membership.quarantined_nodes() {
-            let (progress, copy) = (
-                &self.nodes[recovering.node],
-                Some((recovering.mark.clone(), self.reachable_nodes())),
-            );
-            if *progress.saved_holds.lock() == copy || progress.busy.swap(true, Ordering::Relaxed) {
+            let progress = &self.nodes[recovering.node];
+            let copy = Some((recovering.mark.clone(), self.reachable_nodes()));
+            if *progress.saved_holds.lock() == copy {
                 continue;
             }
+            if progress.busy.swap(true, Ordering::Relaxed) {
+                continue;
+            }
+
             let this = self.clone();
             spawn_boxed(async move {
                 let progress = &this.nodes[recovering.node];
                 match this.copy_holds(&recovering, QuarantineStage::Running).await {
                     Ok(_) => *progress.saved_holds.lock() = copy,
                     Err(why) => {
-                        debug!(node = %this.links[recovering.node].address(), %why, "cannot copy the long holds; retrying");
+                        let node = this.links[recovering.node].address();
+                        debug!(%node, %why, "cannot copy the long holds; retrying");
                         this.env.sleep_until(this.env.now() + RETRY_DELAY).await;
                     }
                 }
@@ -82,8 +97,10 @@ impl NodeRecovery {
         if mutant!("quarantine-drops-holds") {
             return Ok(());
         }
+
         let stage = if resumes { QuarantineStage::Running } else { QuarantineStage::Over };
         let restored = self.copy_holds(recovering, stage).await?;
+
         // The only node has just kept its own holds.
         if restored > 0 && self.membership.quorum().listed() > 1 {
             let link = &self.links[recovering.node];
@@ -123,33 +140,29 @@ impl NodeRecovery {
         stage: QuarantineStage,
         prefix: &str,
     ) -> Result<u64, NodeErrorKind> {
-        let (target, condition) = (
-            NodeSet::default().with(recovering.node),
-            CopyPrecondition::Recovering(recovering.mark.clone()),
-        );
+        let target = NodeSet::default().with(recovering.node);
+        let condition = CopyPrecondition::Recovering(recovering.mark.clone());
         let nodes = (self.membership.quorum(), self.reachable_nodes().with(recovering.node));
         let store = HoldStore::open(&self.links, &*self.env, prefix, nodes).await?;
-        let hold_of = |reading: &LockValuesByNode<'_>| match stage {
-            QuarantineStage::Running => reading.surviving_copy(),
-            QuarantineStage::Over => reading.surviving_copy().map(Hold::without_lease),
-        };
+
         let mut restored = 0;
         for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = store.keys(names);
             let readings = store.read(&keys).await?;
-            let goals = Vec::from_iter(
-                readings.iter().map(|reading| store.goal(hold_of(reading), Some(reading))),
-            );
-            for (outcome, goal) in store
-                .copy(&store, target, &keys, &readings, &goals, &condition)
-                .await
-                .into_iter()
-                .zip(&goals)
-            {
+            let goals: Vec<_> = readings
+                .iter()
+                .map(|reading| store.goal(stage.hold_to_copy(reading), Some(reading)))
+                .collect();
+
+            let outcomes = store.copy(&store, target, &keys, &readings, &goals, &condition).await;
+            for (outcome, goal) in outcomes.into_iter().zip(&goals) {
+                if let Some(error) = outcome.error {
+                    return Err(error);
+                }
                 // Without an error, a failure means that another program's key is in the way.
-                restored += outcome
-                    .error
-                    .map_or(Ok(u64::from(goal.hold.is_some() && outcome.failures == 0)), Err)?;
+                if goal.hold.is_some() && outcome.failures == 0 {
+                    restored += 1;
+                }
             }
         }
         Ok(restored)

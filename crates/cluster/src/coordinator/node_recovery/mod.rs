@@ -1,5 +1,5 @@
-//! Recovers nodes that cannot vote, for example after data loss or a clock step (protocol section
-//! 6).
+//! Recovers nodes that cannot vote, for example after data loss or a clock step
+//! (`docs/design/protocol/recovery.md`, "Steps of a recovery").
 //!
 //! Recovery copies locks and fencing counters from healthy nodes (the source nodes), and then lets
 //! the node vote again. `redlockd_engine::membership` decides which recovery action a node needs,
@@ -145,6 +145,7 @@ impl NodeRecovery {
                 }
             }
             self.save_holds();
+
             let error = counter_sync::run(
                 &self.membership,
                 &self.links,
@@ -154,37 +155,43 @@ impl NodeRecovery {
             )
             .await
             .err();
-            if let Some(why) = error.as_ref().filter(|_| error != last_error) {
+            if let Some(why) = &error
+                && error != last_error
+            {
                 warn!(%why, "cannot copy the fencing counters and long holds before the node list \
                     changes; retrying");
             }
             last_error = error;
+
             self.env.sleep_until(self.env.now() + POLL_INTERVAL).await;
         }
     }
 
     async fn recover_node(self: Arc<Self>, recovering: RecoveringNode) {
-        let (node, address, began) =
-            (&self.nodes[recovering.node], self.links[recovering.node].address(), self.env.now());
-        let why = match self.try_rejoin(&recovering).await {
+        let progress = &self.nodes[recovering.node];
+        let node = self.links[recovering.node].address();
+        let began = self.env.now();
+
+        match self.try_rejoin(&recovering).await {
             Ok(Some(locks)) => {
-                info!(node = %address, locks, took = ?(self.env.now() - began), "node joined the cluster and can vote");
-                None
+                info!(
+                    %node,
+                    locks,
+                    took = ?(self.env.now() - began),
+                    "node joined the cluster and can vote"
+                );
             }
-            Ok(None) | Err(RecoveryError::RecoverySuperseded(_)) => None,
-            Err(RecoveryError::Node(why)) => Some(why),
-        };
-        if let Some(why) = &why {
-            let mut last_error = node.last_error.lock();
-            if last_error.as_ref() != Some(why) {
-                warn!(node = %address, %why, "node cannot join the cluster yet; retrying");
+            Ok(None) | Err(RecoveryError::RecoverySuperseded(_)) => {}
+            Err(RecoveryError::Node(why)) => {
+                let last_error = progress.last_error.lock().replace(why.clone());
+                if last_error.as_ref() != Some(&why) {
+                    warn!(%node, %why, "node cannot join the cluster yet; retrying");
+                }
+                self.env.sleep_until(self.env.now() + RETRY_DELAY).await;
             }
-            *last_error = Some(why.clone());
         }
-        if why.is_some() {
-            self.env.sleep_until(self.env.now() + RETRY_DELAY).await;
-        }
-        node.busy.store(false, Ordering::Relaxed);
+
+        progress.busy.store(false, Ordering::Relaxed);
     }
 
     /// Restores a recovering node's data and lets it vote again. Returns the number of locks
@@ -195,17 +202,18 @@ impl NodeRecovery {
     ) -> Result<Option<usize>, RecoveryError> {
         let resumes = recovering.care == RecoveryAction::Counters
             && self.membership.may_lack_leases(recovering, self.env.now());
+
         let locks = match recovering.care {
             RecoveryAction::Lengthen { ms, over } => {
                 let extended = self.extend_locks(recovering, ms).await?;
+
                 // Keys expire early until the scan reaches them, so the wait counts from its end.
                 let now = self.env.now();
-                if !over
-                    || (now < extended + Duration::from_millis(ms)
-                        && self.membership.may_lack_leases(recovering, now))
-                {
+                let is_too_early = now < extended + Duration::from_millis(ms);
+                if !over || (is_too_early && self.membership.may_lack_leases(recovering, now)) {
                     return Ok(None);
                 }
+
                 self.write_ballot(recovering, CommitVoteAction::ClockStep(&recovering.mark), None)
                     .await?;
                 0
@@ -233,6 +241,7 @@ impl NodeRecovery {
                 0
             }
         };
+
         let has_blocks = self.counter == FencingCounterKind::Designated;
         let now_us = if has_blocks && recovering.care == RecoveryAction::Counters {
             let read_us = latest_time(&self.links, &*self.env).await;
@@ -240,6 +249,7 @@ impl NodeRecovery {
         } else {
             0
         };
+
         self.admit(recovering, now_us).await?;
         if resumes {
             self.links[recovering.node].on_resumed();
@@ -254,25 +264,32 @@ impl NodeRecovery {
     fn required_block_end(&self, least_us: u64) -> Option<Arc<str>> {
         let known = TokenBlockEnd::parse(&self.membership.latest_block());
         let latest = known.as_ref().map_or(0, |end| end.number);
-        let counts = self.counter == FencingCounterKind::Designated
-            && latest.max(least_us) > 0
-            && !mutant!("recovered-node-lacks-the-block");
-        counts.then(|| match known {
-            Some(end) if end.number >= least_us => end.to_string().into(),
-            known => format!("{least_us} {}", known.map_or("none".into(), |end| end.owner)).into(),
-        })
+        if self.counter != FencingCounterKind::Designated || latest.max(least_us) == 0 {
+            return None;
+        }
+        if mutant!("recovered-node-lacks-the-block") {
+            return None;
+        }
+
+        let end = match known {
+            Some(end) if end.number >= least_us => end.to_string(),
+            Some(end) => format!("{least_us} {}", end.owner),
+            None => format!("{least_us} none"),
+        };
+        Some(end.into())
     }
 
     async fn admit(&self, recovering: &RecoveringNode, least_us: u64) -> Result<(), RecoveryError> {
         loop {
-            let lift = self.required_block_end(least_us);
+            let block_end = self.required_block_end(least_us);
             let change = self
                 .membership
-                .admission(recovering.node, &recovering.mark, lift)
+                .admission(recovering.node, &recovering.mark, block_end)
                 .ok_or(RecoveryError::RecoverySuperseded(RecoverySuperseded))?;
             let reply =
                 self.ask(recovering.node, Op::Record { key: RECORD_KEY.into(), change }).await.0;
             self.membership.request_probe(recovering.node);
+
             // `Absent` means that another proxy changed the membership record concurrently. Retry
             // after the next batch has read the new record.
             if reply != Reply::Absent {
@@ -293,17 +310,21 @@ impl NodeRecovery {
         recovering: &RecoveringNode,
         ms: u64,
     ) -> Result<Instant, RecoveryError> {
-        let lengthened = &self.nodes[recovering.node].extension;
-        let earlier = lengthened.lock().clone();
-        if let Some((_, finished)) = earlier.filter(|(mark, _)| *mark == recovering.mark) {
+        let extension = &self.nodes[recovering.node].extension;
+        let earlier = extension.lock().clone();
+        if let Some((recovery_id, finished)) = earlier
+            && recovery_id == recovering.mark
+        {
             return Ok(finished);
         }
+
         for prefix in self.membership.prefixes_to_recover(&self.key_prefix) {
             let outcome = self.extend_prefix(recovering, &prefix, ms).await;
             self.outlast_if_denied(recovering, &prefix, outcome).await?;
         }
+
         let finished = self.env.now();
-        *lengthened.lock() = Some((recovering.mark.clone(), finished));
+        *extension.lock() = Some((recovering.mark.clone(), finished));
         Ok(finished)
     }
 
@@ -313,16 +334,19 @@ impl NodeRecovery {
         prefix: &Key,
         ms: u64,
     ) -> Result<(), RecoveryError> {
+        if mutant!("locks-are-not-lengthened") {
+            return Ok(());
+        }
+
         let mut from = Arc::from("0");
-        while !mutant!("locks-are-not-lengthened") {
-            let (key, mark) = (prefix.clone(), recovering.mark.clone());
-            match self.ask(recovering.node, Op::Lengthen { key, mark, ms, from }).await.0 {
-                Reply::Scanned { next, .. } if &*next == "0" => break,
+        loop {
+            let op = Op::Lengthen { key: prefix.clone(), mark: recovering.mark.clone(), ms, from };
+            match self.ask(recovering.node, op).await.0 {
+                Reply::Scanned { next, .. } if &*next == "0" => return Ok(()),
                 Reply::Scanned { next, .. } => from = next,
                 reply => return Err(unexpected(reply)),
             }
         }
-        Ok(())
     }
 
     /// Waits for another proxy's locks to expire if the Redis ACL prevents restoring them.
@@ -340,9 +364,12 @@ impl NodeRecovery {
         {
             return outcome;
         }
-        let (node, prefix) = (self.links[recovering.node].address(), text::visible(prefix));
+
+        let node = self.links[recovering.node].address();
+        let prefix = text::visible(prefix);
         warn!(%node, %prefix, "the Redis user may not access the key prefix of another proxy, so \
             the node rejoins only after max_ttl; add the prefix to the user's ACL");
+
         while self.membership.may_lack_leases(recovering, self.env.now()) {
             self.env.sleep_until(self.env.now() + RETRY_DELAY).await;
         }
@@ -360,27 +387,20 @@ impl NodeRecovery {
     ) -> Result<(), RecoveryError> {
         let mut ballots = Vec::new();
         for source in sources.iter() {
-            let (reply, metadata) = self
-                .ask(source, CommitVoteAction::Read.to_op(0, CommitVoteCounters::default()))
-                .await;
+            let read = CommitVoteAction::Read.to_op(0, CommitVoteCounters::default());
+            let (reply, metadata) = self.ask(source, read).await;
             let Some((number, ballot, _)) = CommitVoteCounters::from_reply(&reply) else {
                 return Err(unexpected(reply));
             };
             verify_source(recovering, metadata)?;
-            ballots.push(Some((number, ballot)).filter(|_| !mutant!("ballot-is-not-resynced")));
+            ballots.push((number, ballot));
         }
-        let merge = |one: Option<(u64, CommitVoteCounters)>,
-                     other: Option<(u64, CommitVoteCounters)>| {
-            one.zip(other)
-                .filter(|(one, other)| one.0 == other.0)
-                .map(|(one, other)| (one.0, one.1.merge(other.1)))
-        };
-        self.write_ballot(
-            recovering,
-            CommitVoteAction::Resync(&recovering.mark),
-            ballots.into_iter().reduce(merge).flatten(),
-        )
-        .await
+        if mutant!("ballot-is-not-resynced") {
+            ballots.clear();
+        }
+
+        let action = CommitVoteAction::Resync(&recovering.mark);
+        self.write_ballot(recovering, action, merge_ballots(&ballots)).await
     }
 
     async fn write_ballot(
@@ -408,9 +428,11 @@ impl NodeRecovery {
         if self.counter != FencingCounterKind::Quorum {
             return Ok(());
         }
+
         let mut counters = NodeTokenCounters::default();
         for source in sources.iter() {
-            verify_source(recovering, Some(counters.read(&self.links[source], &*self.env).await?))?;
+            let metadata = counters.read(&self.links[source], &*self.env).await?;
+            verify_source(recovering, Some(metadata))?;
         }
         self.write_counters(recovering, &counters).await
     }
@@ -455,10 +477,23 @@ impl NodeRecovery {
         recovering: &RecoveringNode,
         counters: &NodeTokenCounters,
     ) -> Result<(), RecoveryError> {
-        let given =
-            counters.write_to(&self.links[recovering.node], &recovering.mark, &*self.env).await?;
-        if given { Ok(()) } else { Err(RecoveryError::RecoverySuperseded(RecoverySuperseded)) }
+        let link = &self.links[recovering.node];
+        let is_written = counters.write_to(link, &recovering.mark, &*self.env).await?;
+        if is_written { Ok(()) } else { Err(RecoveryError::RecoverySuperseded(RecoverySuperseded)) }
     }
+}
+
+/// Merges ballots, each paired with its migration's number. Returns `None` if there are none, or if
+/// they belong to different migrations.
+fn merge_ballots(ballots: &[(u64, CommitVoteCounters)]) -> Option<(u64, CommitVoteCounters)> {
+    let (&(number, mut merged), others) = ballots.split_first()?;
+    for &(other_number, ballot) in others {
+        if other_number != number {
+            return None;
+        }
+        merged = merged.merge(ballot);
+    }
+    Some((number, merged))
 }
 
 /// Checks that a source node has recorded the recovering node's latest data loss.
@@ -469,15 +504,16 @@ fn verify_source(
     recovering: &RecoveringNode,
     metadata: Option<ReplyMetadata>,
 ) -> Result<(), RecoveryError> {
-    let names = metadata.and_then(|metadata| metadata.vote).map(|vote| vote.names);
-    let does = names.is_some_and(|names| names.get(recovering.node) == recovering.number)
-        || mutant!("resync-precedes-incarnation-id");
-    does.then_some(()).ok_or_else(|| {
-        NodeErrorKind::ServerError(
-            "a node lost its cluster membership while its data was being copied to a recovering \
-             node"
-                .into(),
-        )
-        .into()
-    })
+    if mutant!("resync-precedes-incarnation-id") {
+        return Ok(());
+    }
+
+    let vote = metadata.and_then(|metadata| metadata.vote);
+    if vote.is_some_and(|vote| vote.names.get(recovering.node) == recovering.number) {
+        return Ok(());
+    }
+
+    let why = "a node lost its cluster membership while its data was being copied to a recovering \
+               node";
+    Err(NodeErrorKind::ServerError(why.into()).into())
 }

@@ -1,4 +1,5 @@
-//! Copies locks from healthy nodes to a recovering node (protocol section 6).
+//! Copies locks from healthy nodes to a recovering node
+//! (`docs/design/protocol/recovery.md`, "Resync").
 //!
 //! The copy is called a resync, and the healthy nodes are its source nodes. It includes the
 //! tombstones, which record ended leases.
@@ -95,9 +96,21 @@ trait LockPageHandler: FnMut(Vec<(Key, StoredLock)>) {}
 impl<F: FnMut(Vec<(Key, StoredLock)>)> LockPageHandler for F {}
 
 fn add_locks(held: &mut SourceNodeLocks, source: NodeIndex, locks: Vec<(Key, StoredLock)>) {
-    locks
-        .into_iter()
-        .for_each(|(key, stored)| held.add(source, key, &stored, Ttl::LONGEST.as_millis()));
+    for (key, stored) in locks {
+        held.add(source, key, &stored, Ttl::LONGEST.as_millis());
+    }
+}
+
+/// Returns the shared locks for which a scan step has returned only the first page of holders.
+fn truncated_keys(locks: &[(Key, StoredLock)]) -> Vec<Key> {
+    let mut truncated = Vec::new();
+    for holders in locks.chunk_by(|one, other| one.0 == other.0) {
+        let (key, stored) = &holders[0];
+        if holders.len() >= HOLDER_PAGE_SIZE && holders.len() < stored.sharers as usize {
+            truncated.push(key.clone());
+        }
+    }
+    truncated
 }
 
 /// Runs `plan` on a blocking thread if it processes many values, and otherwise directly.
@@ -123,13 +136,21 @@ impl<'a> Resync<'a> {
             .membership
             .resync_quorum(sources)
             .ok_or(RecoveryError::RecoverySuperseded(super::RecoverySuperseded))?;
-        let (incarnations, tombstones, large_keys) = Default::default();
-        let mut resync =
-            Self { recovery, recovering, sources, quorum, incarnations, tombstones, large_keys };
+        let mut resync = Self {
+            recovery,
+            recovering,
+            sources,
+            quorum,
+            incarnations: Mutex::default(),
+            tombstones: Arc::default(),
+            large_keys: Mutex::default(),
+        };
+
         let mut holds = HoldIndex::default();
         resync.tombstones = Arc::new(resync.copy_tombstones(&mut holds).await?);
-        let (prefixes, mut locks) =
-            (recovery.membership.prefixes_to_recover(&recovery.key_prefix), 0);
+
+        let prefixes = recovery.membership.prefixes_to_recover(&recovery.key_prefix);
+        let mut locks = 0;
         for prefix in &prefixes {
             let mut outcome = resync.copy_locks(prefix).await;
             if matches!(&outcome, Err(RecoveryError::Node(why)) if is_denied(why))
@@ -141,12 +162,19 @@ impl<'a> Resync<'a> {
             }
             locks += recovery.outlast_if_denied(recovering, prefix, outcome).await?;
         }
+
         // A long hold can outlast the entry of its prefix.
-        let is_covered = |key: &Key| prefixes.iter().any(|prefix| key.starts_with(&**prefix));
-        let others: Vec<Key> = holds.keys().filter(|key| !is_covered(key)).cloned().collect();
+        let others: Vec<Key> = holds
+            .keys()
+            .filter(|key| !prefixes.iter().any(|prefix| key.starts_with(&**prefix)))
+            .cloned()
+            .collect();
         match resync.read_keys(&others).await {
             Err(RecoveryError::Node(why)) if is_denied(&why) => {}
-            held => _ = resync.resync_keys(ResyncState::new(HashSeed::default()), held?).await?,
+            Err(error) => return Err(error),
+            Ok(held) => {
+                resync.resync_keys(ResyncState::new(HashSeed::default()), held).await?;
+            }
         }
         Ok(locks)
     }
@@ -162,12 +190,17 @@ impl<'a> Resync<'a> {
                 let Reply::Notes(mut page) = reply else { return Err(unexpected(reply)) };
                 page.retain(|(_, left_ms)| *left_ms > 0);
                 let Some(ms) = page.iter().map(|(_, left_ms)| *left_ms).max() else { break };
+
                 let members: Vec<&str> = page.iter().map(|(member, _)| &**member).collect();
-                members.iter().for_each(|member| tombstones.add(member));
-                if !mutant!("tombstones-are-not-copied") {
-                    let copy = Op::add_tombstones(members.join(" ").into(), ms, Arc::default());
-                    check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
+                for member in &members {
+                    tombstones.add(member);
                 }
+
+                if mutant!("tombstones-are-not-copied") {
+                    continue;
+                }
+                let copy = Op::add_tombstones(members.join(" ").into(), ms, Arc::default());
+                check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
             }
             self.copy_hold_index(source, &mut tombstones, holds).await?;
         }
@@ -185,8 +218,10 @@ impl<'a> Resync<'a> {
     ) -> Result<(), RecoveryError> {
         let mut cursor = Some(Arc::from("0"));
         while let Some(from) = cursor {
-            let page;
-            (page, cursor) = index_page(self.request(source, Op::read_hold_index(from)).await?)?;
+            let reply = self.request(source, Op::read_hold_index(from)).await?;
+            let (page, next) = index_page(reply)?;
+            cursor = next;
+
             for (member, ms) in &page {
                 if long_hold::is_tombstone(member) {
                     tombstones.add(member)
@@ -194,10 +229,13 @@ impl<'a> Resync<'a> {
                     holds.add(source, member, *ms)
                 }
             }
-            if !page.is_empty() && !mutant!("hold-index-is-not-resynced") {
-                check_recovery_reply(
-                    self.request(self.recovering.node, Op::update_hold_index(&page)).await?,
-                )?;
+
+            if mutant!("hold-index-is-not-resynced") {
+                continue;
+            }
+            if !page.is_empty() {
+                let copy = Op::update_hold_index(&page);
+                check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
             }
         }
         Ok(())
@@ -215,6 +253,7 @@ impl<'a> Resync<'a> {
         let NodeRecovery { env, membership, .. } = self.recovery;
         let mut outcome = step().await;
         let deadline = env.now() + RESUME_TIMEOUT;
+
         while matches!(outcome, Err(RecoveryError::Node(_))) && env.now() < deadline {
             env.sleep_until(env.now() + RESUME_INTERVAL).await;
             outcome = step().await;
@@ -230,26 +269,26 @@ impl<'a> Resync<'a> {
     ///
     /// Fails without a retry if a source node can no longer vote or its incarnation ID has changed.
     async fn request(&self, node: NodeIndex, op: Op) -> Result<Reply, RecoveryError> {
-        let send = || async {
-            match self.recovery.ask(node, op.clone()).await {
-                (Reply::Unknown(error), _) => Err(error.kind.into()),
-                replied => Ok(replied),
-            }
-        };
-        let (reply, metadata) = self.retry(send).await?;
+        let (reply, metadata) = self.retry(|| self.request_once(node, op.clone())).await?;
+
         if node != self.recovering.node {
-            let vote = self
-                .incarnations
-                .lock()
-                .entry(node)
-                .or_default()
-                .extend(node, metadata.and_then(|metadata| metadata.vote));
-            verify_source(
-                self.recovering,
-                metadata.map(|metadata| ReplyMetadata { vote, ..metadata }),
-            )?;
+            let vote = metadata.and_then(|metadata| metadata.vote);
+            let vote = self.incarnations.lock().entry(node).or_default().extend(node, vote);
+            let metadata = metadata.map(|metadata| ReplyMetadata { vote, ..metadata });
+            verify_source(self.recovering, metadata)?;
         }
         Ok(reply)
+    }
+
+    async fn request_once(
+        &self,
+        node: NodeIndex,
+        op: Op,
+    ) -> Result<(Reply, Option<ReplyMetadata>), RecoveryError> {
+        match self.recovery.ask(node, op).await {
+            (Reply::Unknown(error), _) => Err(error.kind.into()),
+            replied => Ok(replied),
+        }
     }
 
     fn no_locks(&self, seed: HashSeed) -> SourceNodeLocks {
@@ -271,16 +310,16 @@ impl<'a> Resync<'a> {
         if mutant!("resync-copies-nothing") {
             return Ok(locks);
         }
+
         let mut blocked = self.resync_keys(found, held).await?;
         if let Some(key) = blocked.first() {
-            let (node, key, keys) = (
-                self.recovery.links[self.recovering.node].address(),
-                text::visible(key),
-                blocked.len(),
-            );
+            let node = self.recovery.links[self.recovering.node].address();
+            let key = text::visible(key);
+            let keys = blocked.len();
             warn!(%node, %key, keys, "another program's key blocks the resync of locks to a \
                 recovering node; the node rejoins when the conflict ends, or after max_ttl");
         }
+
         // The other program could delete its key later, which would leave the lease without a
         // quorum.
         while !blocked.is_empty()
@@ -321,23 +360,25 @@ impl<'a> Resync<'a> {
     ) -> Result<Vec<Key>, RecoveryError> {
         let names: Vec<Key> = held.names().cloned().collect();
         let mut blocked = BTreeSet::new();
-        for reading in 0..=MAX_RESYNC_PASSES {
+
+        for pass in 0..=MAX_RESYNC_PASSES {
             held = self.await_conflicts(held).await?;
             let env = self.recovery.env.clone();
-            let next;
-            (resync, next) = compute(held.value_count(), move || {
-                let next = match reading {
+            let (updated, writes) = compute(held.value_count(), move || {
+                let writes = match pass {
                     MAX_RESYNC_PASSES => resync.final_writes(&held),
                     _ => resync.next_writes(&held, || format!("{:032x}", env.secret()).into()),
                 };
-                resync.record_applied(&next);
-                (resync, next)
+                resync.record_applied(&writes);
+                (resync, writes)
             })
             .await?;
-            if next.is_empty() {
+            resync = updated;
+            if writes.is_empty() {
                 break;
             }
-            blocked.extend(self.send_writes(next).await?);
+
+            blocked.extend(self.send_writes(writes).await?);
             held = self.read_keys(&names).await?;
         }
         Ok(blocked.into_iter().collect())
@@ -354,7 +395,9 @@ impl<'a> Resync<'a> {
     ) -> Result<ResyncState, RecoveryError> {
         let mut resync = ResyncState::new(seed);
         self.scan(self.recovering.node, prefix, |locks| {
-            locks.into_iter().for_each(|(key, stored)| resync.record_existing(key, &stored));
+            for (key, stored) in locks {
+                resync.record_existing(key, &stored);
+            }
         })
         .await?;
         Ok(resync)
@@ -395,17 +438,14 @@ impl<'a> Resync<'a> {
         let mut from = Arc::from("0");
         loop {
             let (next, locks) = self.request_locks(node, Op::scan_prefix(prefix, &from)).await?;
-            let by_key = locks.chunk_by(|one, other| one.0 == other.0);
-            let is_truncated = |holders: &&[(Key, StoredLock)]| {
-                holders.len() >= HOLDER_PAGE_SIZE && holders.len() < holders[0].1.sharers as usize
-            };
-            let truncated: Vec<Key> =
-                by_key.filter(is_truncated).map(|holders| holders[0].0.clone()).collect();
+            let truncated = truncated_keys(&locks);
             on_page(locks);
+
             for key in truncated {
                 self.large_keys.lock().insert(key.clone());
                 self.scan_holders(node, &key, &mut on_page).await?;
             }
+
             if &*next == "0" {
                 return Ok(());
             }
@@ -446,16 +486,21 @@ impl<'a> Resync<'a> {
         mut held: SourceNodeLocks,
     ) -> Result<SourceNodeLocks, RecoveryError> {
         let env = &self.recovery.env;
-        let (ends, mut is_reread) = (env.now() + CONFLICT_TIMEOUT, false);
+        let ends = env.now() + CONFLICT_TIMEOUT;
+        let mut is_reread = false;
+
         loop {
-            let disputed;
-            (disputed, held) = compute(held.value_count(), move || (held.disputed(), held)).await?;
+            let (disputed, unchanged) =
+                compute(held.value_count(), move || (held.disputed(), held)).await?;
+            held = unchanged;
             if disputed.is_empty() || env.now() >= ends {
                 return Ok(held);
             }
-            if std::mem::replace(&mut is_reread, true) {
+
+            if is_reread {
                 env.sleep_until(env.now() + CONFLICT_POLL_INTERVAL).await;
             }
+            is_reread = true;
             held.replace(&disputed, self.read_keys(&disputed).await?);
         }
     }
@@ -465,21 +510,21 @@ impl<'a> Resync<'a> {
         let mut held = self.no_locks(HashSeed::default());
         let (large, small): (Vec<Key>, Vec<Key>) =
             names.iter().cloned().partition(|key| self.large_keys.lock().contains(key));
-        for (key, source) in large
-            .iter()
-            .flat_map(|key| self.sources.iter().map(move |source| (key, source)))
-            .collect::<Vec<_>>()
-        {
-            self.scan_holders(source, key, &mut |locks| add_locks(&mut held, source, locks))
-                .await?;
+
+        for key in &large {
+            for source in self.sources.iter() {
+                self.scan_holders(source, key, &mut |locks| add_locks(&mut held, source, locks))
+                    .await?;
+            }
         }
+
         for part in small.chunks(RESYNC_BATCH_SIZE) {
             let keys = lua_scripts::pack(part);
-            let look = |source| {
+            let reads = self.sources.iter().map(|source| {
                 let op = Op::Look { key: self.recovery.key_prefix.clone(), keys: keys.clone() };
                 async move { (source, self.request_locks(source, op).await) }
-            };
-            for (source, result) in join_all(self.sources.iter().map(look)).await {
+            });
+            for (source, result) in join_all(reads).await {
                 let (_, locks) = result?;
                 add_locks(&mut held, source, locks);
             }
@@ -490,32 +535,31 @@ impl<'a> Resync<'a> {
     /// Applies `writes` to the recovering node. Returns the keys that could not be written because
     /// another program uses them.
     async fn send_writes(&self, writes: Vec<(Key, ResyncOp)>) -> Result<Vec<Key>, RecoveryError> {
-        let write = |(key, resync_op): (Key, ResyncOp)| async move {
-            match self
-                .recovery
-                .ask(
-                    self.recovering.node,
-                    Op::Teach {
-                        key: key.clone(),
-                        mark: self.recovering.mark.clone(),
-                        lesson: resync_op,
-                    },
-                )
-                .await
-                .0
-            {
-                Reply::Other(_) => Some(Ok(key)),
-                reply => check_recovery_reply(reply).err().map(Err),
-            }
-        };
         // The writes for one large shared lock would overflow the node's queue if sent at once.
         let mut blocked = Vec::new();
         for batch in writes.chunks(2 * RESYNC_BATCH_SIZE) {
             // Repeat the whole batch, because holders must be added before others are removed.
-            let send = || async {
-                join_all(batch.iter().cloned().map(write)).await.into_iter().flatten().collect()
-            };
-            blocked.extend(self.retry::<Vec<Key>, _>(send).await?);
+            blocked.extend(self.retry(|| self.write_batch(batch)).await?);
+        }
+        Ok(blocked)
+    }
+
+    /// Sends `writes` concurrently, once. Returns the keys that another program uses.
+    async fn write_batch(&self, writes: &[(Key, ResyncOp)]) -> Result<Vec<Key>, RecoveryError> {
+        let mut requests = Vec::with_capacity(writes.len());
+        for (key, resync_op) in writes {
+            let mark = self.recovering.mark.clone();
+            let op = Op::Teach { key: key.clone(), mark, lesson: resync_op.clone() };
+            requests.push(self.recovery.ask(self.recovering.node, op));
+        }
+        let replies = join_all(requests).await;
+
+        let mut blocked = Vec::new();
+        for ((key, _), (reply, _)) in writes.iter().zip(replies) {
+            match reply {
+                Reply::Other(_) => blocked.push(key.clone()),
+                reply => check_recovery_reply(reply)?,
+            }
         }
         Ok(blocked)
     }

@@ -1,5 +1,5 @@
-//! Reserves token blocks: the ranges from which the counter server issues fencing tokens (protocol
-//! section 4).
+//! Reserves token blocks: the ranges from which the counter server issues fencing tokens
+//! (`docs/design/protocol/tokens.md`, "Reserving token blocks").
 //!
 //! The lock nodes store the end of the latest block. This lets the counter server lose its data
 //! safely, and prevents two counter servers from issuing the same tokens.
@@ -50,16 +50,18 @@ impl TokenBlockAllocator {
     /// Reads the latest reserved block from a quorum first.
     pub async fn next(&self) -> Result<u64, NodeErrorKind> {
         let replies = self.ask_all(Op::Inspect { key: BLOCK_KEY.into() }, |_| true).await;
-        let heard = || replies.replies().flatten().filter_map(|(_, heard)| heard.as_ref());
         if !has_matching_quorum(&replies, |_| true) {
             return Err(self.no_quorum("read"));
         }
-        let latest = heard()
-            .filter_map(|heard| heard.vote)
-            .map(|vote| vote.block_end)
-            .max()
-            .unwrap_or_default();
-        let now_us = heard().map(|heard| heard.time.micros).max().unwrap_or_default();
+
+        let mut latest = 0;
+        let mut now_us = 0;
+        for metadata in replies.replies().flatten().filter_map(|(_, metadata)| *metadata) {
+            now_us = now_us.max(metadata.time.micros);
+            if let Some(vote) = metadata.vote {
+                latest = latest.max(vote.block_end);
+            }
+        }
         Ok(next_block(latest, now_us))
     }
 
@@ -69,13 +71,12 @@ impl TokenBlockAllocator {
     /// `owner` is the Redis run ID of the counter server that will issue the tokens.
     pub async fn take(&self, end: u64, owner: &Arc<str>) -> Result<bool, NodeErrorKind> {
         let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
-        let taken: fn(&Reply) -> bool =
-            |reply| *reply == Reply::Yes || mutant!("a-block-needs-no-quorum");
-        let answers = self.ask_all(raise, taken).await;
-        if has_matching_quorum(&answers, taken) {
+        let replies = self.ask_all(raise, has_reserved_block).await;
+
+        if has_matching_quorum(&replies, has_reserved_block) {
             return Ok(true);
         }
-        if answers.replies().flatten().any(|(reply, _)| matches!(reply, Reply::Other(_))) {
+        if replies.replies().flatten().any(|(reply, _)| matches!(reply, Reply::Other(_))) {
             return Ok(false);
         }
         Err(self.no_quorum("reserved"))
@@ -85,11 +86,14 @@ impl TokenBlockAllocator {
     ///
     /// Raises the end of the latest token block to at least `end`.
     pub async fn raise(&self, end: u64, owner: &Arc<str>) -> Result<(), NodeErrorKind> {
-        let knows: fn(&Reply) -> bool = |reply| matches!(reply, Reply::Yes | Reply::Other(_));
-        let answers = self
-            .ask_all(Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() }, knows)
-            .await;
-        if has_matching_quorum(&answers, knows) { Ok(()) } else { Err(self.no_quorum("raised")) }
+        let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
+        let replies = self.ask_all(raise, covers_block).await;
+
+        if has_matching_quorum(&replies, covers_block) {
+            Ok(())
+        } else {
+            Err(self.no_quorum("raised"))
+        }
     }
 
     /// Sleeps for a random 1 to 11 ms, so that a competing proxy can finish reserving a token
@@ -100,7 +104,8 @@ impl TokenBlockAllocator {
     }
 
     fn no_quorum(&self, what: &str) -> NodeErrorKind {
-        let (needed, nodes) = (self.quorum().size(), self.quorum().listed());
+        let needed = self.quorum().size();
+        let nodes = self.quorum().listed();
         NodeErrorKind::Down(
             format!(
                 "the range of fencing tokens could not be {what}: {needed} of {nodes} lock nodes \
@@ -116,25 +121,38 @@ impl TokenBlockAllocator {
     /// out.
     async fn ask_all(&self, op: Op, accepts: fn(&Reply) -> bool) -> TokenBlockReplies {
         let poll =
-            TokenBlockReplyCollector { answers: VoteTally::new(self.quorum(), None), accepts };
-        let question = Arc::new(FanOut::new(poll));
-        post_to_all(&self.links, &question, self.env.now(), op);
-        question.answer().await
+            TokenBlockReplyCollector { replies: VoteTally::new(self.quorum(), None), accepts };
+        let fan_out = Arc::new(FanOut::new(poll));
+        post_to_all(&self.links, &fan_out, self.env.now(), op);
+        fan_out.answer().await
     }
+}
+
+/// Returns whether a node has reserved the requested token block for this proxy.
+fn has_reserved_block(reply: &Reply) -> bool {
+    if mutant!("a-block-needs-no-quorum") {
+        return true;
+    }
+    *reply == Reply::Yes
+}
+
+/// Returns whether a node stores the requested token block or a later one.
+fn covers_block(reply: &Reply) -> bool {
+    matches!(reply, Reply::Yes | Reply::Other(_))
 }
 
 /// Returns whether `accepts` is true for the replies of a quorum of nodes.
 ///
 /// The nodes of that quorum must agree on each other's incarnation IDs.
-fn has_matching_quorum(answers: &TokenBlockReplies, accepts: fn(&Reply) -> bool) -> bool {
-    answers.has_quorum(|answer| answer.as_ref().is_some_and(|(reply, _)| accepts(reply)))
+fn has_matching_quorum(replies: &TokenBlockReplies, accepts: fn(&Reply) -> bool) -> bool {
+    replies.has_quorum(|answer| answer.as_ref().is_some_and(|(reply, _)| accepts(reply)))
 }
 
 /// The nodes' replies to a request that reads or reserves a block of fencing tokens.
 ///
 /// It finishes once a quorum of replies is accepted, or all nodes have replied or timed out.
 struct TokenBlockReplyCollector {
-    answers: TokenBlockReplies,
+    replies: TokenBlockReplies,
     accepts: fn(&Reply) -> bool,
 }
 
@@ -147,15 +165,13 @@ impl QuorumReplyCounter for TokenBlockReplyCollector {
         reply: Reply,
         metadata: Option<ReplyMetadata>,
     ) -> Option<TokenBlockReplies> {
-        if self.answers[node].is_none() {
-            self.answers.record(
-                node,
-                Some((reply, metadata)),
-                metadata.and_then(|metadata| metadata.vote),
-            );
+        if self.replies[node].is_none() {
+            let vote = metadata.and_then(|metadata| metadata.vote);
+            self.replies.record(node, Some((reply, metadata)), vote);
         }
-        let is_over = has_matching_quorum(&self.answers, self.accepts)
-            || self.answers.replies().all(Option::is_some);
-        is_over.then(|| self.answers.clone())
+
+        let is_over = has_matching_quorum(&self.replies, self.accepts)
+            || self.replies.replies().all(Option::is_some);
+        if is_over { Some(self.replies.clone()) } else { None }
     }
 }

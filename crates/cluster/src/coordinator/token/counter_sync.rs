@@ -1,5 +1,5 @@
-//! Synchronizes the nodes' fencing token counters before nodes are added or removed (protocol
-//! section 6).
+//! Synchronizes the nodes' fencing token counters before nodes are added or removed
+//! (`docs/design/protocol/reconfiguration.md`, "Adding or removing a node").
 //!
 //! The highest counter values are copied between the nodes. `redlockd_engine::membership` decides
 //! when, and on which nodes.
@@ -9,6 +9,8 @@ use std::sync::Arc;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::mutant;
+use redlockd_engine::node_incarnation::NodeSet;
+use redlockd_engine::quorum::Quorum;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
@@ -31,21 +33,17 @@ pub(crate) async fn run(
     env: &dyn Env,
 ) -> Result<(), NodeErrorKind> {
     let Some(handoff) = membership.begin_handoff() else { return Ok(()) };
+
     if !mutant!("list-change-drops-holds") {
         // Like a token, a hold from before the previous change may be on only half of the list.
         let nodes = (handoff.quorum(), handoff.nodes);
-        let repair = |prefix| async move {
-            HoldStore::open(links, env, prefix, nodes)
-                .await?
-                .repair(|_| GroupRoleInRepair::Undecided)
-                .await
-        };
-        match repair("").await {
+        match repair_holds(links, env, "", nodes).await {
             // The Redis user may not access the key prefixes of other proxies.
-            Err(why) if is_denied(&why) => repair(key_prefix).await?,
+            Err(why) if is_denied(&why) => repair_holds(links, env, key_prefix, nodes).await?,
             outcome => outcome?,
-        };
+        }
     }
+
     let links: Vec<&NodeLink> = handoff.nodes.iter().map(|node| &*links[node]).collect();
     if counter == FencingCounterKind::Quorum {
         let mut counters = NodeTokenCounters::default();
@@ -66,6 +64,18 @@ pub(crate) async fn run(
             }
         }
     }
+
     membership.complete_handoff(&handoff);
+    Ok(())
+}
+
+async fn repair_holds(
+    links: &[Arc<NodeLink>],
+    env: &dyn Env,
+    key_prefix: &str,
+    nodes: (Quorum, NodeSet),
+) -> Result<(), NodeErrorKind> {
+    let store = HoldStore::open(links, env, key_prefix, nodes).await?;
+    store.repair(|_| GroupRoleInRepair::Undecided).await?;
     Ok(())
 }

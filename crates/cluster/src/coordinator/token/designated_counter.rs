@@ -139,6 +139,7 @@ impl CounterServerClient {
             resolved_at: None,
             yields_until: None,
         };
+
         Arc::new(Self {
             link,
             blocks,
@@ -176,6 +177,7 @@ impl CounterServerClient {
         if bootstrap {
             self.membership.on_counter(self.is_untouched().await);
         }
+
         let mut last_error = None;
         loop {
             // A configuration that is not in use must not take the token block.
@@ -183,13 +185,13 @@ impl CounterServerClient {
                 self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await;
                 continue;
             }
+
             let error = self.probe().await.err().map(|why| (why, self.blocks.has_quorum()));
+            self.publish_use(error.is_none());
+
             let node = self.link.address();
-            let yields = self.state().yields_until.is_some_and(|until| self.env.now() < until);
-            let probe = self.link.status().probe.filter(|_| error.is_none() && !yields);
-            let in_use = probe.map(|probe| (node.clone(), probe.run_id));
-            self.membership.update(|view| view.set_counter_in_use(in_use));
-            match error.as_ref().filter(|_| error != last_error) {
+            match &error {
+                _ if error == last_error => {}
                 Some((why, true)) => {
                     warn!(%node, %why, "the fencing counter is unavailable; retrying")
                 }
@@ -199,10 +201,23 @@ impl CounterServerClient {
                 }
                 None => {}
             }
+
             let pause = if error.is_some() { RETRY_INTERVAL } else { PROBE_INTERVAL };
             last_error = error;
             self.env.sleep_until(self.env.now() + pause).await;
         }
+    }
+
+    /// Marks the counter server as in use if it works, unless this proxy yields to another server.
+    fn publish_use(&self, is_working: bool) {
+        let yields = self.state().yields_until.is_some_and(|until| self.env.now() < until);
+        let in_use = match self.link.status().probe {
+            Some(probe) if is_working && !yields => {
+                Some((self.link.address().clone(), probe.run_id))
+            }
+            _ => None,
+        };
+        self.membership.update(|view| view.set_counter_in_use(in_use));
     }
 
     /// Stops marking the counter server as in use, for [`YIELD_TIME`].
@@ -215,7 +230,8 @@ impl CounterServerClient {
     ///
     /// Two counter servers would keep invalidating each other's token blocks.
     pub(crate) fn conflict(&self) -> Option<String> {
-        let (address, run_id) = (self.link.address(), self.link.status().probe?.run_id);
+        let address = self.link.address();
+        let run_id = self.link.status().probe?.run_id;
         let other = self.membership.update(|view| view.other_counter_in_use(address, &run_id))?;
         Some(format!(
             "other proxies use the counter server at {}, not {address}; give every proxy the same \
@@ -254,8 +270,8 @@ impl CounterServerClient {
     async fn fetch_tokens(&self, count: usize) -> Result<TokenBatch, NodeErrorKind> {
         let mut attempts = 0;
         while attempts < MAX_FETCH_ATTEMPTS {
-            let run_id = match self.ask_counter(Op::Tokens { key: self.key.clone(), count }).await.0
-            {
+            let (reply, _) = self.ask_counter(Op::Tokens { key: self.key.clone(), count }).await;
+            let run_id = match reply {
                 Reply::Tokens { last, block_end, run_id } if self.is_current_block(block_end) => {
                     return Ok(TokenBatch { last, block_end, owner: run_id });
                 }
@@ -272,12 +288,14 @@ impl CounterServerClient {
                     ));
                 }
             };
+
             if let Some(batch) = self.install_block(&run_id, count).await? {
                 return Ok(batch);
             }
             attempts += 1;
             self.blocks.pause().await;
         }
+
         Err(NodeErrorKind::ServerError(
             "cannot issue fencing tokens: the counter server repeatedly lost its reserved range \
              of tokens"
@@ -286,8 +304,10 @@ impl CounterServerClient {
     }
 
     fn is_current_block(&self, block_end: u64) -> bool {
+        if mutant!("later-blocks-are-not-seen") {
+            return true;
+        }
         block_end >= self.min_block_end.load(Ordering::Relaxed)
-            || mutant!("later-blocks-are-not-seen")
     }
 
     fn is_reconnecting(&self) -> bool {
@@ -304,24 +324,24 @@ impl CounterServerClient {
         run_id: &Arc<str>,
         count: usize,
     ) -> Result<Option<TokenBatch>, NodeErrorKind> {
-        let Ok(_one) = self.renewal.try_lock() else {
+        let Ok(_guard) = self.renewal.try_lock() else {
             // The caller retries with the block that another task is installing.
             drop(self.renewal.lock().await);
             return Ok(None);
         };
-        let taken = self.min_block_end.load(Ordering::Relaxed);
-        let end = if mutant!("a-block-is-given-again") && taken > 0 {
-            taken
-        } else {
-            let Some(end) = self.reserve_block(run_id).await? else { return Ok(None) };
-            end
+
+        let reserved = match self.min_block_end.load(Ordering::Relaxed) {
+            latest @ 1.. if mutant!("a-block-is-given-again") => Some(latest),
+            _ => self.reserve_block(run_id).await?,
         };
+        let Some(end) = reserved else { return Ok(None) };
         self.metrics.block();
         self.min_block_end.fetch_max(end, Ordering::Relaxed);
+
         let replid =
             self.link.status().probe.map(|probe| probe.replication.replid).unwrap_or_default();
-        match self.ask_counter(Op::GiveBlock { key: self.key.clone(), count, end, replid }).await.0
-        {
+        let install = Op::GiveBlock { key: self.key.clone(), count, end, replid };
+        match self.ask_counter(install).await.0 {
             Reply::Tokens { last, block_end, run_id } => {
                 info!(node = %self.link.address(), end, "the fencing counter started a new range \
                     of tokens");
@@ -389,6 +409,7 @@ impl CounterServerClient {
             .probe
             .map(|probe| probe.run_id)
             .ok_or_else(|| NodeErrorKind::Down("not connected yet".into()))?;
+
         // Round up far enough that any accepted block lies entirely above `number`.
         let end = (number / BLOCK_SIZE + 2) * BLOCK_SIZE;
         self.blocks.raise(end, &owner).await?;
@@ -402,8 +423,8 @@ impl CounterServerClient {
     /// `later` is the end of the newer block, which shows that another counter server has taken
     /// over. The hostname is resolved again.
     pub fn on_stale_block(&self, later: u64) {
-        if self.min_block_end.fetch_max(later, Ordering::Relaxed) < later && !self.is_reconnecting()
-        {
+        let known = self.min_block_end.fetch_max(later, Ordering::Relaxed);
+        if known < later && !self.is_reconnecting() {
             self.state().resolved_at = Some(self.env.now());
             warn!(node = %self.link.address(), "another fencing counter has reserved a newer range \
                 of tokens; resolving the counter's hostname again");
@@ -439,14 +460,24 @@ impl CounterServerClient {
             queue.in_flight = count > 0;
             queue.waiting.drain(..count).collect()
         };
+
         if !receivers.is_empty() {
             let op = Op::Tokens { key: self.key.clone(), count: tokens_to_request(&receivers) };
-            let to = TokenRequest {
+            let request = TokenRequest {
                 fence: self.clone(),
                 receivers: Mutex::new(receivers),
                 overlaps: AtomicBool::new(false),
             };
-            self.link.post(op, Arc::new(to), self.env.now());
+            self.link.post(op, Arc::new(request), self.env.now());
+        }
+    }
+
+    /// Retries the token request of `receivers`. `overlaps` means that others may be in flight.
+    fn retry(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>, overlaps: bool) {
+        if overlaps {
+            self.requeue(receivers);
+        } else {
+            self.retry_in_task(receivers);
         }
     }
 
@@ -456,8 +487,14 @@ impl CounterServerClient {
     fn requeue(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>) {
         let was_in_flight = {
             let mut queue = self.queue();
-            receivers.into_iter().rev().for_each(|to| queue.waiting.push_front(to));
-            queue.needs_retry = !mutant!("token-retries-overlap");
+            for receiver in receivers.into_iter().rev() {
+                queue.waiting.push_front(receiver);
+            }
+
+            queue.needs_retry = true;
+            if mutant!("token-retries-overlap") {
+                queue.needs_retry = false;
+            }
             std::mem::replace(&mut queue.in_flight, true)
         };
         if !was_in_flight {
@@ -487,7 +524,9 @@ impl CounterServerClient {
 
     fn fail(&self, receivers: &[Arc<dyn TokenReceiver>], why: &NodeErrorKind) {
         self.metrics.tokens_unavailable(receivers.len());
-        receivers.iter().for_each(|to| to.on_token(Err(why.clone())));
+        for receiver in receivers {
+            receiver.on_token(Err(why.clone()));
+        }
     }
 
     fn distribute(
@@ -500,22 +539,33 @@ impl CounterServerClient {
             let late = queue.waiting.len().min(MUTANT_SPARE_TOKENS);
             receivers.extend(queue.waiting.drain(..late));
         }
+
         let Some(tokens) = fencing::token_range(*last, receivers.len()) else {
             let why =
                 format!("the fencing counter value {last} does not yield valid fencing tokens");
             return self.fail(&receivers, &NodeErrorKind::ServerError(why.into()));
         };
+
         self.metrics.tokens(receivers.len(), *last);
-        for (to, token) in receivers.iter().zip(tokens) {
-            to.on_token(Ok(IssuedToken { token, block_end: *block_end, owner: owner.clone() }));
+        for (receiver, token) in receivers.iter().zip(tokens) {
+            receiver.on_token(Ok(IssuedToken {
+                token,
+                block_end: *block_end,
+                owner: owner.clone(),
+            }));
         }
     }
 }
 
 /// Returns the number of tokens to fetch for `receivers`.
 fn tokens_to_request(receivers: &[Arc<dyn TokenReceiver>]) -> usize {
-    let spare = if mutant!("token-before-quorum") { MUTANT_SPARE_TOKENS } else { 0 };
-    receivers.len() + spare - usize::from(mutant!("token-handed-out-twice"))
+    if mutant!("token-before-quorum") {
+        return receivers.len() + MUTANT_SPARE_TOKENS;
+    }
+    if mutant!("token-handed-out-twice") {
+        return receivers.len() - 1;
+    }
+    receivers.len()
 }
 
 /// An in-flight request for a batch of tokens.
@@ -540,14 +590,16 @@ impl ReplyHandler for TokenRequest {
         let queue = &mut *self.fence.queue();
         let more = queue.waiting.len().min(MAX_TOKENS_PER_REQUEST - receivers.len());
         receivers.extend(queue.waiting.drain(..more));
+
         if self.fence.link.is_distant() && queue.waiting.is_empty() && !queue.needs_retry {
             self.overlaps.store(true, Ordering::Relaxed);
             queue.in_flight = false;
         }
-        (more > 0).then(|| Op::Tokens {
-            key: self.fence.key.clone(),
-            count: tokens_to_request(&receivers),
-        })
+
+        if more == 0 {
+            return None;
+        }
+        Some(Op::Tokens { key: self.fence.key.clone(), count: tokens_to_request(&receivers) })
     }
 
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {
@@ -556,22 +608,26 @@ impl ReplyHandler for TokenRequest {
             // A late reply to a request that already failed. Skipping its tokens is harmless.
             return;
         }
-        let (fence, overlaps) = (&self.fence, self.overlaps.load(Ordering::Relaxed));
-        let retry = |receivers| {
-            if overlaps { fence.requeue(receivers) } else { fence.retry_in_task(receivers) }
-        };
+
+        let fence = &self.fence;
+        let overlaps = self.overlaps.load(Ordering::Relaxed);
         match reply {
             Reply::Tokens { last, block_end, run_id } if fence.is_current_block(block_end) => {
                 fence.distribute(&TokenBatch { last, block_end, owner: run_id }, receivers);
             }
-            Reply::Tokens { .. } | Reply::NoBlock { .. } => return retry(receivers),
-            Reply::Unknown(_) if fence.is_reconnecting() => return retry(receivers),
+            Reply::Tokens { .. } | Reply::NoBlock { .. } => {
+                return fence.retry(receivers, overlaps);
+            }
+            Reply::Unknown(_) if fence.is_reconnecting() => {
+                return fence.retry(receivers, overlaps);
+            }
             Reply::Unknown(NodeError { kind, .. }) => fence.fail(&receivers, &kind),
             _ => fence.fail(
                 &receivers,
                 &NodeErrorKind::ServerError("unexpected reply type from the Redis server".into()),
             ),
         }
+
         if !overlaps {
             fence.finish_request();
         }

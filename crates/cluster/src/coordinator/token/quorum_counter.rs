@@ -47,7 +47,9 @@ impl NodeTokenCounters {
         link: &NodeLink,
         env: &dyn Env,
     ) -> Result<ReplyMetadata, NodeErrorKind> {
-        let (mut from, mut proof) = (Arc::from("0"), ScanEligibility::default());
+        let mut from = Arc::from("0");
+        let mut proof = ScanEligibility::default();
+
         loop {
             match ask(link, Op::TellCounters { key: COUNTERS_KEY.into(), from }, env).await {
                 (Reply::Counters { base, next, numbers }, Some(metadata)) => {
@@ -56,6 +58,7 @@ impl NodeTokenCounters {
                         let highest = self.numbers.entry(bucket).or_default();
                         *highest = (*highest).max(number);
                     }
+
                     let vote = proof.extend(link.index(), metadata.vote);
                     if &*next == "0" {
                         return Ok(ReplyMetadata { vote, ..metadata });
@@ -84,23 +87,33 @@ impl NodeTokenCounters {
         recovery_id: &Arc<str>,
         env: &dyn Env,
     ) -> Result<bool, NodeErrorKind> {
-        let left_out = mutant!("counters-are-not-brought-up");
-        let pairs = self
+        let mut pairs: Vec<String> = self
             .numbers
             .iter()
             // The base stands for every bucket that is not above it.
-            .filter(|(_, number)| **number > self.base && !left_out)
-            .map(|(bucket, number)| format!("{bucket}={number}"));
-        let pairs: Vec<String> = pairs.collect();
+            .filter(|(_, number)| **number > self.base)
+            .map(|(bucket, number)| format!("{bucket}={number}"))
+            .collect();
+        if mutant!("counters-are-not-brought-up") {
+            pairs.clear();
+        }
+
         // Without any buckets, send one call for the base alone.
-        let parts = pairs.chunks(BUCKETS_PER_CALL).chain(pairs.is_empty().then_some(&[][..]));
-        for (index, part) in parts.enumerate() {
+        let mut parts: Vec<&[String]> = pairs.chunks(BUCKETS_PER_CALL).collect();
+        if parts.is_empty() {
+            parts.push(&[]);
+        }
+
+        for (index, part) in parts.into_iter().enumerate() {
             // If Redis evicts the counters between two calls, the missing base reveals that.
             let base = if index == 0 { self.base } else { 0 };
-            let (key, recovery_id, numbers) =
-                (COUNTERS_KEY.into(), recovery_id.clone(), part.join(",").into());
-            match ask(link, Op::LiftCounters { key, mark: recovery_id, base, numbers }, env).await.0
-            {
+            let op = Op::LiftCounters {
+                key: COUNTERS_KEY.into(),
+                mark: recovery_id.clone(),
+                base,
+                numbers: part.join(",").into(),
+            };
+            match ask(link, op, env).await.0 {
                 Reply::Yes => {}
                 Reply::Absent => return Ok(false),
                 Reply::Unknown(NodeError { kind, .. }) => return Err(kind),
