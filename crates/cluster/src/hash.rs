@@ -15,6 +15,8 @@ pub fn sha256(bytes: impl AsRef<[u8]>) -> [u8; 32] {
 /// Returns the SHA-256 hash of the concatenation of `parts`.
 pub(crate) fn sha256_of_parts(parts: &[&[u8]]) -> [u8; 32] {
     let mut context = Context::new(&SHA256);
-    parts.iter().for_each(|part| context.update(part));
+    for part in parts {
+        context.update(part);
+    }
     context.finish().as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
 }

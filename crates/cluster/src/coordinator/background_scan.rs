@@ -61,26 +61,27 @@ impl Coordinator {
         consumer: &impl ScanConsumer,
     ) -> Result<bool, String> {
         let quorum = self.quorum();
-        let all = || quorum.members().map(|node| (node, &self.links[node]));
         let voting: Vec<usize> =
-            all().filter(|(_, link)| link.can_serve()).map(|(node, _)| node).collect();
+            quorum.members().filter(|node| self.links[*node].can_serve()).collect();
         // Fall back to non-voting nodes, although they may have lost locks.
-        let up: Vec<usize> = all().filter(|(_, link)| link.is_up()).map(|(node, _)| node).collect();
+        let up: Vec<usize> = quorum.members().filter(|node| self.links[*node].is_up()).collect();
         let mut nodes = if voting.is_empty() { up } else { voting };
+
         let first = rotation.checked_rem(nodes.len()).ok_or("no Redis node is reachable")?;
         nodes.rotate_left(first);
         nodes.truncate(quorum.size());
+
         let scans = nodes.iter().enumerate().map(|(index, &node)| async move {
             let scan = self.scan_node_slowly(node, index == 0, started, consumer);
             scan.await
                 .map(|vote| (node, vote))
                 .map_err(|why| format!("{}: {why}", self.links[node].address()))
         });
+
         let mut tally = VoteTally::new(quorum, ());
-        try_join_all(scans)
-            .await?
-            .into_iter()
-            .for_each(|(node, vote)| tally.record(node, (), vote));
+        for (node, vote) in try_join_all(scans).await? {
+            tally.record(node, (), vote);
+        }
         Ok(tally.has_quorum(|()| true))
     }
 
@@ -95,14 +96,19 @@ impl Coordinator {
         started: Instant,
         consumer: &impl ScanConsumer,
     ) -> Result<Option<MembershipProof>, NodeErrorKind> {
-        let (mut scan, mut urgent_steps) = (self.start_scan(node, ""), 0);
-        let (mut proof, mut vote) = (ScanEligibility::default(), None);
+        let mut scan = self.start_scan(node, "");
+        let mut urgent_steps = 0;
+        let mut proof = ScanEligibility::default();
+        let mut vote = None;
+
         while let Some(step) = scan.next().await? {
             vote = proof.extend(node, step.metadata.vote);
-            let (asked_ms, received_at) = (step.sent_ms(started), self.env.now());
+            let asked_ms = step.sent_ms(started);
+            let received_at = self.env.now();
             let scanned = (received_at - started)
                 .saturating_sub(Duration::from_millis(asked_ms))
                 .min(MAX_STEP_BUSY_TIME);
+
             let needs_holders = consumer.needs_all_holders();
             let (shared, others) = step
                 .locks
@@ -110,12 +116,14 @@ impl Coordinator {
                 .partition::<Vec<_>, _>(|(_, stored)| needs_holders && stored.sharers > 1);
             consumer.add_rows(self.to_rows(node, others).await, asked_ms, is_first);
             let mut busy = scanned + (self.env.now() - received_at).min(MAX_STEP_BUSY_TIME);
+
             for (key, last_holder) in shared {
                 let rows = self.to_rows(node, vec![(key.clone(), last_holder)]).await;
                 if rows.is_empty() {
                     continue;
                 }
                 consumer.add_rows(rows, asked_ms, is_first);
+
                 let mut holders = scan.holders_of(key);
                 while let Some(step) = holders.next().await? {
                     busy += (self.env.now() - step.metadata.sent).min(MAX_STEP_BUSY_TIME);
@@ -123,6 +131,7 @@ impl Coordinator {
                     consumer.add_rows(self.to_rows(node, step.locks).await, asked_ms, is_first);
                 }
             }
+
             if !is_first && !consumer.needs_all_nodes() {
                 break;
             }
@@ -137,14 +146,21 @@ impl Coordinator {
 
     /// Drops the keys that are not lock names, and reads the grant times of the others from `node`.
     async fn to_rows(&self, node: NodeIndex, keys: Vec<(Key, StoredLock)>) -> Vec<ScannedLock> {
-        let name = |key: &str| LockName::new(key.strip_prefix(&*self.settings.key_prefix)?).ok();
-        let locks = keys.into_iter().filter_map(|(key, stored)| Some((name(&key)?, stored)));
-        let mut rows: Vec<ScannedLock> =
-            locks.map(|(name, stored)| ScannedLock { name, stored, since_ms: None }).collect();
+        let mut rows = Vec::new();
+        for (key, stored) in keys {
+            if let Some(name) = key.strip_prefix(&*self.settings.key_prefix)
+                && let Ok(name) = LockName::new(name)
+            {
+                rows.push(ScannedLock { name, stored, since_ms: None });
+            }
+        }
+
         let leases =
             rows.iter().map(|row| lease_id(row.stored.value.as_deref().unwrap_or_default()));
         let since = self.held_since(node, leases).await;
-        rows.iter_mut().zip(since).for_each(|(row, since_ms)| row.since_ms = since_ms);
+        for (row, since_ms) in rows.iter_mut().zip(since) {
+            row.since_ms = since_ms;
+        }
         rows
     }
 

@@ -73,10 +73,15 @@ impl ClientActivity {
     /// delay every step of in-flight requests and short-lease renewals. The wait runs in its own
     /// task so that a connection that is no longer polled cannot block others.
     pub fn throttle_resume(self: &Arc<Self>, idle_for: Duration) -> Option<JoinHandle<()>> {
-        let this = (idle_for > ACTIVITY_WINDOW).then(|| self.clone())?;
-        let before = self.resuming.fetch_add(1, Ordering::Relaxed);
-        let until = self.now()
-            + (before * RESUME_DELAY_PER_CONNECTION).min(MAX_RESUME_DELAY).min(idle_for / 2);
+        if idle_for <= ACTIVITY_WINDOW {
+            return None;
+        }
+
+        let queued = self.resuming.fetch_add(1, Ordering::Relaxed);
+        let delay = (queued * RESUME_DELAY_PER_CONNECTION).min(MAX_RESUME_DELAY).min(idle_for / 2);
+        let until = self.now() + delay;
+
+        let this = self.clone();
         Some(tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -94,6 +99,7 @@ impl ClientActivity {
         if before == client_id {
             return;
         }
+
         self.last_client.store(client_id, Ordering::Relaxed);
         if before != 0 {
             let until = self.env.now() - self.epoch + ACTIVITY_WINDOW;
@@ -108,6 +114,7 @@ impl ClientActivity {
         if until == 0 {
             return false;
         }
+
         let has_multiple_clients = (self.env.now() - self.epoch).as_millis() < u128::from(until);
         if !has_multiple_clients {
             self.multiple_until_ms.store(0, Ordering::Relaxed);

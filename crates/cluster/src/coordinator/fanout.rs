@@ -181,6 +181,7 @@ impl<R: QuorumReplyCounter> FanOut<R> {
             }
             decided
         });
+
         if decided {
             self.decided.notify_one();
         }
@@ -224,12 +225,12 @@ impl Coordinator {
         now: Instant,
         op: Op,
     ) {
-        match trace
-            .recorder()
-            .map(|recorder| self.tracing_handler(recorder, None, reply_to.clone(), now))
-        {
+        match trace.recorder() {
             None => post_to_all(&self.links, reply_to, now, op),
-            Some(listener) => post_to_all(&self.links, &listener, now, op),
+            Some(recorder) => {
+                let traced = self.tracing_handler(recorder, None, reply_to.clone(), now);
+                post_to_all(&self.links, &traced, now, op);
+            }
         }
     }
 }

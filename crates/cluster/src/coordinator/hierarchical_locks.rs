@@ -1,5 +1,5 @@
 //! Finds the locks held on the ancestors and descendants of a hierarchical lock name such as
-//! `//a/b` (protocol section 7).
+//! `//a/b` (`docs/design/protocol/lock-types.md`, "Keys of paths and subtrees").
 
 use futures::future::{join, try_join_all};
 use redlockd_engine::lease::{HoldMode, LockName};
@@ -26,18 +26,22 @@ impl Coordinator {
         if !is_path(name) {
             return Ok(RelatedPathLocks::default());
         }
-        let (tree, above) = (name.tree(), ancestor_names(name));
+
+        let tree = name.tree();
+        let above = ancestor_names(name);
         let trees: Vec<LockName> = above.iter().map(LockName::tree).collect();
         let (below, holders) =
             join(self.holder(&tree), try_join_all(trees.iter().map(|tree| self.holder(tree))))
                 .await;
+
         // An exclusive holder of the subtree key holds the name itself, so it is not counted as
         // below.
         let below = below?.map_or(0, |held| held.sharers);
-        let owned = above.into_iter().zip(holders?).filter_map(|(name, held)| Some((name, held?)));
-        Ok(RelatedPathLocks {
-            below,
-            above: owned.into_iter().find(|(_, held)| held.mode == HoldMode::Exclusive),
-        })
+        let above = above
+            .into_iter()
+            .zip(holders?)
+            .filter_map(|(name, held)| Some((name, held?)))
+            .find(|(_, held)| held.mode == HoldMode::Exclusive);
+        Ok(RelatedPathLocks { below, above })
     }
 }

@@ -82,17 +82,18 @@ struct HistoryShard {
     evicted_until: CompactInstant,
 }
 
+fn empty_cache() -> HistoryCache {
+    // A cache created with a bound would allocate its full capacity up front.
+    let mut cache = HistoryCache::unbounded_with_hasher(FxBuildHasher);
+    cache.resize(MAX_NAMES_PER_CACHE);
+    cache
+}
+
 impl Default for HistoryShard {
     fn default() -> Self {
-        let names = || {
-            // A cache created with a bound would allocate its full capacity up front.
-            let mut names = HistoryCache::unbounded_with_hasher(FxBuildHasher);
-            names.resize(MAX_NAMES_PER_CACHE);
-            names
-        };
         Self {
-            notable: names(),
-            routine: names(),
+            notable: empty_cache(),
+            routine: empty_cache(),
             evicted_until: CompactInstant::at(Duration::ZERO),
         }
     }
@@ -103,14 +104,19 @@ impl HistoryShard {
         if let Some(past) = self.notable.get_mut(name) {
             return past.add(event);
         }
-        let is_of_note = event.is_notable();
-        if let Some(past) = self.routine.get_mut(name).filter(|_| !is_of_note) {
+
+        let is_notable = event.is_notable();
+        if let Some(past) = self.routine.get_mut(name)
+            && !is_notable
+        {
             return past.add(event);
         }
+
         let mut past =
             self.routine.pop(name).unwrap_or_else(|| RecentLockEvents::since(self.evicted_until));
         past.add(event);
-        let names = if is_of_note { &mut self.notable } else { &mut self.routine };
+
+        let names = if is_notable { &mut self.notable } else { &mut self.routine };
         if let Some((_, gone)) = names.push(name.clone(), past) {
             self.evicted_until = self.evicted_until.max(gone.newest());
         }
@@ -150,9 +156,14 @@ impl LockHistory {
         CompactInstant::at(at.saturating_duration_since(self.began))
     }
 
+    fn age(&self, at: CompactInstant, now: Instant) -> Duration {
+        now.saturating_duration_since(self.began + at.since_beginning())
+    }
+
     fn shard(&self, name: &LockName) -> MutexGuard<'_, HistoryShard> {
         // Use the middle bits: the shard's hash map uses the lowest and the highest ones.
-        lock(&self.shards[(FxBuildHasher.hash_one(name) >> 32) as usize % SHARD_COUNT])
+        let index = (FxBuildHasher.hash_one(name) >> 32) as usize % SHARD_COUNT;
+        self.shards[index].lock()
     }
 
     fn add(&self, name: &LockName, event: LockActivity) {
@@ -160,8 +171,10 @@ impl LockHistory {
     }
 }
 
-fn lock(part: &Mutex<HistoryShard>) -> MutexGuard<'_, HistoryShard> {
-    part.lock()
+/// Returns whether `name` is a slot of the semaphore that `scope` names.
+fn is_slot_in(scope: &LockSelector, name: &LockName) -> bool {
+    let LockSelector::Name(wanted) = scope else { return false };
+    slot_of(name.as_str()).is_some_and(|(semaphore, _)| semaphore == wanted.as_str())
 }
 
 /// A history event without secrets, safe to return to any caller who may see the lock.
@@ -215,6 +228,7 @@ impl Coordinator {
             // then look like adoptions of unknown leases.
             return;
         }
+
         let (kind, detail) = match lease_event {
             LeaseEvent::Granted { handed_over: false, .. } => (LockActivityKind::Granted, None),
             LeaseEvent::Granted { handed_over: true, .. } => (LockActivityKind::HandedOver, None),
@@ -227,7 +241,9 @@ impl Coordinator {
             LeaseEvent::Granted { waited, .. } => waited,
             _ => self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default(),
         };
-        let (at, detail) = (self.history.moment(at), detail.map(Arc::from));
+
+        let at = self.history.moment(at);
+        let detail = detail.map(Arc::from);
         for (name, value) in id.requested_keys() {
             let detail = match lease_event {
                 LeaseEvent::Adopted(before) => previous_lease_id(before, name),
@@ -251,11 +267,16 @@ impl Coordinator {
     /// A long hold is a lock key that outlives its lease. The entry is a `Granted` event with the
     /// text `detail`.
     pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
-        let (at, who) =
-            (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
-        let (kind, lasted) = (LockActivityKind::Granted, Duration::ZERO);
-        self.history
-            .add(name, LockActivity { kind, at, who, token: None, lasted, detail: None, count: 1 });
+        let event = LockActivity {
+            kind: LockActivityKind::Granted,
+            at: self.history.moment(self.env.now()),
+            who: LockEventSubject::Lease(lease.clone()),
+            token: None,
+            lasted: Duration::ZERO,
+            detail: None,
+            count: 1,
+        };
+        self.history.add(name, event);
         self.describe_last_event(name, lease, detail);
     }
 
@@ -267,12 +288,10 @@ impl Coordinator {
         waited: Duration,
         why: &str,
     ) {
-        let (at, who) =
-            (self.history.moment(self.env.now()), LockEventSubject::Caller(owner.cloned()));
         let event = LockActivity {
             kind: LockActivityKind::Refused,
-            at,
-            who,
+            at: self.history.moment(self.env.now()),
+            who: LockEventSubject::Caller(owner.cloned()),
             token: None,
             lasted: waited,
             detail: Some(why.into()),
@@ -286,12 +305,10 @@ impl Coordinator {
     /// `why` states who revoked the lease and why. `left` is how long the holder might still rely
     /// on it.
     pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        let (at, who) =
-            (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
         let event = LockActivity {
             kind: LockActivityKind::Revoked,
-            at,
-            who,
+            at: self.history.moment(self.env.now()),
+            who: LockEventSubject::Lease(lease.clone()),
             token: None,
             lasted: left,
             detail: Some(why.into()),
@@ -314,10 +331,11 @@ impl Coordinator {
     ) {
         let before = self.lease_cache.insert(id, seen, ends, handovers, caller_info);
         // A replaced lease that had time left must have been released through another proxy.
-        before
-            .into_iter()
-            .filter(|before| before.at <= self.env.now())
-            .for_each(|before| self.record_expiry(before));
+        if let Some(before) = before
+            && before.at <= self.env.now()
+        {
+            self.record_expiry(before);
+        }
     }
 
     /// Records the expiry of a lease that was neither released nor renewed through this proxy.
@@ -327,20 +345,17 @@ impl Coordinator {
     ) {
         let since = self.env.now().saturating_duration_since(at);
         let held = self.env.wall_clock().duration_since(granted_at).unwrap_or_default();
-        let (at, who, lasted) =
-            (self.history.moment(at), LockEventSubject::Lease(value), held.saturating_sub(since));
-        self.history.add(
-            &name,
-            LockActivity {
-                kind: LockActivityKind::Expired,
-                at,
-                who,
-                token,
-                lasted,
-                detail: None,
-                count: 1,
-            },
-        );
+
+        let event = LockActivity {
+            kind: LockActivityKind::Expired,
+            at: self.history.moment(at),
+            who: LockEventSubject::Lease(value),
+            token,
+            lasted: held.saturating_sub(since),
+            detail: None,
+            count: 1,
+        };
+        self.history.add(&name, event);
     }
 
     /// Returns the latest `limit` events for the lock name or prefix in `scope`. Omits locks that
@@ -351,44 +366,47 @@ impl Coordinator {
         rights: Option<&PermissionSet>,
         limit: usize,
     ) -> HistoryQueryResult {
-        // Each slot of a semaphore is a separate lock.
-        let is_slot = |name: &LockName| {
-            let of = slot_of(name.as_str()).map(|(semaphore, _)| semaphore);
-            matches!(scope, LockSelector::Name(wanted) if of == Some(wanted.as_str()))
-        };
-        let covers = |name: &LockName| scope.covers(name) || is_slot(name);
-        let may_see = |name: &LockName| {
-            rights.is_none_or(|rights| rights.allow(Permission::See, name.as_str()))
-        };
-        let (mut found, mut since, mut forgotten) =
-            (Vec::new(), None, CompactInstant::at(Duration::ZERO));
-        for part in &self.history.shards {
-            let part = lock(part);
-            forgotten = forgotten.max(part.evicted_until);
-            for (name, past) in part.names().filter(|(name, _)| covers(name) && may_see(name)) {
+        let mut found = Vec::new();
+        let mut since = None;
+        let mut evicted_until = CompactInstant::at(Duration::ZERO);
+
+        for shard in &self.history.shards {
+            let shard = shard.lock();
+            evicted_until = evicted_until.max(shard.evicted_until);
+            for (name, past) in shard.names() {
+                // Each slot of a semaphore is a separate lock.
+                if !scope.covers(name) && !is_slot_in(scope, name) {
+                    continue;
+                }
+                if rights.is_some_and(|rights| !rights.allow(Permission::See, name.as_str())) {
+                    continue;
+                }
+
                 since = since.max(Some(past.complete_since()));
                 found.extend(past.events().map(|event| (name.clone(), event.clone())));
             }
         }
+
         let mut since = match scope {
             // Evictions of other names do not affect a name that is still cached.
-            LockSelector::Name(_) => since.unwrap_or(forgotten),
-            LockSelector::Prefix(_) => since.map_or(forgotten, |since| since.max(forgotten)),
+            LockSelector::Name(_) => since.unwrap_or(evicted_until),
+            LockSelector::Prefix(_) => {
+                since.map_or(evicted_until, |since| since.max(evicted_until))
+            }
         };
+
         found.sort_by_key(|(_, event)| event.at);
         let cut = found.len().saturating_sub(limit);
-        found.drain(..cut).for_each(|(_, event)| since = since.max(event.at));
-        let now = self.env.now();
-        let ago = |at: CompactInstant| {
-            now.saturating_duration_since(self.history.began + at.since_beginning())
-        };
-        HistoryQueryResult {
-            events: found
-                .into_iter()
-                .map(|(name, event)| history_entry(name, event, ago))
-                .collect(),
-            reaches_back: ago(since),
+        for (_, event) in found.drain(..cut) {
+            since = since.max(event.at);
         }
+
+        let now = self.env.now();
+        let events = found
+            .into_iter()
+            .map(|(name, event)| history_entry(name, event, |at| self.history.age(at, now)))
+            .collect();
+        HistoryQueryResult { events, reaches_back: self.history.age(since, now) }
     }
 }
 

@@ -71,9 +71,10 @@ impl LockStatus {
     /// A holder requests this with the `keep_for` option of a release.
     #[doc(hidden)]
     pub fn is_released(&self) -> bool {
-        self.votes.iter().any(
-            |(_, vote)| matches!(vote, NodeLockState::Holder(stored) if stored.value.as_deref().is_some_and(is_minimum_hold)),
-        )
+        self.votes.iter().any(|(_, vote)| match vote {
+            NodeLockState::Holder(stored) => stored.value.as_deref().is_some_and(is_minimum_hold),
+            _ => false,
+        })
     }
 }
 
@@ -84,16 +85,20 @@ impl Coordinator {
         let holders: Vec<HolderInfo> = holders.into_iter().map(|(held, _)| held).collect();
         let held = holders.first().cloned();
         let sharers = holders.into_iter().filter(|held| held.mode == HoldMode::Shared).collect();
+
         let quorum = self.quorum();
-        let vote = |node, reply: &Reply| match quorum.includes(node) {
-            true => node_lock_state(reply, by.contains(&node)),
-            false => NodeLockState::Unknown(
-                "standby: the node is not in the node list in effect".to_owned(),
-            ),
-        };
-        let votes: Vec<NodeLockState> = fan_out.with(|state| {
-            state.round.replies().enumerate().map(|(node, reply)| vote(node, reply)).collect()
+        let mut votes = Vec::new();
+        fan_out.with(|state| {
+            for (node, reply) in state.round.replies().enumerate() {
+                if quorum.includes(node) {
+                    votes.push(node_lock_state(reply, by.contains(&node)));
+                } else {
+                    let why = "standby: the node is not in the node list in effect";
+                    votes.push(NodeLockState::Unknown(why.to_owned()));
+                }
+            }
         });
+
         Ok(LockStatus { held, sharers, votes: self.addresses().cloned().zip(votes).collect() })
     }
 
@@ -119,8 +124,10 @@ impl Coordinator {
         &self,
         name: &LockName,
     ) -> Result<(Vec<StoredLease>, Arc<FanOut<LockHolderQuery>>, Vec<NodeIndex>), NoQuorum> {
-        let (started, fan_out) = (self.env.now(), self.inspect_all(name));
+        let started = self.env.now();
+        let fan_out = self.inspect_all(name);
         let mut occupancy = fan_out.answer().await;
+
         let is_exclusive = matches!(occupancy, LockOccupancy::Held { sharers: 0, .. });
         if !is_exclusive && fan_out.with(|state| state.round.has_shared_holders()) {
             let (holders, is_confirmed) = self.shared_holders(name).await?;
@@ -134,23 +141,25 @@ impl Coordinator {
                 _ => occupancy = LockOccupancy::Unknown,
             }
         }
+
         match occupancy {
             LockOccupancy::Unknown => {
                 Err(self.no_quorum(fan_out.with(|state| state.round.report())))
             }
             LockOccupancy::Free => Ok((Vec::new(), fan_out, Vec::new())),
-            LockOccupancy::Held { value, left_ms, by, sharers } => Ok((
-                vec![(self.holder_info(name, &value, left_ms, sharers, started), value)],
-                fan_out,
-                by,
-            )),
+            LockOccupancy::Held { value, left_ms, by, sharers } => {
+                let holder = self.holder_info(name, &value, left_ms, sharers, started);
+                Ok((vec![(holder, value)], fan_out, by))
+            }
         }
     }
 
     /// Returns one holder of a lock, or `None` if the lock is free. Takes one round trip and does
     /// not read the other holders of a shared lock.
     pub(super) async fn holder(&self, name: &LockName) -> Result<Option<HolderInfo>, NoQuorum> {
-        let (started, fan_out) = (self.env.now(), self.inspect_all(name));
+        let started = self.env.now();
+        let fan_out = self.inspect_all(name);
+
         match fan_out.answer().await {
             LockOccupancy::Unknown => {
                 Err(self.no_quorum(fan_out.with(|state| state.round.report())))
@@ -166,21 +175,23 @@ impl Coordinator {
     ///
     /// The flag is `true` if a quorum stores at least one of their leases.
     async fn shared_holders(&self, name: &LockName) -> Result<(Vec<StoredLease>, bool), NoQuorum> {
-        let (started, fan_out) =
-            (self.env.now(), Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum()))));
+        let started = self.env.now();
+        let fan_out = Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum())));
         let key = self.key(name);
         self.broadcast(&fan_out, started, Op::Look { keys: lua_scripts::pack([&key]), key });
         let Some(holders) = fan_out.answer().await else {
             return Err(self.no_quorum_for("too few nodes returned the holders of the shared lock"));
         };
+
         let count = u32::try_from(holders.len()).unwrap_or(u32::MAX);
-        let held = |(value, left_ms): (Arc<[u8]>, u64)| {
-            (self.holder_info(name, &value, Some(left_ms), count, started), value)
-        };
-        Ok((
-            holders.into_iter().map(held).collect(),
-            fan_out.with(|state| state.round.has_confirmed_holder()),
-        ))
+        let mut leases = Vec::with_capacity(holders.len());
+        for (value, left_ms) in holders {
+            let holder = self.holder_info(name, &value, Some(left_ms), count, started);
+            leases.push((holder, value));
+        }
+
+        let is_confirmed = fan_out.with(|state| state.round.has_confirmed_holder());
+        Ok((leases, is_confirmed))
     }
 
     /// Returns the index and holder of each occupied semaphore slot, ordered by index.
@@ -217,6 +228,7 @@ impl Coordinator {
             spent,
             self.settings.drift,
         );
+
         HolderInfo {
             lease: lease_id(value),
             mode: if sharers > 0 { HoldMode::Shared } else { HoldMode::Exclusive },

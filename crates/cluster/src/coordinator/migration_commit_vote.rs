@@ -1,4 +1,5 @@
-//! Reads and updates the vote on whether a migration commits or aborts (protocol section 12).
+//! Reads and updates the vote on whether a migration commits or aborts
+//! (`docs/design/protocol/groups.md`, "Deciding between commit and abort").
 //!
 //! The source group's nodes store the vote in a record called the ballot.
 //!
@@ -55,10 +56,12 @@ impl Coordinator {
         number: u64,
         ballot: CommitVoteCounters,
     ) -> CommitVoteTally {
-        let request = async |node: usize| {
-            (node, ask(&self.links[node], action.to_op(number, ballot), &*self.env).await)
-        };
-        let mut replies: FuturesUnordered<_> = (0..self.links.len()).map(request).collect();
+        let mut replies = FuturesUnordered::new();
+        for (node, link) in self.links.iter().enumerate() {
+            let op = action.to_op(number, ballot);
+            replies.push(async move { (node, ask(link, op, &*self.env).await) });
+        }
+
         let mut tally = CommitVoteTally::new(self.quorum(), number, ballot);
         while let Some((node, (reply, metadata))) = replies.next().await {
             tally.record(node, &reply, metadata.and_then(|metadata| metadata.vote));

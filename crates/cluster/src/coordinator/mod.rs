@@ -3,8 +3,6 @@
 //! The coordinator sends each operation to the nodes, passes the replies to `redlockd_engine` for a
 //! decision, fetches fencing tokens and cleans up after failed attempts. The engine never reads a
 //! clock; the coordinator supplies the time.
-//!
-//! "Protocol section N" in these modules refers to `docs/protocol.md`.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -199,19 +197,22 @@ impl Coordinator {
     ) -> Arc<Self> {
         assert_eq!(links.len(), settings.quorum.nodes(), "a link for each configured node");
         readiness::configure_write_probes(&links, &counter, &settings.key_prefix);
+
         // Seed the try counter from the wall clock so that it also increases across proxy restarts.
         // A stored value then shows which attempt was the latest.
         let first_try = env.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let waiting = LocalWaitQueues::new(settings.longest_line, env.now());
+        let wait_queues = LocalWaitQueues::new(settings.longest_line, env.now());
         let channels = PubSubSubscriptions::new(env.random());
-        let (draining, tasks, lease_cache) = previous
-            .map(|old| (old.draining.clone(), old.tasks.clone(), old.lease_cache.clone()))
-            .unwrap_or_default();
+
+        let draining = previous.map(|old| old.draining.clone()).unwrap_or_default();
+        let tasks = previous.map(|old| old.tasks.clone()).unwrap_or_default();
+        let lease_cache = previous.map(|old| old.lease_cache.clone()).unwrap_or_default();
         let history = previous
             .map_or_else(|| Arc::new(LockHistory::new(env.now())), |old| old.history.clone());
+
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            wait_queues: waiting,
+            wait_queues,
             turns: acquire::turns::Turns::new(settings.handover_limit, env.now()),
             channels,
             client_activity: OnceLock::new(),
@@ -259,13 +260,15 @@ impl Coordinator {
     /// Check this after the last vote and the token have arrived, because they can carry a newer
     /// table. Tokens issued after a prefix has migrated might be lower than those of the new group.
     fn serves_name(&self, name: &LockName, is_dual_write: bool) -> bool {
-        let Some(GroupRouting { group, routing }) =
-            self.group_routing.get().filter(|share| share.routing.changes() > 0)
-        else {
+        let Some(GroupRouting { group, routing }) = self.group_routing.get() else { return true };
+        if routing.changes() == 0 {
             return true;
-        };
+        }
+        if mutant!("any-table-is-accepted") {
+            return true;
+        }
+
         match routing.current().place(name.as_str()) {
-            _ if mutant!("any-table-is-accepted") => true,
             None => **group == *DEFAULT_GROUP,
             Some(PrefixPlacement::In(place)) => place == group,
             Some(place) => is_dual_write && place.involves(group),
@@ -284,6 +287,7 @@ impl Coordinator {
         if self.draining.is_cancelled() {
             return Err(AcquireFailure::Draining);
         }
+
         let (answer, answered) = oneshot::channel();
         run_to_completion(&self.tasks, Box::pin(acquire::run(self.clone(), spec, answer))).await;
         answered.await.unwrap_or(Err(AcquireFailure::Draining))
@@ -398,12 +402,9 @@ impl Coordinator {
     /// Nodes can be excluded from voting for a fixed period, for example after data loss. Returns
     /// `None` if a quorum can already vote, or if waiting alone will not restore one.
     pub fn votes_again_in(&self) -> Option<Duration> {
-        let left = |link: &Arc<NodeLink>| match link.status().vote_status? {
-            _ if !link.is_up() => None,
-            VoteStatus::Votes => Some(Duration::ZERO),
-            status => status.left(),
-        };
-        let mut delays: Vec<Duration> = self.links.iter().filter_map(left).collect();
+        let mut delays: Vec<Duration> =
+            self.links.iter().filter_map(|link| time_until_vote(link)).collect();
+
         delays.sort_unstable();
         delays.get(self.quorum().size() - 1).copied().filter(|left| *left > Duration::ZERO)
     }
@@ -411,53 +412,67 @@ impl Coordinator {
     /// Checks that locks can be granted: a quorum can vote, the fencing counter is usable and the
     /// proxy is not shutting down. The error lists every unmet condition.
     pub fn ready(&self) -> Result<(), Vec<String>> {
-        let mut reasons = Vec::new();
-        let (voting, needed) = (self.voting(), self.quorum().size());
-        if voting < needed {
-            let waits = match self.votes_again_in() {
-                Some(left) => format!("; a quorum can vote again in {:.1} s", left.as_secs_f64()),
-                None => String::new(),
-            };
-            let nodes = if voting == 1 { "node" } else { "nodes" };
-            let are = if needed == 1 { "is" } else { "are" };
-            reasons.push(format!("{voting} {nodes} can vote, {needed} {are} needed{waits}"));
-            reasons.extend(self.links.iter().filter(|link| link.is_up()).find_map(|link| {
-                Some(format!(
-                    "{} rejects writes: {}",
-                    link.address(),
-                    explain_refusal(&link.status().refuses?)
-                ))
-            }));
-        }
-        if let FencingCounter::Designated(fence) = &self.counter
-            && !fence.link().can_serve()
-        {
-            let (address, what) = (
-                fence.link().address(),
-                if fence.link().is_up() { "rejects writes" } else { "is unreachable" },
-            );
-            reasons.push(format!("the fencing counter at {address} {what}"));
-        }
+        let mut reasons = self.missing_quorum_reasons();
+
         if let FencingCounter::Designated(fence) = &self.counter {
+            let link = fence.link();
+            if !link.can_serve() {
+                let problem = if link.is_up() { "rejects writes" } else { "is unreachable" };
+                reasons.push(format!("the fencing counter at {} {problem}", link.address()));
+            }
             reasons.extend(fence.conflict());
         }
+
         if self.shutdown_announced.load(Ordering::Relaxed) || self.draining.is_cancelled() {
             reasons.push("shutting down".to_owned());
         }
         if reasons.is_empty() { Ok(()) } else { Err(reasons) }
     }
 
+    /// Explains why no quorum can vote. The result is empty if one can.
+    fn missing_quorum_reasons(&self) -> Vec<String> {
+        let voting = self.voting();
+        let needed = self.quorum().size();
+        if voting >= needed {
+            return Vec::new();
+        }
+
+        let waits = match self.votes_again_in() {
+            Some(left) => format!("; a quorum can vote again in {:.1} s", left.as_secs_f64()),
+            None => String::new(),
+        };
+        let nodes = if voting == 1 { "node" } else { "nodes" };
+        let are = if needed == 1 { "is" } else { "are" };
+        let mut reasons = vec![format!("{voting} {nodes} can vote, {needed} {are} needed{waits}")];
+
+        for link in &self.links {
+            if link.is_up()
+                && let Some(error) = link.status().refuses
+            {
+                let why = explain_refusal(&error);
+                reasons.push(format!("{} rejects writes: {why}", link.address()));
+                break;
+            }
+        }
+        reasons
+    }
+
     /// Updates the gauges for a metrics scrape. Returns the number of voting nodes minus the quorum
     /// size, which is negative without a quorum.
     pub fn observe(&self) -> i64 {
         self.metrics.tasks(self.tasks.len());
+
         let has_all_addresses = self.quorum().members().count() == self.quorum().listed();
         for (node, link) in self.links.iter().enumerate() {
-            let (status, metrics) = (link.status(), self.metrics.node(node));
+            let status = link.status();
+            let metrics = self.metrics.node(node);
             metrics.clock(status.clock.offset, status.clock.rate);
             metrics.up(link.can_serve());
-            let vote_status = status.vote_status.filter(|_| link.is_up());
-            vote_status.iter().for_each(|status| metrics.no_vote(no_vote_reason(status)));
+
+            let vote_status = if link.is_up() { status.vote_status } else { None };
+            if let Some(status) = &vote_status {
+                metrics.no_vote(no_vote_reason(status));
+            }
             metrics
                 .awaits_old_server(vote_status.as_ref().is_some_and(VoteStatus::awaits_old_server));
             if link.has_wrong_server() {
@@ -465,11 +480,13 @@ impl Coordinator {
             }
             metrics.spare(has_all_addresses && vote_status.is_some_and(|it| it.is_standby()));
         }
-        if let (FencingCounter::Designated(fence), Some(metrics)) =
-            (&self.counter, self.metrics.fence())
+
+        if let FencingCounter::Designated(fence) = &self.counter
+            && let Some(metrics) = self.metrics.fence()
         {
             metrics.up(fence.link().can_serve());
         }
+
         // The casts are lossless: both values are at most `MAX_NODES`.
         self.voting() as i64 - self.quorum().size() as i64
     }
@@ -479,10 +496,10 @@ impl Coordinator {
     /// Evicts expired leases from the cache, drops idle subscriptions, updates watches, and
     /// publishes wait reports and lease metadata.
     pub fn run_maintenance(self: &Arc<Self>) {
-        self.lease_cache
-            .remove_expired(self.env.now())
-            .into_iter()
-            .for_each(|ended| self.record_expiry(ended));
+        for ended in self.lease_cache.remove_expired(self.env.now()) {
+            self.record_expiry(ended);
+        }
+
         self.unsubscribe_idle();
         self.check_expiries();
         self.review_watches();
@@ -520,8 +537,7 @@ impl Coordinator {
     /// operations.
     pub async fn drained(&self) {
         self.tasks.wait().await;
-        let busy = |link: &Arc<NodeLink>| link.is_up() && !link.is_idle();
-        while self.links.iter().any(busy) {
+        while self.links.iter().any(|link| link.is_up() && !link.is_idle()) {
             self.env.sleep_until(self.env.now() + Duration::from_millis(5)).await;
         }
     }
@@ -547,16 +563,31 @@ impl Coordinator {
     /// in the stored node list, because their replies do not count.
     fn no_quorum(&self, messages: Vec<String>) -> NoQuorum {
         let quorum = self.quorum();
-        let nodes =
-            self.addresses().zip(messages).enumerate().filter(|(node, _)| quorum.includes(*node));
-        let nodes =
-            nodes.map(|(_, (address, said))| NodeDiagnostic { node: address.clone(), said });
-        NoQuorum { needed: quorum.size(), nodes: nodes.collect() }
+        let mut nodes = Vec::new();
+        for (node, (address, message)) in self.addresses().zip(messages).enumerate() {
+            if quorum.includes(node) {
+                nodes.push(NodeDiagnostic { node: address.clone(), said: message });
+            }
+        }
+        NoQuorum { needed: quorum.size(), nodes }
     }
 
     /// Builds a [`NoQuorum`] error that reports the same `cause` for every node.
     pub(crate) fn no_quorum_for(&self, cause: &str) -> NoQuorum {
         self.no_quorum(vec![cause.to_owned(); self.links.len()])
+    }
+}
+
+/// Returns the time until a node can vote, or `None` if waiting alone will not restore its vote.
+fn time_until_vote(link: &NodeLink) -> Option<Duration> {
+    let status = link.status().vote_status?;
+    if !link.is_up() {
+        return None;
+    }
+
+    match status {
+        VoteStatus::Votes => Some(Duration::ZERO),
+        status => status.left(),
     }
 }
 

@@ -51,6 +51,7 @@ impl Coordinator {
         };
         let links: Vec<_> = self.quorum().members().map(|node| &self.links[node]).collect();
         let replies = join_all(links.iter().map(|link| ask(link, write.clone(), &*self.env))).await;
+
         let failures = links.iter().zip(replies).filter_map(|(link, (reply, _))| match reply {
             Reply::Unknown(error) => Some(NodeDiagnostic {
                 node: link.address().clone(),
@@ -70,6 +71,7 @@ impl Coordinator {
         let FencingCounter::Designated(counter) = &self.counter else {
             return self.token_upper_bound().await.map(drop);
         };
+
         let (sender, mut receiver) = mpsc::unbounded_channel();
         // The first token can come with a new block, which uses other commands than later ones.
         for _ in 0..2 {

@@ -1,4 +1,5 @@
-//! Wakes local waiters when another proxy releases a lock (protocol section 5).
+//! Wakes local waiters when another proxy releases a lock
+//! (`docs/design/protocol/wait-queues.md`, "Wake-ups").
 //!
 //! Each node has 256 pub/sub channels, and a release is published on the one that its name hashes
 //! to. A proxy subscribes only to channels for which it has waiters. A lost message delays a waiter
@@ -135,8 +136,10 @@ impl Coordinator {
         if slots > 1 {
             let mut semaphores = self.channels.semaphores();
             let known = semaphores.entry(name.clone()).or_default();
-            subscribed_slots = std::mem::replace(known, slots.max(*known));
+            subscribed_slots = *known;
+            *known = slots.max(subscribed_slots);
         }
+
         for slot in subscribed_slots..slots {
             let channel = self.wake_channel(&slot_name(name, slot));
             self.channels.add(
@@ -148,7 +151,9 @@ impl Coordinator {
     }
 
     fn subscribe(&self, channel: PubSubChannel) {
-        self.links.iter().for_each(|link| link.subscription().set_wanted(channel, true));
+        for link in &self.links {
+            link.subscription().set_wanted(channel, true);
+        }
     }
 
     /// Stops listening for releases of the lock `name` after its last waiter has left.
@@ -158,6 +163,7 @@ impl Coordinator {
             let is_semaphore = semaphores.contains_key(name) && !self.wait_queues.has_waiters(name);
             if is_semaphore { semaphores.remove(name) } else { None }
         };
+
         for slot in 0..slots.unwrap_or(1) {
             let channel = self.wake_channel(&slot_name(name, slot));
             self.channels.remove(channel, self.env.now(), |wanted| {
@@ -179,9 +185,9 @@ impl Coordinator {
     /// Removes an ended watch from the pub/sub `channels`.
     pub(super) fn stop_watching(&self, channels: &[PubSubChannel]) {
         let now = self.env.now();
-        channels
-            .iter()
-            .for_each(|channel| self.channels.remove(*channel, now, |wanted| wanted.watchers -= 1));
+        for channel in channels {
+            self.channels.remove(*channel, now, |wanted| wanted.watchers -= 1);
+        }
     }
 
     /// Unsubscribes from channels that have been idle for `IDLE_SUBSCRIPTION_TIMEOUT`. Called
@@ -193,7 +199,9 @@ impl Coordinator {
             let is_over =
                 entry.idle_since.is_some_and(|since| now - since >= IDLE_SUBSCRIPTION_TIMEOUT);
             if is_over {
-                self.links.iter().for_each(|link| link.subscription().set_wanted(*channel, false));
+                for link in &self.links {
+                    link.subscription().set_wanted(*channel, false);
+                }
             }
             !is_over
         });
@@ -225,8 +233,8 @@ impl Coordinator {
     pub(super) fn first_node(&self, name: &LockName) -> NodeIndex {
         let nodes = self.links.len();
         let start = crc32fast::hash(name.as_str().as_bytes()) as usize % nodes;
-        let in_order = || (start..start + nodes).map(|node| node % nodes);
-        in_order().find(|node| self.links[*node].can_serve()).unwrap_or(start)
+        let mut in_order = (start..start + nodes).map(|node| node % nodes);
+        in_order.find(|node| self.links[*node].can_serve()).unwrap_or(start)
     }
 
     /// Receives pub/sub messages from one node. Never returns.
@@ -249,11 +257,12 @@ impl MessageHandler for NodeMessageHandler {
             coordinator.on_lock_event(self.node, &event);
             return;
         }
-        let Some(freed) = WaiterWakeupMessage::read(message)
-            .filter(|freed| !coordinator.channels.is_own_message(freed.sender))
-        else {
+
+        let Some(freed) = WaiterWakeupMessage::read(message) else { return };
+        if coordinator.channels.is_own_message(freed.sender) {
             return;
-        };
+        }
+
         let name =
             freed.key.strip_prefix(&*coordinator.settings.key_prefix).map(LockName::parse_stored);
         // A key that is not a valid lock name under our prefix belongs to another program.
@@ -271,6 +280,7 @@ impl MessageHandler for NodeMessageHandler {
             channels = channels.len(),
             "subscribed to lock notification channels"
         );
+
         // Releases before the subscription were missed, so wake the affected waiters.
         let mut names: Vec<LockName> = Vec::new();
         {
@@ -278,14 +288,19 @@ impl MessageHandler for NodeMessageHandler {
             for channel in channels {
                 let enough =
                     coordinator.subscription_count(*channel) >= coordinator.needed_subscriptions();
-                if let Some(entry) = wanted.get_mut(channel).filter(|_| enough)
-                    && !std::mem::replace(&mut entry.covered, true)
+                if enough
+                    && let Some(entry) = wanted.get_mut(channel)
+                    && !entry.covered
                 {
+                    entry.covered = true;
                     names.extend(entry.names.iter().cloned());
                 }
             }
         }
-        names.iter().for_each(|name| coordinator.wait_queues.on_subscribed(name));
+
+        for name in &names {
+            coordinator.wait_queues.on_subscribed(name);
+        }
         coordinator.review_watches();
     }
 
@@ -304,6 +319,7 @@ impl MessageHandler for NodeMessageHandler {
              often"
             );
         }
+
         for (channel, wanted) in self.coordinator.channels.interests().iter_mut() {
             wanted.covered &= self.coordinator.subscription_count(*channel)
                 >= self.coordinator.needed_subscriptions();

@@ -97,14 +97,13 @@ impl Coordinator {
         reply_to: Arc<dyn ReplyHandler>,
         asked: Instant,
     ) -> Arc<TracingReplyHandler> {
-        let (recorder, links, env) = (recorder.clone(), self.links.clone(), self.env.clone());
         Arc::new(TracingReplyHandler {
             reply_to,
-            recorder,
+            recorder: recorder.clone(),
             attempt: of,
             posted_at: asked,
-            links,
-            env,
+            links: self.links.clone(),
+            env: self.env.clone(),
         })
     }
 

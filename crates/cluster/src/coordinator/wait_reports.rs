@@ -1,5 +1,5 @@
 //! Shares information about waiting callers between proxies, and uses it to break deadlocks
-//! (protocol section 9).
+//! (`docs/design/protocol/sessions.md`, "Deadlock detection").
 //!
 //! A proxy stores a wait report on the nodes while it has long-waiting callers. It reads the other
 //! proxies' reports on request, or when one of its callers might be deadlocked.
@@ -58,17 +58,21 @@ impl Coordinator {
     pub(super) fn update_wait_reports(self: &Arc<Self>) {
         let now = self.env.now();
         let (queues, may_deadlock) = self.wait_queues.long_waits(now, self.wall_ms());
+
         let mut published_at = self.waits.published_at.lock();
-        let is_due = published_at.is_none_or(|at| may_deadlock || now - at >= REPORT_INTERVAL);
-        // When the last waiter leaves, publish one empty report instead of deleting the key. A node
-        // that missed a deletion would keep serving the old report.
-        if (queues.is_empty() && published_at.take().is_some()) || (!queues.is_empty() && is_due) {
-            *published_at = (!queues.is_empty()).then_some(now);
-            self.publish_report(
-                WaitReport { proxy: self.name().to_owned(), lines: queues }.write(),
-                now,
-            );
+        let is_due = if queues.is_empty() {
+            // When the last waiter leaves, publish one empty report instead of deleting the key. A
+            // node that missed a deletion would keep serving the old report.
+            published_at.is_some()
+        } else {
+            published_at.is_none_or(|at| may_deadlock || now - at >= REPORT_INTERVAL)
+        };
+        if is_due {
+            *published_at = if queues.is_empty() { None } else { Some(now) };
+            let report = WaitReport { proxy: self.name().to_owned(), lines: queues };
+            self.publish_report(report.write(), now);
         }
+
         if !may_deadlock {
             self.metrics.deadlocks(0);
         } else if !self.waits.detecting_deadlocks.swap(true, Ordering::AcqRel) {
@@ -98,16 +102,13 @@ impl Coordinator {
     }
 
     fn publish_report(&self, text: String, now: Instant) {
-        let (key, ms) = (
-            format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into(),
-            REPORT_TTL.as_millis() as u64,
-        );
-        post_to_all(
-            &self.links,
-            &Arc::new(DiscardReplyHandler),
-            now,
-            Op::Note { key, text: text.into(), ms, list: REPORT_INDEX_KEY.into() },
-        );
+        let op = Op::Note {
+            key: format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into(),
+            text: text.into(),
+            ms: REPORT_TTL.as_millis() as u64,
+            list: REPORT_INDEX_KEY.into(),
+        };
+        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), now, op);
     }
 
     /// Returns one report of waiting callers per proxy, including this proxy. Omits reports that
@@ -119,6 +120,7 @@ impl Coordinator {
         {
             return reports.clone();
         }
+
         let queues = self.wait_queues.all_waits(self.env.now(), self.wall_ms());
         let here = WaitReport { proxy: self.name().to_owned(), lines: queues };
         let reports: Arc<[WaitReport]> =
@@ -137,13 +139,13 @@ impl Coordinator {
             .filter(|key| !key.ends_with(self.channels.proxy_id()))
             .map(Key::from)
             .collect();
-        let age = |left: u64| (REPORT_TTL.as_millis() as u64).saturating_sub(left);
-        self.read_notes(keys)
-            .await
-            .into_iter()
-            .flatten()
-            .map(|(text, left)| WaitReport::read(&text, age(left)))
-            .collect()
+
+        let mut reports = Vec::new();
+        for (text, left_ms) in self.read_notes(keys).await.into_iter().flatten() {
+            let age_ms = (REPORT_TTL.as_millis() as u64).saturating_sub(left_ms);
+            reports.push(WaitReport::read(&text, age_ms));
+        }
+        reports
     }
 
     /// Reads keys that store diagnostic text, such as lease metadata, from the nodes. Returns each
@@ -151,13 +153,10 @@ impl Coordinator {
     pub(super) async fn read_notes(&self, keys: Vec<Key>) -> Vec<Option<MetadataKeyValue>> {
         let Some(key) = keys.first().cloned() else { return Vec::new() };
         let fan_out = Arc::new(FanOut::new(MetadataKeyQuery::new(self.quorum(), keys.len())));
+        let read = Op::ReadNotes { key, keys: lua_scripts::pack(&keys) };
+
         // This read is not a vote, so it bypasses request tracing.
-        post_to_all(
-            &self.links,
-            &fan_out,
-            self.env.now(),
-            Op::ReadNotes { key, keys: lua_scripts::pack(&keys) },
-        );
+        post_to_all(&self.links, &fan_out, self.env.now(), read);
         fan_out.answer().await
     }
 
@@ -173,6 +172,7 @@ impl Coordinator {
         let reports: Vec<WaitReport> =
             std::iter::once(here).chain(self.read_other_reports().await).collect();
         let found = find_cycles(&reports);
+
         // Every shard sees all deadlocks. Count each one only in the shard that owns the lowest
         // name for which a caller of this proxy waits.
         let firsts = found.iter().filter_map(|cycle| {
@@ -184,17 +184,17 @@ impl Coordinator {
                 .min()
         });
         self.metrics.deadlocks(firsts.filter(|name| self.waiters(name) > 0).count());
+
         for cycle in found {
             let Some(victim) = cycle.victim().filter(|member| member.proxy == self.name()).cloned()
             else {
                 continue;
             };
+
             // Callers only claim to hold leases, so verify each claim on the nodes.
-            if join_all(cycle.0.iter().map(|member| self.still_holds_lease(member)))
-                .await
-                .into_iter()
-                .all(|is_held| is_held)
-            {
+            let checks =
+                join_all(cycle.0.iter().map(|member| self.still_holds_lease(member))).await;
+            if checks.into_iter().all(|is_held| is_held) {
                 info!(
                     name = victim.wants.as_str(),
                     callers = cycle.0.len(),

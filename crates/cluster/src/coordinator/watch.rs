@@ -16,7 +16,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Coordinator;
-use super::holder_queries::HolderInfo;
 use crate::node::PubSubChannel;
 use crate::node::lua_scripts::{LockEvent, LockEventKind};
 
@@ -48,8 +47,11 @@ const MAX_EXPIRY_CHECKS: usize = 64;
 /// A lease that had more time left when another replaced it is reported as released.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// The page size and the maximum page count of the scan for existing leases when a watch starts.
-const INITIAL_SCAN_LIMITS: (usize, usize) = (1_000, 10);
+/// The page size of the scan for existing leases when a watch starts.
+const INITIAL_SCAN_PAGE_SIZE: usize = 1_000;
+
+/// The maximum number of pages that the scan for existing leases reads.
+const MAX_INITIAL_SCAN_PAGES: usize = 10;
 
 /// An item in a watch stream: a lock event, or a marker that shows whether events might have been
 /// lost.
@@ -96,6 +98,15 @@ type TrackedLeaseKey = (LockName, Option<Arc<str>>);
 
 fn mode_of(lease_key: &TrackedLeaseKey) -> HoldMode {
     if lease_key.1.is_some() { HoldMode::Shared } else { HoldMode::Exclusive }
+}
+
+/// Returns the event for a lease that was due to expire at `ends`, and that another has replaced.
+fn replaced_event(name: &LockName, mode: HoldMode, ends: Instant, now: Instant) -> WatchEvent {
+    if ends <= now + EXPIRY_TOLERANCE {
+        WatchEvent::Expired(name.clone(), mode)
+    } else {
+        WatchEvent::Released(name.clone(), mode)
+    }
 }
 
 struct Watcher {
@@ -147,6 +158,7 @@ impl Watcher {
             let why = "events were dropped because the client read the watch stream too slowly"
                 .to_owned();
             let gap_sent = self.events.try_send(WatchEvent::Gap(why)).is_ok();
+
             // All dropped events precede the gap marker, so the stream can be complete again.
             let complete =
                 self.complete != Some(true) || self.events.try_send(WatchEvent::Complete).is_ok();
@@ -161,8 +173,11 @@ impl WatchState {
     }
 
     fn notify(&mut self, name: &LockName, event: &WatchEvent) {
-        let watchers = self.watchers.values_mut().filter(|watcher| watcher.scope.covers(name));
-        watchers.for_each(|watcher| watcher.send(event));
+        for watcher in self.watchers.values_mut() {
+            if watcher.scope.covers(name) {
+                watcher.send(event);
+            }
+        }
     }
 
     fn track_lease(&mut self, lease_key: TrackedLeaseKey, lease: TrackedLease) {
@@ -177,21 +192,18 @@ impl WatchState {
     /// as expired if it was due to expire, and as released otherwise.
     fn end_leases(&mut self, name: &LockName, mode: HoldMode, now: Instant) {
         let of_name = (name.clone(), None)..;
-        let places = self
+        let ended: Vec<TrackedLeaseKey> = self
             .leases
             .range(of_name)
             .map(|(lease_key, _)| lease_key)
-            .take_while(|(other, _)| other == name);
-        for lease_key in
-            places.filter(|lease_key| mode_of(lease_key) == mode).cloned().collect::<Vec<_>>()
-        {
+            .take_while(|(other, _)| other == name)
+            .filter(|lease_key| mode_of(lease_key) == mode)
+            .cloned()
+            .collect();
+
+        for lease_key in ended {
             let Some(lease) = self.leases.remove(&lease_key) else { continue };
-            let ended = if lease.ends <= now + EXPIRY_TOLERANCE {
-                WatchEvent::Expired
-            } else {
-                WatchEvent::Released
-            };
-            self.notify(name, &ended(name.clone(), mode));
+            self.notify(name, &replaced_event(name, mode, lease.ends, now));
         }
     }
 
@@ -201,61 +213,70 @@ impl WatchState {
         if self.is_scanning && self.touched.len() < MAX_ENTRIES {
             self.touched.insert(name.clone());
         }
-        let (owner, ttl) = (
-            OwnerLabel::new(notification.owner).ok().flatten(),
-            Duration::from_millis(notification.ms),
-        );
-        let (exclusive, shared) =
-            ((name.clone(), None), (name.clone(), Some(Arc::from(notification.lease))));
-        match notification.what {
-            LockEventKind::Joined => self.end_leases(&name, HoldMode::Exclusive, now),
-            LockEventKind::Granted => self.end_leases(&name, HoldMode::Shared, now),
-            _ => {}
-        }
-        let before = self
-            .leases
-            .get(&exclusive)
-            .filter(|lease| lease.id.as_deref() != Some(notification.lease));
-        let lease = || TrackedLease::new(Some(notification.lease.into()), now + ttl);
+
+        let owner = OwnerLabel::new(notification.owner).ok().flatten();
+        let ttl = Duration::from_millis(notification.ms);
+        let id = notification.lease;
+        let exclusive = (name.clone(), None);
+        let shared = (name.clone(), Some(Arc::from(id)));
+
         let event = match notification.what {
             LockEventKind::Granted => {
+                self.end_leases(&name, HoldMode::Shared, now);
+                self.report_replaced_lease(&exclusive, id, ttl, now);
+                self.track_lease(exclusive, TrackedLease::new(Some(id.into()), now + ttl));
                 WatchEvent::Granted(name.clone(), HoldMode::Exclusive, owner, ttl)
             }
-            LockEventKind::HandedOver => WatchEvent::HandedOver(name.clone(), owner, ttl),
-            LockEventKind::Released => WatchEvent::Released(name.clone(), HoldMode::Exclusive),
+            LockEventKind::HandedOver => {
+                self.track_lease(exclusive, TrackedLease::new(Some(id.into()), now + ttl));
+                WatchEvent::HandedOver(name.clone(), owner, ttl)
+            }
+            LockEventKind::Released => {
+                // A late release of the previous lease. Its end was already reported with the next
+                // grant.
+                if self.other_lease(&exclusive, id).is_some_and(|other| other.id.is_some()) {
+                    return;
+                }
+                self.leases.remove(&exclusive);
+                WatchEvent::Released(name.clone(), HoldMode::Exclusive)
+            }
             LockEventKind::Joined => {
+                self.end_leases(&name, HoldMode::Exclusive, now);
+                self.track_lease(shared, TrackedLease::new(Some(id.into()), now + ttl));
                 WatchEvent::Granted(name.clone(), HoldMode::Shared, owner, ttl)
             }
-            LockEventKind::Left => WatchEvent::Released(name.clone(), HoldMode::Shared),
+            LockEventKind::Left => {
+                self.leases.remove(&shared);
+                WatchEvent::Released(name.clone(), HoldMode::Shared)
+            }
         };
-        match (notification.what, before.map(|lease| (lease.id.is_some(), lease.ends))) {
-            // A late release of the previous lease. Its end was already reported with the next
-            // grant.
-            (LockEventKind::Released, Some((true, _))) => return,
-            (LockEventKind::Released, _) => drop(self.leases.remove(&exclusive)),
-            (LockEventKind::Joined, _) => self.track_lease(shared, lease()),
-            (LockEventKind::Left, _) => drop(self.leases.remove(&shared)),
-            (LockEventKind::HandedOver, _) | (LockEventKind::Granted, None) => {
-                self.track_lease(exclusive, lease())
-            }
-            // The initial scan found this same lease before its grant event arrived.
-            (LockEventKind::Granted, Some((false, ends)))
-                if ends + EXPIRY_TOLERANCE + ttl / 100 >= now + ttl
-                    && ends <= now + ttl + EXPIRY_TOLERANCE =>
-            {
-                self.track_lease(exclusive, lease())
-            }
-            (LockEventKind::Granted, Some((_, ends))) => {
-                let ended = if ends <= now + EXPIRY_TOLERANCE {
-                    WatchEvent::Expired
-                } else {
-                    WatchEvent::Released
-                };
-                self.notify(&name, &ended(name.clone(), HoldMode::Exclusive));
-                self.track_lease(exclusive, lease());
-            }
-        }
         self.notify(&name, &event);
+    }
+
+    /// Returns the lease that is tracked under `key`, unless it has the lease ID `id`.
+    fn other_lease(&self, key: &TrackedLeaseKey, id: &str) -> Option<&TrackedLease> {
+        self.leases.get(key).filter(|lease| lease.id.as_deref() != Some(id))
+    }
+
+    /// Reports the end of the exclusive lease that the newly granted lease `id` replaces, if any.
+    fn report_replaced_lease(
+        &mut self,
+        key: &TrackedLeaseKey,
+        id: &str,
+        ttl: Duration,
+        now: Instant,
+    ) {
+        let Some(previous) = self.other_lease(key, id) else { return };
+        let ends = previous.ends;
+
+        // The initial scan can find the new lease before its grant event arrives.
+        let is_same_lease = previous.id.is_none()
+            && ends + EXPIRY_TOLERANCE + ttl / 100 >= now + ttl
+            && ends <= now + ttl + EXPIRY_TOLERANCE;
+        if !is_same_lease {
+            let (name, _) = key;
+            self.notify(name, &replaced_event(name, HoldMode::Exclusive, ends, now));
+        }
     }
 }
 
@@ -286,11 +307,14 @@ impl Drop for Watch {
             let state = &mut *self.coordinator.watches.state();
             state.watchers.remove(&self.number);
             if state.watchers.is_empty() {
-                (state.tallies, state.leases, state.pending_scans, state.touched) =
-                    Default::default();
+                state.tallies.clear();
+                state.leases.clear();
+                state.pending_scans = VecDeque::new();
+                state.touched.clear();
             }
             state.watchers.len()
         };
+
         self.coordinator.metrics.watchers(count);
         self.coordinator.stop_watching(&self.channels);
     }
@@ -301,6 +325,7 @@ impl Coordinator {
     pub fn watch(self: &Arc<Self>, scope: LockSelector) -> Watch {
         let (events, received) = mpsc::channel(MAX_BUFFERED_EVENTS);
         let channels = self.channels_of(&scope);
+
         let (number, count) = {
             let state = &mut *self.watches.state();
             state.next += 1;
@@ -314,6 +339,7 @@ impl Coordinator {
             state.watchers.insert(state.next, watcher);
             (state.next, state.watchers.len())
         };
+
         self.metrics.watchers(count);
         self.start_watching(&channels);
         self.review_watches();
@@ -335,10 +361,13 @@ impl Coordinator {
         let name = notification.key.strip_prefix(&*self.settings.key_prefix).map(LockName::new);
         // A key that is not a valid lock name under our prefix belongs to another program.
         let Some(Ok(name)) = name else { return };
-        let (now, state) = (self.env.now(), &mut *self.watches.state());
+
+        let now = self.env.now();
+        let state = &mut *self.watches.state();
         if !state.is_watched(&name) {
             return;
         }
+
         if state.tallies.len() >= MAX_ENTRIES {
             state.tallies.clear();
             // Partly counted events are lost. The next `review_watches` call restores completeness.
@@ -349,17 +378,20 @@ impl Coordinator {
                 ));
             }
         }
+
         let key = (name.clone(), notification.what, Arc::from(notification.lease));
         let tally = state
             .tallies
             .entry(key.clone())
             .or_insert_with(|| LockEventQuorumTracker { nodes: BTreeSet::new(), since: now });
+
         let quorum = self.quorum();
         let is_new = tally.nodes.insert(node) && quorum.includes(node);
         let count = tally.nodes.iter().filter(|node| quorum.includes(**node)).count();
         if tally.nodes.len() == self.links.len() {
             state.tallies.remove(&key);
         }
+
         // Emit the event once, for the node that completes the quorum.
         if is_new && count == quorum.size() {
             state.on_quorum_event(notification, name, now);
@@ -375,7 +407,8 @@ impl Coordinator {
         let subscribed: Vec<BTreeSet<PubSubChannel>> =
             self.links.iter().map(|link| link.subscription().subscribed_channels()).collect();
         let all = self.unsubscribed_node(&subscribed, &Self::all_channels());
-        let begins = {
+
+        let starts_scan = {
             let state = &mut *self.watches.state();
             for watcher in state.watchers.values_mut() {
                 watcher.catch_up();
@@ -385,6 +418,7 @@ impl Coordinator {
                     }
                     LockSelector::Prefix(_) => all.clone(),
                 };
+
                 let is_late = now - watcher.since >= SUBSCRIBE_TIMEOUT;
                 match (watcher.complete, unsubscribed) {
                     (Some(true), None) | (Some(false), Some(_)) => {}
@@ -404,9 +438,13 @@ impl Coordinator {
                     }
                 }
             }
-            !state.pending_scans.is_empty() && !std::mem::replace(&mut state.is_scanning, true)
+
+            let starts_scan = !state.pending_scans.is_empty() && !state.is_scanning;
+            state.is_scanning |= starts_scan;
+            starts_scan
         };
-        if begins {
+
+        if starts_scan {
             let coordinator = self.clone();
             self.tasks.spawn(async move { coordinator.run_initial_scans().await }.boxed());
         }
@@ -422,10 +460,9 @@ impl Coordinator {
         subscribed: &[BTreeSet<PubSubChannel>],
         channels: &[PubSubChannel],
     ) -> Option<Arc<str>> {
-        let lacks_channel = |subscribed: &BTreeSet<PubSubChannel>| {
-            !channels.iter().all(|channel| subscribed.contains(channel))
-        };
-        let unsubscribed = subscribed.iter().position(lacks_channel)?;
+        let unsubscribed = subscribed
+            .iter()
+            .position(|of_node| channels.iter().any(|channel| !of_node.contains(channel)))?;
         Some(self.links[unsubscribed].address().clone())
     }
 
@@ -435,15 +472,16 @@ impl Coordinator {
         loop {
             let scope = {
                 let state = &mut *self.watches.state();
-                let next =
-                    state.pending_scans.pop_front().filter(|_| !self.draining.is_cancelled());
-                if next.is_none() {
-                    state.is_scanning = false;
-                    state.touched.clear();
+                match state.pending_scans.pop_front() {
+                    Some(scope) if !self.draining.is_cancelled() => scope,
+                    _ => {
+                        state.is_scanning = false;
+                        state.touched.clear();
+                        return;
+                    }
                 }
-                next
             };
-            let Some(scope) = scope else { return };
+
             tokio::select! {
                 biased;
                 () = self.draining.cancelled() => {}
@@ -458,24 +496,17 @@ impl Coordinator {
     /// `scope` is the watched name or prefix.
     async fn track_existing_leases(&self, scope: &LockSelector) {
         let found = match scope {
-            LockSelector::Name(name) => match self.get(name).await {
-                Ok(holding) if !holding.sharers.is_empty() => {
-                    let lease_key =
-                        |held: &HolderInfo| (name.clone(), Some(held.lease.to_string().into()));
-                    holding.sharers.iter().map(|held| (lease_key(held), held.left)).collect()
-                }
-                Ok(holding) => {
-                    holding.held.map(|held| ((name.clone(), None), held.left)).into_iter().collect()
-                }
-                Err(_) => Vec::new(),
-            },
+            LockSelector::Name(name) => self.existing_leases(name).await,
             LockSelector::Prefix(prefix) => self.first_pages(prefix).await,
         };
-        let (now, state) = (self.env.now(), &mut *self.watches.state());
+
+        let now = self.env.now();
+        let state = &mut *self.watches.state();
         if state.touched.len() >= MAX_ENTRIES {
             // `touched` overflowed, so any of the scan results may be stale.
             return;
         }
+
         for (lease_key, left) in found {
             if state.is_watched(&lease_key.0)
                 && !state.touched.contains(&lease_key.0)
@@ -487,23 +518,39 @@ impl Coordinator {
         }
     }
 
-    /// Lists the exclusive leases under `prefix`, up to `INITIAL_SCAN_LIMITS`. Skips shared locks,
-    /// because a listing returns only one of their holders.
+    /// Returns the leases on `name` with their remaining validity. A failed query returns none.
+    async fn existing_leases(&self, name: &LockName) -> Vec<(TrackedLeaseKey, Duration)> {
+        let Ok(status) = self.get(name).await else { return Vec::new() };
+        if status.sharers.is_empty()
+            && let Some(held) = &status.held
+        {
+            return vec![((name.clone(), None), held.left)];
+        }
+
+        let mut found = Vec::new();
+        for held in &status.sharers {
+            let lease_key = (name.clone(), Some(held.lease.to_string().into()));
+            found.push((lease_key, held.left));
+        }
+        found
+    }
+
+    /// Lists the exclusive leases under `prefix`, up to `MAX_INITIAL_SCAN_PAGES`. Skips shared
+    /// locks, because a listing returns only one of their holders.
     async fn first_pages(&self, prefix: &NamePrefix) -> Vec<(TrackedLeaseKey, Duration)> {
-        let (mut found, mut after) = (Vec::new(), None);
-        for _ in 0..INITIAL_SCAN_LIMITS.1 {
-            let Ok(page) = self
-                .list(&LockPageQuery {
-                    after,
-                    prefix: prefix.clone(),
-                    size: INITIAL_SCAN_LIMITS.0,
-                    seen_by: None,
-                    owner: None,
-                })
-                .await
-            else {
-                break;
+        let mut found = Vec::new();
+        let mut after = None;
+
+        for _ in 0..MAX_INITIAL_SCAN_PAGES {
+            let query = LockPageQuery {
+                after,
+                prefix: prefix.clone(),
+                size: INITIAL_SCAN_PAGE_SIZE,
+                seen_by: None,
+                owner: None,
             };
+            let Ok(page) = self.list(&query).await else { break };
+
             let exclusive = page.held.into_iter().filter(|held| held.sharers == 0);
             found.extend(exclusive.map(|held| ((held.name, None), held.left)));
             after = page.next_after;
@@ -518,27 +565,29 @@ impl Coordinator {
     /// periodically.
     pub(super) fn check_expiries(self: &Arc<Self>) {
         let now = self.env.now();
-        let over: Vec<TrackedLeaseKey> = {
+        let mut to_check = Vec::new();
+        {
             let state = &mut *self.watches.state();
             state.tallies.retain(|_, tally| now - tally.since < TALLY_TIMEOUT);
-            let over = state.leases.iter_mut().filter(|(_, lease)| lease.check_at <= now);
-            // Postpone each lease's next check so that it is not repeated while in flight.
-            over.take(MAX_EXPIRY_CHECKS)
-                .map(|(lease_key, lease)| {
-                    lease.check_at = now + EXPIRY_RETRY_INTERVAL;
-                    lease_key.clone()
-                })
-                .collect()
-        };
-        for lease_key in over {
+
+            let due = state.leases.iter_mut().filter(|(_, lease)| lease.check_at <= now);
+            for (lease_key, lease) in due.take(MAX_EXPIRY_CHECKS) {
+                // Postpone the next check so that it is not repeated while in flight.
+                lease.check_at = now + EXPIRY_RETRY_INTERVAL;
+                to_check.push(lease_key.clone());
+            }
+        }
+
+        for lease_key in to_check {
             let coordinator = self.clone();
             self.tasks.spawn(async move { coordinator.check_expiry(lease_key).await }.boxed());
         }
     }
 
     async fn check_expiry(&self, lease_key: TrackedLeaseKey) {
-        let id = |state: &WatchState| state.leases.get(&lease_key).map(|lease| lease.id.clone());
-        let Some(before) = id(&self.watches.state()) else { return };
+        let before = self.watches.state().leases.get(&lease_key).map(|lease| lease.id.clone());
+        let Some(before) = before else { return };
+
         let Ok(holding) = self.get(&lease_key.0).await else { return };
         let held = match &lease_key.1 {
             None => holding.held.filter(|held| held.mode == HoldMode::Exclusive),
@@ -546,24 +595,25 @@ impl Coordinator {
                 holding.sharers.into_iter().find(|held| held.lease.to_string() == **lease)
             }
         };
-        let (now, state) = (self.env.now(), &mut *self.watches.state());
-        if id(state).as_ref() != Some(&before) {
+
+        let now = self.env.now();
+        let state = &mut *self.watches.state();
+        let Some(lease) = state.leases.get_mut(&lease_key) else { return };
+        if lease.id != before {
             // An event replaced the lease during the query.
             return;
         }
+
         match held {
             Some(held) => state.track_lease(lease_key, TrackedLease::new(before, now + held.left)),
-            None if state.leases.get(&lease_key).is_some_and(|lease| lease.is_gone) => {
+            None if lease.is_gone => {
                 state.leases.remove(&lease_key);
-                state.notify(
-                    &lease_key.0,
-                    &WatchEvent::Expired(lease_key.0.clone(), mode_of(&lease_key)),
-                );
+                let (name, _) = &lease_key;
+                state.notify(name, &WatchEvent::Expired(name.clone(), mode_of(&lease_key)));
             }
             None => {
-                if let Some(lease) = state.leases.get_mut(&lease_key) {
-                    (lease.is_gone, lease.check_at) = (true, now);
-                }
+                lease.is_gone = true;
+                lease.check_at = now;
             }
         }
     }

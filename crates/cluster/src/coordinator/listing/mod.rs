@@ -48,6 +48,7 @@ const SCAN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The message for a node whose scan completed, as reported in a [`NoQuorum`] error.
 const SCAN_COMPLETED: &str = "the lock scan of this node completed";
+const SCAN_UNFINISHED: &str = "the lock scan of this node has not finished";
 const NOT_LISTED: &str = "the node is not in the stored node list";
 const SCAN_HAS_NO_VOTE: &str = "the node cannot vote, so its list of locks may be incomplete";
 
@@ -137,7 +138,9 @@ impl NodeLockScan<'_> {
         page: &mut NodeLockPage,
         started: Instant,
     ) -> Result<Option<MembershipProof>, NodeErrorKind> {
-        let (mut proof, mut vote) = (ScanEligibility::default(), None);
+        let mut proof = ScanEligibility::default();
+        let mut vote = None;
+
         while let Some(step) = self.next().await? {
             vote = proof.extend(self.node, step.metadata.vote);
             let asked_ms = step.sent_ms(started);
@@ -149,11 +152,14 @@ impl NodeLockScan<'_> {
                     page.put(name, stored, asked_ms);
                     continue;
                 }
+
                 let mut holders = self.holders_of(key.clone());
                 while let Some(step) = holders.next().await? {
                     vote = proof.extend(self.node, step.metadata.vote);
                     let asked_ms = step.sent_ms(started);
-                    step.locks.into_iter().for_each(|(_, holder)| page.put(name, holder, asked_ms));
+                    for (_, holder) in step.locks {
+                        page.put(name, holder, asked_ms);
+                    }
                 }
             }
         }
@@ -163,21 +169,19 @@ impl NodeLockScan<'_> {
     /// Returns the next batch of locks, or `None` once the scan is complete.
     pub(super) async fn next(&mut self) -> Result<Option<ScanBatch>, NodeErrorKind> {
         let Some(from) = self.cursor.take() else { return Ok(None) };
-        let step = self
-            .coordinator
-            .scan_step(
-                self.node,
-                Op::Scan { key: self.key.clone(), from, all: false },
-                self.retry_timeout,
-            )
-            .await?;
+        let op = Op::Scan { key: self.key.clone(), from, all: false };
+        let step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
+
         // A cursor is not valid across a server restart.
         if self.coordinator.node_run_id(self.node) != self.run_id {
             return Err(NodeErrorKind::ConnectionLost(
                 "the node restarted while its locks were being scanned".into(),
             ));
         }
-        self.cursor = Some(step.next.clone()).filter(|next| **next != *"0");
+
+        if &*step.next != "0" {
+            self.cursor = Some(step.next.clone());
+        }
         self.retry_timeout = SCAN_RETRY_TIMEOUT;
         Ok(Some(step))
     }
@@ -209,11 +213,13 @@ impl Coordinator {
         host: Option<&str>,
         shard_for: impl Fn(&LockName) -> &'a Self,
     ) -> Result<LockListPage, NoQuorum> {
-        let (started, empty) = (self.env.now(), NodeLockPage::new(spec).on_host(host));
+        let started = self.env.now();
+        let empty = NodeLockPage::new(spec).on_host(host);
         let (pages, quorum) = self
             .scan_all_nodes(&empty, started, |node| self.start_scan(node, spec.prefix.as_str()))
             .await?;
         let page = LockPage::merge(&pages, spec.size, quorum);
+
         let spent =
             RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
         let held = page
@@ -234,36 +240,35 @@ impl Coordinator {
         started: Instant,
         scan_of: impl Fn(NodeIndex) -> NodeLockScan<'a>,
     ) -> Result<(Vec<NodeLockPage>, Quorum), NoQuorum> {
-        let (quorum, nodes) = (self.quorum(), 0..self.links.len());
-        let message = |node| {
-            if quorum.includes(node) {
-                "the lock scan of this node has not finished"
-            } else {
-                NOT_LISTED
-            }
-        };
-        let mut messages: Vec<String> = nodes.map(|node| message(node).to_owned()).collect();
-        let scan_node = |node| {
-            let (scan, mut page) = (scan_of(node), empty.clone());
-            async move { (node, scan.fill(&mut page, started).await.map(|vote| (page, vote))) }
-        };
-        let mut scans: FuturesUnordered<_> = quorum.members().map(scan_node).collect();
-        let (mut pages, mut silent) = (Vec::new(), quorum.listed() - scans.len());
+        let quorum = self.quorum();
+        let mut messages: Vec<String> = (0..self.links.len())
+            .map(|node| if quorum.includes(node) { SCAN_UNFINISHED } else { NOT_LISTED })
+            .map(str::to_owned)
+            .collect();
+
+        let mut scans = FuturesUnordered::new();
+        for node in quorum.members() {
+            let scan = scan_of(node);
+            let mut page = empty.clone();
+            scans.push(async move {
+                let result = scan.fill(&mut page, started).await;
+                (node, result.map(|vote| (page, vote)))
+            });
+        }
+
+        let mut pages = Vec::new();
+        let mut silent = quorum.listed() - scans.len();
         let mut complete = VoteTally::new(quorum, ());
         while let Some((node, result)) = scans.next().await {
             match result {
-                Ok((page, vote)) => {
-                    if vote.is_some() { SCAN_COMPLETED } else { SCAN_HAS_NO_VOTE }
-                        .clone_into(&mut messages[node]);
-                    complete.record(
-                        node,
-                        (),
-                        if mutant!("list-counts-non-voters") {
-                            Some(MembershipProof::default())
-                        } else {
-                            vote
-                        },
-                    );
+                Ok((page, mut vote)) => {
+                    let message = if vote.is_some() { SCAN_COMPLETED } else { SCAN_HAS_NO_VOTE };
+                    message.clone_into(&mut messages[node]);
+
+                    if mutant!("list-counts-non-voters") {
+                        vote = Some(MembershipProof::default());
+                    }
+                    complete.record(node, (), vote);
                     pages.push((node, page));
                 }
                 Err(why) => {
@@ -271,18 +276,22 @@ impl Coordinator {
                     silent += 1;
                 }
             }
+
             if quorum.impossible(silent) {
                 return Err(self.no_quorum(messages));
             }
         }
+
         let voters = complete.voters(|()| true);
         if !quorum.reached(voters.count()) {
             return Err(self.no_quorum(messages));
         }
-        pages
-            .iter_mut()
-            .filter(|(node, _)| !voters.has(*node))
-            .for_each(|(_, page)| page.mark_as_non_voting());
+
+        for (node, page) in &mut pages {
+            if !voters.has(*node) {
+                page.mark_as_non_voting();
+            }
+        }
         Ok((pages.into_iter().map(|(_, page)| page).collect(), quorum))
     }
 
@@ -312,22 +321,19 @@ impl Coordinator {
     ) -> Result<ScanBatch, NodeErrorKind> {
         let retry_until = self.env.now() + retry_timeout;
         loop {
-            match self.send_paced(node, op.clone()).await {
-                (Reply::Scanned { next, locks }, Some(heard)) => {
-                    return Ok(ScanBatch { next, locks, metadata: heard });
+            let error = match self.send_paced(node, op.clone()).await {
+                (Reply::Scanned { next, locks }, Some(metadata)) => {
+                    return Ok(ScanBatch { next, locks, metadata });
                 }
-                (
-                    Reply::Unknown(NodeError {
-                        kind: NodeErrorKind::Timeout(_) | NodeErrorKind::Silent,
-                        ..
-                    }),
-                    _,
-                ) if self.env.now() < retry_until => {
-                    self.env.sleep_until(self.env.now() + SCAN_RETRY_INTERVAL).await;
-                }
-                (Reply::Unknown(NodeError { kind, .. }), _) => return Err(kind),
-                _ => return Err(NodeErrorKind::NotAwaited),
+                (Reply::Unknown(NodeError { kind, .. }), _) => kind,
+                _ => NodeErrorKind::NotAwaited,
+            };
+
+            let is_timeout = matches!(error, NodeErrorKind::Timeout(_) | NodeErrorKind::Silent);
+            if !is_timeout || self.env.now() >= retry_until {
+                return Err(error);
             }
+            self.env.sleep_until(self.env.now() + SCAN_RETRY_INTERVAL).await;
         }
     }
 
@@ -335,13 +341,17 @@ impl Coordinator {
     /// are active.
     async fn send_paced(&self, node: NodeIndex, op: Op) -> (Reply, Option<ReplyMetadata>) {
         let mut free_from = self.scan_locks[node].lock().await;
-        if let Some(at) = free_from.filter(|_| self.client_activity().has_multiple_clients()) {
+        if let Some(at) = *free_from
+            && self.client_activity().has_multiple_clients()
+        {
             self.env.sleep_until(at).await;
         }
+
         let sent_at = self.env.now();
         let answer = ask(&self.links[node], op, &*self.env).await;
         let now = self.env.now();
         self.trace_reply(node, &answer, sent_at, now);
+
         *free_from = Some(now + SCAN_PAUSE_FACTOR * (now - sent_at).min(MAX_STEP_BUSY_TIME));
         answer
     }
@@ -357,6 +367,7 @@ impl Coordinator {
             spent,
             self.settings.drift,
         );
+
         ListedLock {
             lease: lease_id(&value),
             revoked: LockValue::revoked_lease(&value).is_some(),

@@ -34,11 +34,13 @@ impl Coordinator {
         // The size of a scan step bounds these pages.
         let empty =
             NodeLockPage::new(&LockPageQuery { size: usize::MAX, ..spec.clone() }).on_host(host);
-        let (quorum, nodes) = (self.quorum(), 0..self.links.len());
-        progress
-            .discard_stale(&nodes.clone().map(|node| self.process_hash(node)).collect::<Vec<_>>());
-        let (mut failed, mut messages) =
-            (NodeSet::default(), vec![SCAN_COMPLETED.to_owned(); nodes.len()]);
+
+        let quorum = self.quorum();
+        let processes: Vec<_> = (0..self.links.len()).map(|node| self.process_hash(node)).collect();
+        progress.discard_stale(&processes);
+
+        let mut failed = NodeSet::default();
+        let mut messages = vec![SCAN_COMPLETED.to_owned(); self.links.len()];
         let mut listed = Vec::new();
         for _ in 0..MAX_STEPS_PER_PAGE {
             if progress.is_complete(quorum) || listed.len() >= spec.size {
@@ -47,11 +49,13 @@ impl Coordinator {
             let Some((node, cursor)) = progress.next_step(quorum, failed) else {
                 return Err(self.no_quorum(messages));
             };
+
             match self.advance_scan(spec, progress, node, cursor).await {
                 Ok(step) => listed.extend(self.resolve_batch(step, &empty, started).await?),
                 Err(message) => {
                     progress.discard(node);
-                    (failed, messages[node]) = (failed.with(node), message);
+                    failed = failed.with(node);
+                    messages[node] = message;
                 }
             }
         }
@@ -73,9 +77,10 @@ impl Coordinator {
     ) -> Result<ScanBatch, String> {
         let mut scan = self.start_scan(node, spec.prefix.as_str());
         if cursor != 0 {
-            (scan.cursor, scan.retry_timeout) =
-                (Some(cursor.to_string().into()), SCAN_RETRY_TIMEOUT);
+            scan.cursor = Some(cursor.to_string().into());
+            scan.retry_timeout = SCAN_RETRY_TIMEOUT;
         }
+
         let step = scan
             .next()
             .await
@@ -85,6 +90,7 @@ impl Coordinator {
             .next
             .parse()
             .map_err(|_| format!("the server returned the invalid SCAN cursor {:?}", step.next))?;
+
         let process = self.process_hash(node).unwrap_or_default();
         match progress.advance(self.quorum(), node, process, next, step.metadata.vote) {
             true => Ok(step),
@@ -107,17 +113,21 @@ impl Coordinator {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let read = |node| self.start_scan(node, "").only(&keys);
+
         // Retry timeouts only if the quorum depends on it, or one silent node would delay every
         // step.
-        let (pages, quorum) = match self.scan_all_nodes(empty, started, read).await {
-            Ok(scanned) => scanned,
-            Err(_) => {
-                let retrying =
-                    |node| NodeLockScan { retry_timeout: SCAN_RETRY_TIMEOUT, ..read(node) };
-                self.scan_all_nodes(empty, started, retrying).await?
-            }
-        };
+        let mut scanned =
+            self.scan_all_nodes(empty, started, |node| self.start_scan(node, "").only(&keys)).await;
+        if scanned.is_err() {
+            scanned = self
+                .scan_all_nodes(empty, started, |node| NodeLockScan {
+                    retry_timeout: SCAN_RETRY_TIMEOUT,
+                    ..self.start_scan(node, "").only(&keys)
+                })
+                .await;
+        }
+
+        let (pages, quorum) = scanned?;
         Ok(LockPage::merge(&pages, keys.len(), quorum).listed)
     }
 }
