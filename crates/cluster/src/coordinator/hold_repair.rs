@@ -22,6 +22,7 @@ use redlockd_engine::validity::ceil_millis;
 
 use super::fanout::{ReplyWithMetadata, ask};
 use super::lease_metadata::{delete_metadata, metadata_key};
+use super::operation_log::{self, Votes};
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::{CopyPrecondition, pack};
 use crate::node::time_and_random::Env;
@@ -363,11 +364,15 @@ impl<'a> HoldStore<'a> {
                 NodeHoldUpdate::Store(write) => Op::copy_hold(key.clone(), &write, condition),
                 NodeHoldUpdate::Delete(value) => Op::drop_hold(key.clone(), value, 0),
             };
-            Some(self.ask(node, op))
+            Some(async move { (node, self.ask(node, op).await.0) })
         });
+        let replies = join_all(writes).await;
+        if operation_log::is_enabled() && !replies.is_empty() {
+            self.log_writes(targets, key, goal, &replies);
+        }
 
         let mut outcome = HoldReplicationResult::default();
-        for (reply, _) in join_all(writes).await {
+        for (_, reply) in replies {
             match reply {
                 Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
                 // The node knows that the hold has ended, or no longer stores the value to delete.
@@ -380,6 +385,41 @@ impl<'a> HoldStore<'a> {
             }
         }
         outcome
+    }
+
+    /// Logs the writes that change, repair or migrate one long hold.
+    #[cold]
+    fn log_writes(
+        &self,
+        targets: NodeSet,
+        key: &str,
+        goal: &DesiredHoldState<'_>,
+        results: &[(NodeIndex, Reply)],
+    ) {
+        let mut replies = vec!["not asked".to_owned(); self.links.len()];
+        for node in targets.iter() {
+            replies[node] = "needs no write".to_owned();
+        }
+
+        let mut written = 0;
+        for (node, reply) in results {
+            replies[*node] = match reply {
+                Reply::Yes | Reply::Released { .. } => {
+                    written += 1;
+                    "yes".to_owned()
+                }
+                Reply::Absent => "the hold has ended on this node".to_owned(),
+                Reply::Unknown(error) => error.kind.to_string(),
+                _ => "refused: the key stores another value".to_owned(),
+            };
+        }
+
+        let name = key.strip_prefix(self.key_prefix).unwrap_or(key);
+        let value = goal.hold.as_ref().map(|hold| &hold.value);
+        let operation = if value.is_some() { "write a hold" } else { "delete an ended hold" };
+        let outcome = format!("{written} of {} writes succeeded", results.len());
+        let votes = Votes { links: self.links, quorum: self.quorum, replies };
+        operation_log::log_votes(operation, name, value, &outcome, &votes);
     }
 
     /// Copies the metadata of `holds` from `source` to the `targets` nodes that lack it, and renews

@@ -26,6 +26,7 @@ use super::fanout::{FanOut, ask, post_to_all};
 use super::history::LeaseObserver;
 use super::hold_repair::HoldStore;
 use super::lock_id::LockId;
+use super::operation_log::{self, Votes};
 use super::{Coordinator, NoQuorum};
 use crate::node::Op;
 use crate::node::operation_queue::DiscardReplyHandler;
@@ -171,10 +172,17 @@ impl Coordinator {
             ms = hold_ms;
         }
 
-        let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
+        let quorum = self.quorum();
+        let fan_out = Arc::new(FanOut::new(LeaseRound::new(quorum)));
         self.broadcast(&fan_out, self.now(), Op::extend_hold(self.key(&id.name), &id.value, ms));
 
-        match fan_out.answer().await {
+        let verdict = fan_out.answer().await;
+        if operation_log::is_enabled() {
+            let replies = fan_out.with(|state| state.round.report());
+            log_new_hold(id, verdict, &Votes { links: &self.links, quorum, replies });
+        }
+
+        match verdict {
             LeaseVerdict::Held => Ok(()),
             LeaseVerdict::NotHeld | LeaseVerdict::Unknown => {
                 Err(self.no_quorum(fan_out.with(|state| state.round.report())))
@@ -289,4 +297,14 @@ impl Coordinator {
     pub(crate) fn key_prefix(&self) -> &str {
         &self.settings.key_prefix
     }
+}
+
+#[cold]
+fn log_new_hold(id: &LockId, verdict: LeaseVerdict, votes: &Votes<'_>) {
+    let outcome = match verdict {
+        LeaseVerdict::Held => "confirmed by a quorum",
+        LeaseVerdict::NotHeld => "refused: a quorum no longer holds the lease",
+        LeaseVerdict::Unknown => "refused: too few votes agree",
+    };
+    operation_log::log_votes("create a hold", id.name.as_str(), Some(&id.value), outcome, votes);
 }

@@ -45,6 +45,7 @@ pub(crate) mod long_hold;
 pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
+mod operation_log;
 mod policy_rollout;
 mod readiness;
 mod release_notifications;
@@ -285,6 +286,9 @@ impl Coordinator {
         spec: KeyRequest,
     ) -> Result<Grant, AcquireFailure> {
         if self.draining.is_cancelled() {
+            if operation_log::is_enabled() {
+                acquire::debug_log::request(&spec, "refused: the proxy is shutting down");
+            }
             return Err(AcquireFailure::Draining);
         }
 

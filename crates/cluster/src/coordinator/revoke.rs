@@ -14,7 +14,7 @@ use redlockd_engine::multi_key::implied_keys;
 use super::holder_queries::{HolderInfo, StoredLease};
 use super::lease::LeaseRequest;
 use super::lock_id::LockId;
-use super::{Coordinator, NoQuorum, NodeDiagnostic};
+use super::{Coordinator, NoQuorum, NodeDiagnostic, operation_log};
 
 /// The result of a request to revoke a lease.
 #[derive(Clone, Debug)]
@@ -95,6 +95,32 @@ impl Coordinator {
 
 /// Revokes a lease like [`Coordinator::revoke`], through any [`LeaseStore`].
 pub(crate) async fn revoke(
+    store: &impl LeaseStore,
+    name: &LockName,
+    only: Option<LeaseId>,
+    revoke_mode: RevokeMode,
+) -> Result<RevokeOutcome, NoQuorum> {
+    let result = find_and_revoke(store, name, only, revoke_mode).await;
+    if operation_log::is_enabled() {
+        log_failure(name, &result);
+    }
+    result
+}
+
+/// Logs why a revocation had no effect. The votes of a successful one have already been logged.
+#[cold]
+fn log_failure(name: &LockName, result: &Result<RevokeOutcome, NoQuorum>) {
+    let outcome = match result {
+        Ok(RevokeOutcome::Ending(_) | RevokeOutcome::Deleted(_)) => return,
+        Ok(RevokeOutcome::Free) => "not held: the lock is free",
+        Ok(RevokeOutcome::Other(_)) => "refused: another lease holds the lock",
+        Ok(RevokeOutcome::Foreign) => "refused: another program has written the lock's key",
+        Err(error) => &format!("undecided: {}", operation_log::describe_nodes(error)),
+    };
+    operation_log::log_decision("revoke", name.as_str(), outcome);
+}
+
+async fn find_and_revoke(
     store: &impl LeaseStore,
     name: &LockName,
     only: Option<LeaseId>,

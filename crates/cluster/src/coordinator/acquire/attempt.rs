@@ -16,11 +16,12 @@ use redlockd_engine::round::{AcquireRound, QuorumFailure};
 use redlockd_engine::validity::vote_timeout;
 use tokio::sync::oneshot;
 
+use super::debug_log;
 pub use super::grant::Grant;
 use super::request::KeyRequest;
 pub use super::request::{AcquireFailure, AcquireSpec, QueuePosition};
 use super::vote_collector::{VoteCollector, VoteResult, prepare};
-use crate::coordinator::{Coordinator, NodeDiagnostic};
+use crate::coordinator::{Coordinator, NodeDiagnostic, operation_log};
 use crate::metrics::AttemptOutcome;
 use crate::node::link::STALL_GRACE;
 
@@ -46,6 +47,14 @@ pub(crate) enum AttemptResult {
 
 impl AttemptResult {
     pub(crate) fn outcome(self) -> Option<Result<Grant, AcquireFailure>> {
+        match self {
+            Self::Granted(grant) => Some(Ok(grant)),
+            Self::Failed(failure) => Some(Err(failure)),
+            Self::Abandoned => None,
+        }
+    }
+
+    fn as_outcome(&self) -> Option<Result<&Grant, &AcquireFailure>> {
         match self {
             Self::Granted(grant) => Some(Ok(grant)),
             Self::Failed(failure) => Some(Err(failure)),
@@ -114,11 +123,16 @@ pub(super) async fn await_result(
     collector: &Arc<VoteCollector>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    match await_votes(coordinator, spec, collector, answer).await {
+    let result = match await_votes(coordinator, spec, collector, answer).await {
         VoteWaitResult::Decided(result) => evaluate_votes(coordinator, spec, collector, result),
         VoteWaitResult::Deadline => AttemptResult::Failed(AcquireFailure::Deadline),
         VoteWaitResult::Abandoned => AttemptResult::Abandoned,
+    };
+
+    if operation_log::is_enabled() {
+        debug_log::attempt(coordinator, collector, result.as_outcome());
     }
+    result
 }
 
 /// Starts an acquire attempt by sending a SET command for one lock to the nodes.

@@ -11,12 +11,13 @@ use redlockd_engine::validity::{self, RequestTimeSpent};
 use request::{AcquireFailure, KeyRequest, QueuePosition, request_hash};
 use tokio::sync::oneshot;
 
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, operation_log};
 
 pub mod attempt;
 pub(super) mod attempt_limiter;
 pub(super) mod cancel_safe;
 mod cancelled_request;
+pub(super) mod debug_log;
 pub mod grant;
 mod group_migration;
 pub(crate) mod handover;
@@ -41,6 +42,9 @@ pub(crate) async fn run(
     mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) {
     if spec.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
+        if operation_log::is_enabled() {
+            debug_log::request(&spec, "cancelled by the client; no earlier attempt holds the lock");
+        }
         return drop(answer.send(Err(cancelled_request::not_granted())));
     }
 
@@ -80,6 +84,9 @@ pub(crate) async fn run(
         spec.is_requeued = true;
     };
 
+    if operation_log::is_enabled() {
+        debug_log::request_end(&spec, outcome.as_ref());
+    }
     if let Some(outcome) = outcome {
         // If the caller is gone, `send` returns the grant, and dropping it releases the lock.
         drop(answer.send(outcome));
@@ -158,6 +165,10 @@ fn cached_refusal(coordinator: &Coordinator, spec: &KeyRequest) -> Option<Acquir
     validity::remaining(left, RequestTimeSpent::default(), coordinator.settings.drift)?;
 
     coordinator.metrics.hint();
+    if operation_log::is_enabled() {
+        debug_log::request(spec, "not sent to the nodes, which have just confirmed a holder");
+    }
+
     let owner = LockValue::public_label(value.as_str().as_bytes());
     Some(AcquireFailure::Contended {
         owner,

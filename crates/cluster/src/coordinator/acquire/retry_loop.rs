@@ -19,8 +19,8 @@ use super::turn_request::TurnRequest;
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
 use super::writer_intent::WaitingWriterMarker;
-use super::{no_wait, semaphore};
-use crate::coordinator::Coordinator;
+use super::{debug_log, no_wait, semaphore};
+use crate::coordinator::{Coordinator, operation_log};
 use crate::metrics::WakeCause;
 use crate::trace::TraceSpan;
 
@@ -56,6 +56,9 @@ pub(crate) async fn wait(
         Err(full) => return Some(Err(AcquireFailure::LineFull(full))),
     };
     coordinator.metrics.wait_begins();
+    if operation_log::is_enabled() {
+        debug_log::queued(spec, queue.view().before);
+    }
 
     let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
     let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;

@@ -27,7 +27,7 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::designated_counter::{IssuedToken, TokenReceiver};
 use crate::coordinator::token::quorum_counter::bucket;
 use crate::coordinator::vote_trace::VoteTrace;
-use crate::coordinator::{Coordinator, FencingCounter};
+use crate::coordinator::{Coordinator, FencingCounter, operation_log};
 use crate::metrics::AttemptOutcome;
 use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::operation_queue::{QueuePermit, ReplyHandler};
@@ -406,6 +406,10 @@ impl GrantedLocks for VoteCollector {
 
     fn abandon(&self) {
         self.coordinator.metrics.attempt(AttemptOutcome::Abandoned);
+        if operation_log::is_enabled() {
+            let outcome = "undone: the grant was not delivered to its caller";
+            operation_log::log_decision("acquire", self.name.as_str(), outcome);
+        }
         if mutant!("grant-without-receiver-is-left") {
             return;
         }

@@ -11,10 +11,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use redlockd_engine::lease::{HoldMode, LockValue};
 use redlockd_engine::lease_machine::{
-    DriverAction, GroupRole, KeyStateMachine, LeaseOperation, LeaseOperationStep, LeasedKey,
-    NodeRequest, NodeResponse, Outcome, Verdict,
+    DriverAction, GroupRole, KeyStateMachine, LeaseOperation, LeaseOperationStep, LeasedKey, Loss,
+    NodeRequest, NodeResponse, Outcome, ReleasedBy, Verdict,
 };
-use redlockd_engine::quorum::NodeIndex;
+use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::reply::Reply;
 use redlockd_engine::turn::Turn;
 use redlockd_engine::wait_queue::ReleaseAction;
@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 use crate::coordinator::acquire::handover::hand_over;
 use crate::coordinator::acquire::wait_queue::{self, Waiter, WakeReason};
 use crate::coordinator::lock_id::LockId;
+use crate::coordinator::operation_log::{self, Votes};
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::node::operation_queue::{DiscardReplyHandler, ReplyHandler};
 use crate::node::{Key, NodeTimestamp, Op, ReplyMetadata};
@@ -76,6 +77,8 @@ pub(super) struct KeyOperationDriver {
     is_migrating: bool,
     /// The lock's Redis key in the group that serves it.
     key: Key,
+    /// The quorum that the operation needs in the group that serves the key.
+    quorum: Quorum,
     trace: Trace,
     state: Mutex<KeyOperationDriverState>,
     /// Notified when a quorum of the key's own group has applied the operation, or when the
@@ -162,10 +165,11 @@ impl KeyOperationDriver {
         let handovers = if ends_exclusive_lease { serving.lease_cache.remove(&id) } else { None };
 
         let previous_quorum = if uses_previous_list { serving.previous_quorum() } else { None };
+        let quorum = previous_quorum.unwrap_or_else(|| serving.quorum());
         let entry = LeasedKey {
             value: id.value.clone(),
             mode: id.mode,
-            serving: previous_quorum.unwrap_or_else(|| serving.quorum()),
+            serving: quorum,
             destination: destination.map(|group| group.quorum()),
             may_receive_copies,
         };
@@ -185,6 +189,7 @@ impl KeyOperationDriver {
             serving: serving.clone(),
             destination: destination.cloned(),
             is_migrating,
+            quorum,
             trace: Trace::current(),
             state: Mutex::new(KeyOperationDriverState {
                 machine,
@@ -323,6 +328,9 @@ impl KeyOperationDriver {
             self.perform(action);
         }
 
+        if is_finishing && operation_log::is_enabled() {
+            self.log_verdict();
+        }
         if let Some(head) = yielding {
             self.wake_skipped_waiter(&head, others_wait);
         }
@@ -332,6 +340,33 @@ impl KeyOperationDriver {
         if is_finishing {
             self.finished.notify_one();
         }
+    }
+
+    /// Writes the operation's result and votes to the debug log.
+    #[cold]
+    fn log_verdict(&self) {
+        let state = self.state.lock();
+        let Some(Verdict { outcome, .. }) = state.machine.verdict() else { return };
+        let operation = operation_name(state.machine.operation());
+        let description = describe_outcome(outcome, state.machine.is_applied());
+        let has_votes = state.machine.replies().next().is_some();
+        let replies = state.machine.report();
+        drop(state);
+
+        // A resumed operation sends nothing to the group that serves the key.
+        let name = self.id.name.as_str();
+        if !has_votes {
+            let description = format!("in the migration's destination group: {description}");
+            return operation_log::log_decision(operation, name, &description);
+        }
+
+        let votes = if outcome == Outcome::Undecided(GroupRole::Destination) {
+            let destination = self.group(GroupRole::Destination);
+            Votes { links: &destination.links, quorum: destination.quorum(), replies }
+        } else {
+            Votes { links: &self.serving.links, quorum: self.quorum, replies }
+        };
+        operation_log::log_votes(operation, name, Some(&self.id.value), description, &votes);
     }
 
     /// Wakes the waiter that got no handover because this proxy's turn has ended.
@@ -454,6 +489,39 @@ impl KeyOperationDriver {
         // Wake waiters only now, so that their attempts are queued behind the release.
         for head in heads {
             head.wake(WakeReason::Released);
+        }
+    }
+}
+
+/// Returns the name of an operation in the debug log.
+fn operation_name(operation: &LeaseOperation) -> &'static str {
+    match operation {
+        LeaseOperation::Check => "check",
+        LeaseOperation::Renew(_) => "renew",
+        LeaseOperation::Downgrade(_) => "downgrade",
+        LeaseOperation::Adopt(..) => "adopt",
+        LeaseOperation::Revoke => "revoke",
+        LeaseOperation::Delete => "delete a revoked lease",
+        LeaseOperation::MinimumHold(_) => "release with a minimum hold",
+        LeaseOperation::Release(ReleasedBy::Holder) => "release",
+        LeaseOperation::Release(ReleasedBy::Session) => "release at the end of a session",
+        LeaseOperation::Release(ReleasedBy::Proxy) => "release an undelivered lease",
+    }
+}
+
+/// Describes an outcome for the debug log. `is_applied` refers to the group that serves the key.
+fn describe_outcome(outcome: Outcome, is_applied: bool) -> &'static str {
+    match outcome {
+        Outcome::Held => "confirmed by a quorum",
+        Outcome::NotHeld(Loss::Missing) => "not held: the lease has expired or was released",
+        Outcome::NotHeld(Loss::Adopted) => "not held: the lease was adopted under a new lock ID",
+        Outcome::NotHeld(Loss::Revoked) => "not held: the lease was revoked",
+        Outcome::Undecided(GroupRole::Serving) if is_applied => {
+            "undecided: a quorum has applied it, but too few nodes stored its tombstone"
+        }
+        Outcome::Undecided(GroupRole::Serving) => "undecided: too few votes agree",
+        Outcome::Undecided(GroupRole::Destination) => {
+            "undecided: too few votes agree in the migration's destination group"
         }
     }
 }

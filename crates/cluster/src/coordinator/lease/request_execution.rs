@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::key_operation_driver::{KeyNodeGroups, KeyOperationDriver};
 use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::{Coordinator, NoQuorum};
+use crate::coordinator::{Coordinator, NoQuorum, operation_log};
 use crate::metrics::{LossReason, RenewalOutcome};
 use crate::node::link::NodeLink;
 
@@ -216,7 +216,7 @@ impl RunningLeaseRequest {
         let is_held = if coordinator.suspend_count() == self.suspend_count {
             self.is_held(verdict)
         } else {
-            Err(coordinator.no_quorum_for(
+            Err(self.discard_votes(
                 "the reply was discarded because the proxy's host was suspended during the request",
             ))
         };
@@ -226,7 +226,7 @@ impl RunningLeaseRequest {
             let validity = self.remaining_validity(verdict, spent);
             let is_held = is_held?;
             if is_held && validity.is_none() && verdict.destination_ms == Some(0) {
-                return Err(coordinator.no_quorum_for(
+                return Err(self.discard_votes(
                     "the lock is migrating to another node group, and that group does not \
                      confirm the lease",
                 ));
@@ -277,7 +277,7 @@ impl RunningLeaseRequest {
 
     /// Returns the error for a check that found the lease but no remaining validity.
     pub(crate) fn no_time_confirmed(&self) -> NoQuorum {
-        self.first.serving.no_quorum_for(
+        self.discard_votes(
             "a quorum stores the lease, but for less time than the check took; retry",
         )
     }
@@ -316,6 +316,14 @@ impl RunningLeaseRequest {
         coordinator.refresh_metadata(&id, (ttl, Duration::from_millis(left_ms)), before);
     }
 
+    /// Returns the error for a request that fails for the reason `why`, whatever the votes were.
+    fn discard_votes(&self, why: &str) -> NoQuorum {
+        if operation_log::is_enabled() {
+            operation_log::log_decision("votes discarded", self.first.id.name.as_str(), why);
+        }
+        self.first.serving.no_quorum_for(why)
+    }
+
     fn uncache(&self) {
         for key in self.keys() {
             key.serving.lease_cache.remove(&key.id);
@@ -335,7 +343,7 @@ impl RunningLeaseRequest {
 
         let took_ms = ceil_millis(spent.elapsed);
         let ttl_ms = ttl.as_millis();
-        coordinator.no_quorum_for(&format!(
+        self.discard_votes(&format!(
             "the renewal took {took_ms} ms, so no usable time is left of its {ttl_ms} ms TTL; \
              retry, or use a longer TTL"
         ))

@@ -1,0 +1,142 @@
+//! Describes acquire attempts and refused requests for the debug log.
+//!
+//! Call these functions only if [`operation_log::is_enabled`].
+
+use redlock_types::text::format_duration;
+use redlockd_engine::lease::OwnerLabel;
+
+use super::grant::Grant;
+use super::request::{AcquireFailure, KeyRequest};
+use super::vote_collector::VoteCollector;
+use crate::coordinator::operation_log::{self, Votes, describe_nodes};
+use crate::coordinator::{Coordinator, NoQuorumCause};
+
+const CANCELLED: &str = "cancelled by the caller";
+
+/// Logs one attempt with its votes. `result` is `None` if the caller cancelled.
+#[cold]
+pub(super) fn attempt(
+    coordinator: &Coordinator,
+    collector: &VoteCollector,
+    result: Option<Result<&Grant, &AcquireFailure>>,
+) {
+    let state = collector.lock();
+    let quorum = state.round.quorum();
+    let counted = state.round.granted_by();
+    let mut replies = state.round.report();
+    drop(state);
+
+    // The report does not distinguish the grants that the tally has left out.
+    for (node, reply) in replies.iter_mut().enumerate() {
+        if reply == "yes" && quorum.includes(node) && !counted.has(node) {
+            reply.push_str(
+                " (not counted: the node cannot vote, or disagrees with the other voters about a \
+                 data loss or the node list)",
+            );
+        }
+    }
+
+    let outcome = match result {
+        Some(Ok(grant)) => match &grant.token {
+            Ok(token) => format!("granted with the fencing token {}", token.get()),
+            Err(why) => format!("granted without a fencing token: {why}"),
+        },
+        // The votes do not explain the refusal if the lock has migrated or they arrived too late.
+        Some(Err(AcquireFailure::NoQuorum(error))) if quorum.reached(counted.count()) => {
+            format!("refused: {}", describe_nodes(error))
+        }
+        Some(Err(failure)) => format!("refused: {}", describe_failure(failure)),
+        None => CANCELLED.to_owned(),
+    };
+
+    let operation = if collector.is_handover() { "handover" } else { "acquire attempt" };
+    let votes = Votes { links: &coordinator.links, quorum, replies };
+    operation_log::log_votes(
+        operation,
+        collector.name.as_str(),
+        Some(&collector.value),
+        &outcome,
+        &votes,
+    );
+}
+
+/// Logs why a request has ended without the lock. `outcome` is `None` if the caller cancelled.
+#[cold]
+pub(super) fn request_end(spec: &KeyRequest, outcome: Option<&Result<Grant, AcquireFailure>>) {
+    let failure = match outcome {
+        // The successful attempt has already been logged.
+        Some(Ok(_)) => return,
+        Some(Err(failure)) => failure,
+        None => return request(spec, CANCELLED),
+    };
+
+    let detail = match failure {
+        AcquireFailure::Contended { name: Some(name), .. } => {
+            format!("; the unavailable lock is {}", name.as_str())
+        }
+        AcquireFailure::Contended { line, .. } if line.before > 0 => {
+            format!("; waiters ahead at this proxy: {}", line.before)
+        }
+        AcquireFailure::NoQuorum(error) => format!("; {}", describe_nodes(error)),
+        _ => String::new(),
+    };
+    request(spec, &format!("refused: {}{detail}", describe_failure(failure)));
+}
+
+/// Logs that a request has joined the wait queue behind `ahead` waiters.
+#[cold]
+pub(super) fn queued(spec: &KeyRequest, ahead: usize) {
+    let wait = format_duration(spec.wait);
+    request(spec, &format!("queued for up to {wait}; waiters ahead at this proxy: {ahead}"));
+}
+
+/// Logs a decision that this proxy has made about a request.
+#[cold]
+pub(in crate::coordinator) fn request(spec: &KeyRequest, outcome: &str) {
+    let operation = if spec.is_part { "acquire of one of several keys" } else { "acquire" };
+    let owner = spec.owner.as_ref().map(OwnerLabel::as_str);
+    operation_log::log_request(operation, spec.name.as_str(), owner, outcome);
+}
+
+fn describe_failure(failure: &AcquireFailure) -> String {
+    match failure {
+        AcquireFailure::Contended { sharers: sharers @ 1.., .. } => {
+            format!("the lock has shared holders ({sharers})")
+        }
+        AcquireFailure::Contended { settled: true, owner: Some(owner), .. } => {
+            format!("the lock is held by {}", owner.as_str())
+        }
+        AcquireFailure::Contended { settled: true, .. } => {
+            "the lock is held or reserved by another caller".to_owned()
+        }
+        AcquireFailure::Contended { .. } => {
+            "the lock is contended, but no quorum has confirmed one holder".to_owned()
+        }
+        AcquireFailure::LineFull(full) => {
+            format!("the wait queue is full (limit: {})", full.waiters)
+        }
+        AcquireFailure::Overloaded { expected } => {
+            let expected = format_duration(*expected);
+            format!("the proxy is overloaded, and an attempt could start only in {expected}")
+        }
+        AcquireFailure::NoQuorum(error) if error.cause() == NoQuorumCause::SplitVote => {
+            "competing callers kept splitting the votes".to_owned()
+        }
+        AcquireFailure::NoQuorum(_) => "too few nodes voted to reach a quorum".to_owned(),
+        AcquireFailure::NoToken(counter) => {
+            format!("no fencing token from {}: {}", counter.node, counter.said)
+        }
+        AcquireFailure::TooLate { elapsed, ttl } => {
+            let elapsed = format_duration(*elapsed);
+            let ttl = format_duration(ttl.as_duration());
+            format!("the attempt took {elapsed}, and too little is left of the TTL of {ttl}")
+        }
+        AcquireFailure::Circle(_) => "the request was aborted to break a deadlock".to_owned(),
+        AcquireFailure::Deadline => {
+            "the request's deadline has passed, or its client has cancelled it".to_owned()
+        }
+        AcquireFailure::Draining => {
+            "the proxy is shutting down or reloading its node addresses".to_owned()
+        }
+    }
+}
