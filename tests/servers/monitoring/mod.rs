@@ -1,5 +1,6 @@
 //! Tests observability: metrics, health probes, logs, traces and the status page.
 mod dashboard;
+mod debug_log;
 mod finished_jobs;
 
 use std::collections::BTreeSet;
