@@ -51,7 +51,7 @@ impl fmt::Display for AnonymousServerConflict {
 
 impl MembershipView {
     fn is_anonymous(&self, node: NodeIndex) -> bool {
-        *self.nodes[node].run_id == *ANONYMOUS
+        *self.nodes[node].process().run_id == *ANONYMOUS
     }
 
     /// Returns the setting that keeps this proxy from using any anonymous server, if there is one.

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use super::MembershipView;
+use super::known_policy::VersionedPolicy;
 use crate::fencing::BLOCK_SIZE;
-use crate::membership_record::RecoveryReason;
-use crate::node_identity::{DataLossPolicy, IdentityReading};
+use crate::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
 
 /// The time that the other groups have to show whether the routing table must be restored.
@@ -19,21 +19,11 @@ const MAX_CLOCK_READING_AGE: Duration = Duration::from_secs(10);
 /// quick reservations, such as a clock that was set back.
 const MAX_BLOCK_DELAY: Duration = Duration::from_secs(3);
 
-/// Returns whether a server that stores no policy shows that it was used under `wait`.
-pub(super) fn shows_earlier_policy(reading: &IdentityReading) -> bool {
-    // The server may have evicted a stored `resume`. Under `wait`, it would never vote again.
-    if reading.text.is_empty() && reading.evicts_any_key {
-        return false;
-    }
-    let Some(record) = &reading.record else { return false };
-    record.joining.as_ref().is_none_or(|joining| joining.because != RecoveryReason::Missing)
-}
-
 impl MembershipView {
     /// Returns the policy in effect.
     #[doc(hidden)]
     pub fn data_loss_policy(&self) -> DataLossPolicy {
-        self.policy.unwrap_or_default().1
+        self.policy.in_effect()
     }
 
     /// Returns whether a node keeps its vote when it evicts keys.
@@ -42,21 +32,74 @@ impl MembershipView {
     #[doc(hidden)]
     #[inline]
     pub fn tolerates_evictions(&self) -> bool {
-        matches!(self.policy, Some((_, DataLossPolicy::Resume)))
+        matches!(self.policy.stored(), Some((_, DataLossPolicy::Resume)))
     }
 
     /// Returns this proxy's `nodes.on_data_loss` if the nodes are known to have another policy.
     #[doc(hidden)]
     pub fn overridden_policy(&self) -> Option<DataLossPolicy> {
-        let configured = self.configured_policy;
-        self.policy.filter(|(_, stored)| *stored != configured).map(|_| configured)
+        self.policy.overridden()
+    }
+
+    /// Returns whether the proxy must grant no locks, because it requires `wait` and a first start
+    /// has stored `resume`.
+    ///
+    /// Storing `wait` instead could stop the other proxies for good on a server that evicts keys.
+    #[doc(hidden)]
+    pub fn has_policy_conflict(&self) -> bool {
+        self.policy.has_conflict()
+    }
+
+    pub(super) fn policy_conflict_message(&self) -> String {
+        let group = match &*self.cluster.group.name {
+            "" => String::new(),
+            name => format!("--group {name} "),
+        };
+        format!(
+            "unfit: this proxy's nodes.on_data_loss is `wait`, but the nodes store `resume`. \
+             Restart this proxy with `--nodes-on-data-loss resume`, or change the policy of every \
+             proxy with `redlockd nodes on-data-loss {group}wait`"
+        )
+    }
+
+    /// Returns whether this proxy must keep other proxies from storing `resume` by a rollout.
+    #[doc(hidden)]
+    pub fn opposes_resume(&self) -> bool {
+        self.policy.opposes_resume()
+    }
+
+    /// Returns whether this proxy stores `resume` once no other proxy opposes it.
+    #[doc(hidden)]
+    pub fn wants_resume(&self) -> bool {
+        self.policy.wants_resume()
+    }
+
+    /// Starts storing `resume`, because every running proxy asks for it.
+    #[doc(hidden)]
+    pub fn roll_out_resume(&mut self) {
+        if self.wants_resume() {
+            self.advance_policy(DataLossPolicy::Resume);
+        }
+    }
+
+    /// Starts storing `wait` again if a rollout has stored `resume` without this proxy's consent.
+    #[doc(hidden)]
+    pub fn revert_unwanted_rollout(&mut self) {
+        if self.policy.must_revert_rollout() {
+            self.advance_policy(DataLossPolicy::Wait);
+        }
+    }
+
+    fn advance_policy(&mut self, policy: DataLossPolicy) {
+        let version = self.policy.version() + 1;
+        self.learn_policy(Some((version, policy)));
     }
 
     /// Starts storing an operator's policy on the nodes.
     #[doc(hidden)]
     pub fn set_data_loss_policy(&mut self, policy: DataLossPolicy) {
-        let now_ms = self.nodes.iter().map(|known| known.node_ms).max().unwrap_or_default();
-        let version = now_ms.max(self.policy.unwrap_or_default().0.saturating_add(1));
+        let now_ms = self.nodes.iter().map(|known| known.node_ms()).max().unwrap_or_default();
+        let version = now_ms.max(self.policy.version().saturating_add(1));
         self.learn_policy(Some((version, policy)));
     }
 
@@ -64,48 +107,28 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn is_policy_stored(&self) -> bool {
         let stores = |node: &NodeIndex| {
-            self.nodes[*node].reachable
-                && self.reading(*node).is_some_and(|it| it.identity.policy == self.policy)
+            self.nodes[*node].is_reachable()
+                && self
+                    .identity
+                    .reading(*node)
+                    .is_some_and(|it| it.identity.policy == self.policy.stored())
         };
         self.list_quorum().reached(self.members().filter(stores).count())
     }
 
     /// Merges the policy that an accepted server stores. If no node stores one, a first start takes
     /// the configured policy, and a cluster that has been used keeps `wait`.
-    pub(super) fn learn_policy(&mut self, stored: Option<(u64, DataLossPolicy)>) {
-        let policy = self.policy.max(stored).or_else(|| self.initial_policy().map(|it| (0, it)));
+    pub(super) fn learn_policy(&mut self, stored: Option<VersionedPolicy>) {
         let had_conflict = self.has_policy_conflict();
-        self.needs_broadcast |= policy != self.policy;
-        self.policy = policy;
+        self.needs_broadcast |= self.policy.learn(stored, self.identity.accepted_readings());
 
         if had_conflict != self.has_policy_conflict() {
             self.review();
         }
     }
 
-    /// Returns the policy of a cluster that stores none, or `None` if that is not decided yet.
-    fn initial_policy(&self) -> Option<DataLossPolicy> {
-        let mut is_new = true;
-        for known in &self.nodes {
-            let reading = known.server.reading.as_ref();
-            let reading =
-                reading.filter(|it| known.server.accepted.as_ref() == Some(&it.endpoint))?;
-            is_new &= !shows_earlier_policy(reading);
-        }
-        match is_new {
-            // Nothing is stored for `wait`, so that a restart with `resume` ends a first quarantine.
-            true => Some(self.configured_policy).filter(|policy| *policy == DataLossPolicy::Resume),
-            false => Some(DataLossPolicy::Wait),
-        }
-    }
-
     pub(super) fn resumes(&self) -> bool {
-        if self.has_policy_conflict() || self.may_have_outdated_policy() {
-            return false;
-        }
-        let is_configured = self.configured_policy == DataLossPolicy::Resume;
-        self.data_loss_policy() == DataLossPolicy::Resume
-            || (mutant!("one-file-sets-resume") && is_configured)
+        self.policy.resumes(self.identity.has_read_voter())
     }
 
     /// Returns the Unix time in microseconds above which a resumption must restart the tokens.
@@ -114,7 +137,7 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn resumption_time_us(&self, now: Duration) -> u64 {
         let is_recent =
-            |node: &NodeIndex| now < self.nodes[*node].last_reply_at + MAX_CLOCK_READING_AGE;
+            |node: &NodeIndex| now < self.nodes[*node].last_reply_at() + MAX_CLOCK_READING_AGE;
         let times = self.members().filter(is_recent).map(|node| self.now_ms(node, now));
         times.max().filter(|_| self.resumes()).map_or(0, |ms| ms.saturating_mul(1_000))
     }
@@ -139,14 +162,14 @@ impl MembershipView {
         let (known, group) = (&self.nodes[node], &self.cluster.group);
         // A node that has just connected may turn out to be a source for a resync.
         let is_read =
-            |other: NodeIndex| !self.nodes[other].reachable || self.record(other).is_some();
+            |other: NodeIndex| !self.nodes[other].is_reachable() || self.record(other).is_some();
         let awaits_table = || {
             let began_ms = self.record(node).map_or(0, |record| record.id.unix_ms());
             group.name.is_empty()
                 && !group.first.is_empty()
                 && self.routes.is_empty()
                 && !self.others_have_no_table
-                && known.node_ms.abs_diff(began_ms) < TABLE_RESTORE_TIMEOUT_MS
+                && known.node_ms().abs_diff(began_ms) < TABLE_RESTORE_TIMEOUT_MS
         };
         self.resumes()
             && (!self.can_resync(node) || mutant!("resume-replaces-the-resync"))

@@ -29,7 +29,7 @@ const DNS_SETTLE_TIME: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Displacement {
     /// The latest incarnation ID that a server in use has recorded for the node.
-    pub confirmed: IncarnationId,
+    confirmed: IncarnationId,
     /// The other server that is in use for the node, while it blocks the connected one.
     rival: Option<RivalServer>,
     /// The ID of a recovery that began while another server was in use, and must start again.
@@ -46,43 +46,97 @@ struct RivalServer {
     latest_expiry: Duration,
 }
 
+impl Displacement {
+    /// Takes over the state that outlasts a reload.
+    pub(super) fn inherit(&mut self, previous: &Self) {
+        self.confirmed = previous.confirmed;
+    }
+
+    /// Notes that a server in use has recorded `id`, and returns the highest such ID.
+    fn confirm(&mut self, id: IncarnationId) -> IncarnationId {
+        self.confirmed = self.confirmed.max(id);
+        self.confirmed
+    }
+
+    /// Sets the endpoint of the blocking server and the expiry of its in-use entry, if any.
+    fn set_rival(&mut self, rival: Option<(Arc<str>, Duration)>, is_reachable: bool) {
+        // The record of an unreachable server does not show that a second server runs.
+        if !is_reachable {
+            self.rival = None;
+        }
+
+        let first_expiry = self.rival.as_ref().map(|rival| rival.first_expiry);
+        self.rival = rival.map(|(endpoint, expiry)| RivalServer {
+            endpoint,
+            first_expiry: first_expiry.unwrap_or(expiry),
+            latest_expiry: expiry,
+        });
+    }
+}
+
 impl MembershipView {
     /// Decides which servers are blocked, and which incarnation IDs this proxy may announce.
     ///
     /// A proxy that reached no server in use can have started a recovery. Its incarnation ID is
     /// ignored while the node's server is in use, unless a surviving node has recorded it.
     pub(super) fn review_displacements(&mut self) {
-        let (nodes, survivors) = (0..self.nodes.len(), self.survivors());
+        let survivors = self.survivors();
         let mut displacing = Vec::new();
-        for node in nodes.clone() {
-            let is_in_use =
-                |other: &NodeIndex| self.in_use_on(*other, &self.cluster.nodes[*other]).is_some();
-            let confirmed = self.recorded_by(survivors.iter().copied().filter(is_in_use), node);
-            let state = &mut self.nodes[node].displacement;
-            state.confirmed = state.confirmed.max(confirmed);
-            let least = state.confirmed.max(self.recorded_by(survivors.iter().copied(), node));
-            let recorded = self.recorded_by(nodes.clone(), node);
-            self.latest[node] = self.latest[node].max(recorded);
-            let mut rival = None;
-            if let Some((entry, expiry)) = self.server_in_use(node, least).cloned() {
-                let is_other = !self.has_incarnation(node, entry.incarnation());
-                displacing.extend(is_other.then_some(node));
-                if !is_other || !self.review_replacement(node) {
-                    if !mutant!("unannounced-incarnation-is-merged") {
-                        self.latest[node] = entry.incarnation();
-                    }
-                    rival = is_other.then_some((entry.endpoint, expiry));
-                }
+        for node in 0..self.nodes.len() {
+            let least = self.review_announced_id(node, &survivors);
+            if self.review_server_in_use(node, least) {
+                displacing.push(node);
             }
-            self.set_rival(node, rival);
         }
+
         for node in displacing {
-            let known = &self.nodes[node];
-            let has_ignored_id = nodes.clone().any(|it| known.recorded_ids[it].0 > self.latest[it]);
-            if let Some(joining) = self.recovery_of(node).filter(|_| has_ignored_id) {
+            let has_ignored_id = (0..self.nodes.len())
+                .any(|other| self.nodes[node].recorded_id(other) > self.incarnations.latest(other));
+            if has_ignored_id && let Some(joining) = self.recovery_of(node) {
                 self.nodes[node].displacement.invalid_recovery = Some(joining.mark.clone());
             }
         }
+    }
+
+    /// Returns the node's highest incarnation ID that a survivor has, or a server in use has had.
+    fn review_announced_id(&mut self, node: NodeIndex, survivors: &[NodeIndex]) -> IncarnationId {
+        let survivors = survivors.iter().copied();
+        let in_use = survivors
+            .clone()
+            .filter(|other| self.in_use_on(*other, &self.cluster.nodes[*other]).is_some());
+        let recorded = self.recorded_by(in_use, node);
+
+        let confirmed = self.nodes[node].displacement.confirm(recorded);
+        confirmed.max(self.recorded_by(survivors, node))
+    }
+
+    /// Updates the node's latest incarnation ID and its rival, ignoring in-use entries below `least`.
+    ///
+    /// Returns whether another server than the connected one is in use.
+    fn review_server_in_use(&mut self, node: NodeIndex, least: IncarnationId) -> bool {
+        let recorded = self.recorded_by(0..self.nodes.len(), node);
+        self.incarnations.raise(node, recorded);
+
+        let is_reachable = self.nodes[node].is_reachable();
+        let Some((entry, expiry)) = self.server_in_use(node, least).cloned() else {
+            self.nodes[node].displacement.set_rival(None, is_reachable);
+            return false;
+        };
+
+        let is_other = !self.has_incarnation(node, entry.incarnation());
+        let is_replaced = is_other && self.review_replacement(node);
+        let mut rival = None;
+        if !is_replaced {
+            if !mutant!("unannounced-incarnation-is-merged") {
+                self.incarnations.reset_to(node, entry.incarnation());
+            }
+            if is_other {
+                rival = Some((entry.endpoint, expiry));
+            }
+        }
+
+        self.nodes[node].displacement.set_rival(rival, is_reachable);
+        is_other
     }
 
     /// Returns whether the connected server may replace the one in use by a resync.
@@ -104,18 +158,7 @@ impl MembershipView {
         }
 
         let last_blocked = known.displacement.last_blocked;
-        can_resync && last_blocked.is_none_or(|at| known.connected >= at + DNS_SETTLE_TIME)
-    }
-
-    fn set_rival(&mut self, node: NodeIndex, rival: Option<(Arc<str>, Duration)>) {
-        let known = &mut self.nodes[node];
-        // The record of an unreachable server does not show that a second server runs.
-        let first = known.displacement.rival.take().filter(|_| known.reachable);
-        known.displacement.rival = rival.map(|(endpoint, expiry)| RivalServer {
-            endpoint,
-            first_expiry: first.map_or(expiry, |rival| rival.first_expiry),
-            latest_expiry: expiry,
-        });
+        can_resync && last_blocked.is_none_or(|at| known.connected_at() >= at + DNS_SETTLE_TIME)
     }
 
     /// Returns the nodes that have kept their data, and that no other such node has superseded.
@@ -136,7 +179,7 @@ impl MembershipView {
         node: NodeIndex,
     ) -> IncarnationId {
         let others = others.filter(|other| self.record(*other).is_some());
-        others.map(|other| self.nodes[other].recorded_ids[node].0).max().unwrap_or_default()
+        others.map(|other| self.nodes[other].recorded_id(node)).max().unwrap_or_default()
     }
 
     /// Returns whether the connected server has kept its data since it got the incarnation ID `id`.
@@ -158,10 +201,10 @@ impl MembershipView {
         let newest = entries.max_by_key(|(entry, expiry)| (entry.incarnation(), *expiry))?;
         let id = newest.0.incarnation();
         // The proxy that wrote the entry may reach the same server at another address.
-        let is_same_address = known.server.accepted.as_ref() == Some(&newest.0.endpoint)
-            || known.server.last_voter == Some(id);
+        let is_same_address = self.identity.accepted_endpoint(node) == Some(&newest.0.endpoint)
+            || self.identity.last_voter(node) == Some(id);
         let is_obsolete = is_same_address
-            && !matches!(known.record_state, MembershipRecordState::Unread)
+            && !matches!(known.connection().record_state, MembershipRecordState::Unread)
             && !self.has_incarnation(node, id);
         (id >= least && !is_obsolete && !mutant!("server-in-use-is-displaced")).then_some(newest)
     }
@@ -182,18 +225,18 @@ impl MembershipView {
         let known = &self.nodes[node];
         let shows_expiry = |other: NodeIndex| {
             let witness = &self.nodes[other];
-            witness.reachable
-                && witness.last_reply_at >= witness.connected + IN_USE_TTL
+            witness.is_reachable()
+                && witness.last_reply_at() >= witness.connected_at() + IN_USE_TTL
                 && !self.has_blocked_record(other)
         };
         let is_released = || {
             let mark = self.recovery_of(node).map(|joining| &joining.mark);
             self.can_resync(node)
                 || self.members().any(shows_expiry)
-                || known.confirmed_recovery.as_ref() == mark
+                || known.recovery.confirmed_id() == mark
                 || mutant!("silence-unblocks-a-server")
         };
-        let is_read = !matches!(known.record_state, MembershipRecordState::Unread);
+        let is_read = !matches!(known.connection().record_state, MembershipRecordState::Unread);
         (is_read && known.displacement.rival.is_some())
             || (self.has_blocked_record(node) && !is_released())
     }
@@ -217,7 +260,10 @@ impl MembershipView {
         }
         let mut new = self.recovery_record(node, RecoveryReason::Restarted, random);
         let unused = std::mem::take(&mut new.id);
-        new.seats.iter_mut().filter(|id| **id == unused).for_each(|id| *id = self.latest[node]);
+        new.seats
+            .iter_mut()
+            .filter(|id| **id == unused)
+            .for_each(|id| *id = self.incarnations.latest(node));
         new.joining.iter_mut().for_each(|joining| joining.since_ms = NOT_STARTED_MS);
         Some(MembershipRecord { run_id: BLOCKED.into(), ..new })
     }

@@ -102,7 +102,7 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
         let is_stored = |prefix: &&Arc<str>| {
-            self.nodes.iter().any(|known| known.prefixes.0.contains_key(*prefix))
+            self.nodes.iter().any(|known| known.extras().prefixes.0.contains_key(*prefix))
         };
         self.prefixes.0.keys().filter(is_stored).cloned().collect()
     }
@@ -168,10 +168,10 @@ impl MembershipView {
     /// when they write.
     pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
-        known.prefixes.0.is_empty()
+        known.extras().prefixes.0.is_empty()
             || self.own_prefix().is_none_or(|own| {
                 let [.., max_voting_age] = self.entry_ages(own);
-                known.prefixes.was_used_within(own, max_voting_age, known.node_ms)
+                known.extras().prefixes.was_used_within(own, max_voting_age, known.node_ms())
             })
     }
 
@@ -182,9 +182,10 @@ impl MembershipView {
     /// new proxies would keep overwriting each other there.
     pub(super) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
         let known = &self.nodes[node];
-        let [stored, new] =
-            [&*known.text, new].map(split_field).map(|(before, _, after)| [before, after].concat());
-        stored != new || (self.is_intact(node) && !known.prefixes.covers(&self.prefixes))
+        let [stored, new] = [&*known.connection().text, new]
+            .map(split_field)
+            .map(|(before, _, after)| [before, after].concat());
+        stored != new || (self.is_intact(node) && !known.extras().prefixes.covers(&self.prefixes))
     }
 }
 

@@ -87,10 +87,10 @@ impl MembershipView {
         let record = MembershipRecord::parse(text).filter(|record| new.may_succeed(record))?;
         let known = &self.nodes[node];
         let follows = old.run_id == record.run_id && !old.is_primary && old.replid == new.replid;
-        let has_voted = known.run_id == record.run_id
+        let has_voted = known.process().run_id == record.run_id
             && self.vote(node).is_some()
-            && record.id >= self.latest[node]
-            && new.clock.received.saturating_sub(known.last_request_at) <= MAX_VOTE_AGE;
+            && record.id >= self.incarnations.latest(node)
+            && new.clock.received.saturating_sub(known.last_request_at()) <= MAX_VOTE_AGE;
         let agrees = |report: &ReplicationReport| {
             self.clock(node).clone().add_sample(report.clock) == ClockCheckResult::Runs
         };

@@ -11,6 +11,11 @@
 //! a node and counting its vote. The state here is one proxy's view. Decisions that affect all
 //! proxies are made by a compare-and-swap of a membership record.
 //!
+//! Start with `phase.rs`, which has a node's phases and the transitions between them. `node.rs`
+//! groups a node's state by lifetime. `Identity`, `KnownPolicy`, `KnownSettings`, `NodeLists`,
+//! `Incarnations` and `Bootstrap` each own one part of the cluster's state, and do not depend on
+//! the view. [`MembershipView`] passes events to them, and has the rules that combine several.
+//!
 //! Terms in this module and its submodules:
 //!
 //! - The *membership record*, or *record*, is the value of `redlockd:member` on a node.
@@ -25,33 +30,36 @@ use std::time::Duration;
 
 use crate::clock_step::{ClockSample, ClockStepDetector};
 use crate::cluster_clocks::ClusterClocks;
-use crate::fencing::TokenBlockEnd;
 use crate::lease::Ttl;
 use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_identity::{ClusterId, DataLossPolicy, StartOptions};
+use crate::node_identity::StartOptions;
 use crate::node_incarnation::{KnownIncarnations, NodeSet};
-use crate::operator_overrides::OperatorOverrides;
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;
 use crate::validity::{DriftFactor, ceil_millis};
 
 mod anonymous_server;
+mod bootstrap;
 mod data_loss_policy;
 mod displacement;
 mod identity;
-mod incarnation_numbers;
+mod identity_checks;
+mod incarnations;
 mod key_prefixes;
+mod known_policy;
+mod known_settings;
 mod lossless_failover;
-mod misnamed_servers;
-mod new_cluster_id;
 mod next_node_list;
+mod node;
 mod node_groups;
 mod node_list_change;
+mod node_lists;
 mod only_node;
-mod policy_changes;
+mod phase;
 mod record_updates;
 mod recovery;
+mod recovery_state;
 mod redis_failover;
 mod replaced_server;
 mod resumption_detector;
@@ -64,7 +72,16 @@ mod vote_status;
 
 #[doc(hidden)]
 pub use anonymous_server::AnonymousServerConflict;
+use bootstrap::Bootstrap;
+use identity::Identity;
+use incarnations::Incarnations;
 use key_prefixes::KeyPrefixes;
+use known_policy::KnownPolicy;
+use known_settings::KnownSettings;
+use node::{NodeMembership, TokenBlock};
+use node_lists::NodeLists;
+use phase::Phase;
+
 #[doc(hidden)]
 pub use key_prefixes::listed_key_prefixes;
 #[doc(hidden)]
@@ -72,13 +89,11 @@ pub use lossless_failover::ReplicationReport;
 pub use node_groups::{NodeGroupConfig, ServedLockNames};
 pub use node_list_change::FencingCounterHandoff;
 pub use redis_failover::ReplicationInfo;
-use redis_failover::{MAX_PROBE_GAP, ReplicationHistory};
 #[doc(hidden)]
 pub use replaced_server::DEFAULT_FAILOVER_MARGIN;
 #[doc(hidden)]
 pub use resumption_detector::ResumptionDetector;
 pub use settings::{SettingChangeBlocker, SettingFlags, SettingsError, StoredSettings};
-use stored_list::NodeLists;
 pub use vote_status::VoteStatus;
 
 pub use crate::membership_record::{FencingCounterKind, RecoveryReason};
@@ -165,178 +180,55 @@ pub enum RecoveryAction {
 }
 
 /// The result of the last read of a node's membership record.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[expect(
     clippy::large_enum_variant,
     reason = "there are at most nine nodes, and nearly all have a record"
 )]
 enum MembershipRecordState {
+    #[default]
     Unread,
     Absent,
     Unreadable,
     Record(MembershipRecord),
 }
 
-/// The membership state of one node, as seen by this proxy.
-#[derive(Clone, Debug)]
-struct NodeMembership {
-    /// The Redis `run_id` of the connected server process.
-    run_id: Arc<str>,
-    /// The time at which the current connection was established.
-    connected: Duration,
-    replication: ReplicationHistory,
-    /// The longest time between two probes that still guarantees that a failover is detected.
-    ///
-    /// After a longer gap, the server might have been demoted and promoted again unnoticed.
-    max_probe_gap: Duration,
-    kind: replaced_server::NodeKind,
-    server: identity::ServerIdentity,
-    in_use: servers_in_use::InUseEntries,
-    displacement: displacement::Displacement,
-    reachable: bool,
-    text: Arc<str>,
-    record_state: MembershipRecordState,
-    /// The settings that an operator has set by command, as this node's record stores them.
-    pins: OperatorOverrides,
-    /// The key prefixes in the node's record.
-    prefixes: KeyPrefixes,
-    /// Whether the node's membership record was written during an unfinished node list change.
-    ///
-    /// Such a record has the field `uncommitted=1`, because too few nodes had stored the new list.
-    is_uncommitted: bool,
-    /// The node's clock in its last reply, in Unix milliseconds.
-    node_ms: u64,
-    last_reply_at: Duration,
-    /// The time at which the proxy sent the request of the last reply.
-    last_request_at: Duration,
-    /// This node's copy of every node's incarnation ID, used to detect data loss.
-    ///
-    /// Each ID is paired with the time at which the proxy first saw it on this node.
-    recorded_ids: Vec<(IncarnationId, Duration)>,
-    /// The incarnation IDs that accompany this node's votes, or `None` if it may not vote.
-    ///
-    /// They come from the node's membership record, one for each node. Two votes count together
-    /// only if the voters agree on each other's IDs. Even if this is set, the node cannot vote
-    /// while its clock might have jumped.
-    incarnations: Option<KnownIncarnations>,
-    /// Set if the node can vote and its membership record needs no update.
-    settled: bool,
-    /// The last membership record that this proxy wrote for the node's recovery.
-    ///
-    /// Such a write starts, takes over or continues the recovery.
-    last_written: Option<Arc<str>>,
-    /// The ID of the node's current recovery, if this proxy runs that recovery.
-    ///
-    /// Set once the proxy has read its own membership record update back from the node.
-    owned_recovery: Option<Arc<str>>,
-    /// The ID of the recovery during which an operator ran `nodes confirm-stopped`.
-    ///
-    /// That command confirms that the node's old server is stopped.
-    confirmed_recovery: Option<Arc<str>>,
-    /// The number of locks read so far from healthy nodes for this node's recovery.
-    progress: u64,
-    /// The time at which this Redis server was found to have been replaced by a newer one at the
-    /// same address.
-    superseded_since: Option<Duration>,
-    /// The number of times that this server has rejoined the cluster after being replaced.
-    ///
-    /// Each rejoin doubles the delay before the next one.
-    rejoin_count: u32,
-    /// Set once the node has been seen to store the node list that this proxy now uses.
-    had_our_list: bool,
-    /// The last complete membership record read from this server process.
-    ///
-    /// Proxies of an older release (format 1) drop fields such as the incarnation IDs when they
-    /// rewrite a record. This copy is used to restore those fields.
-    last_full_record: Option<MembershipRecord>,
-    block_text: Arc<str>,
-    block_end: u64,
-    /// Whether the node stores no fencing counters from earlier use. `None` until it has been
-    /// checked.
-    has_no_counters: Option<bool>,
-}
-
-/// The progress of verifying that the cluster is new.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum BootstrapState {
-    /// The operator has declared the cluster new, and the proxy has yet to verify it.
-    Requested,
-    /// The cluster was verified to be empty, so its nodes can vote without copying any locks.
-    ///
-    /// Contains the ID of each node's initial recovery. Any later recovery must copy the locks.
-    Confirmed(Vec<Arc<str>>),
-    /// No bootstrap was requested, or the cluster has been used before.
-    NotNew,
-}
-
 /// One proxy's view of which nodes may vote and which must recover.
 #[derive(Debug)]
 pub struct MembershipView {
     cluster: ClusterConfig,
-    lists: NodeLists,
     options: StartOptions,
-    /// Whether the proxy has read the identity of a server that had kept its data.
-    has_read_voter: bool,
-    /// The cluster ID, or `None` until it is known.
-    cluster_id: Option<ClusterId>,
-    id_history: new_cluster_id::ClusterIdHistory,
-    /// The latest known data loss policy, after its version. `None` means `wait`.
-    policy: Option<(u64, DataLossPolicy)>,
-    configured_policy: DataLossPolicy,
-    /// The configured address and the `run_id` of the counter server that this proxy relies on.
-    counter_in_use: Option<(Arc<str>, Arc<str>)>,
-    /// The latest known settings that an operator has set with `nodes set` or `limits set`.
-    pins: OperatorOverrides,
-    /// The key prefixes that any proxy uses.
-    prefixes: KeyPrefixes,
     /// The time for which an old primary may stay writable after its replica was promoted.
     failover_margin: Duration,
-    /// The stored settings whose value no running proxy is configured with.
-    unused: SettingFlags,
+    /// A random seed that staggers this proxy's recovery delays against those of other proxies.
+    jitter_seed: u64,
+
     nodes: Vec<NodeMembership>,
     clocks: ClusterClocks,
-    /// The latest known incarnation ID of each node. A node gets a new ID whenever it might have
-    /// lost data.
-    latest: Vec<IncarnationId>,
-    /// Every incarnation ID that each node has had. A node gets a new ID whenever it might have
-    /// lost data.
-    ///
-    /// An ID's index is the number that represents it in an `KnownIncarnations`.
-    numbers: Vec<Vec<IncarnationId>>,
-    /// The largest `max_ttl` of any node, in milliseconds.
-    ///
-    /// This includes a value that a node might have stored before it lost data.
-    largest_ms: u64,
-    /// Whether a quorum has kept its data. If so, no valid lease is longer than `largest_ms`.
-    has_intact_quorum: bool,
-    /// The time since which all nodes are known to store the operator's `max_ttl` (`limits set`).
-    limit_stored_since: Option<Duration>,
+    identity: Identity,
+    policy: KnownPolicy,
+    settings: KnownSettings,
+    lists: NodeLists,
+    incarnations: Incarnations,
+    bootstrap: Bootstrap,
+    /// The key prefixes that any proxy uses.
+    prefixes: KeyPrefixes,
+
     /// The latest known routing table.
     routes: Arc<RoutingTable>,
     /// Whether all nodes of the other node groups have reported that they store no routing table.
     others_have_no_table: bool,
-    /// Whether the fencing counter has never been used. `None` until it has been checked.
-    counter_is_unused: Option<bool>,
-    bootstrap: BootstrapState,
+    /// The highest token block that any node has reported, even if that node has since lost it.
+    latest_block: TokenBlock,
+    /// The configured address and the `run_id` of the counter server that this proxy relies on.
+    counter_in_use: Option<(Arc<str>, Arc<str>)>,
+    /// The time of the first contact with any node.
     began: Option<Duration>,
     /// Set when the proxy has learned of a change that requires contacting all nodes.
     ///
     /// This is a later incarnation ID, a changed setting, a later routing table or a new
     /// replication ID.
     needs_broadcast: bool,
-    /// The cached result of [`MembershipView::longest_lease_ms`].
-    recorded_ms: u64,
-    /// The start time of this proxy's last successful copy of the fencing counters to a quorum.
-    ///
-    /// Such a copy precedes a change of the node list.
-    handed_off: Option<Duration>,
-    /// The highest reserved fencing token that any node has reported.
-    ///
-    /// The pair is the number and its stored text. It is kept even if that node has since lost it.
-    latest_block: (u64, Arc<str>),
-    /// A random seed that staggers this proxy's recovery delays against those of other proxies.
-    /// It is also part of the ID that this proxy proposes for a new cluster.
-    jitter_seed: u64,
 }
 
 impl MembershipView {
@@ -344,72 +236,26 @@ impl MembershipView {
     /// must be random.
     pub fn new(cluster: ClusterConfig, quorum: Quorum, jitter_seed: u64) -> Self {
         let nodes = quorum.nodes();
-        let unknown = NodeMembership {
-            run_id: "".into(),
-            connected: Duration::ZERO,
-            replication: ReplicationHistory::default(),
-            max_probe_gap: MAX_PROBE_GAP,
-            kind: Default::default(),
-            server: Default::default(),
-            in_use: Default::default(),
-            displacement: Default::default(),
-            reachable: false,
-            text: "".into(),
-            record_state: MembershipRecordState::Unread,
-            pins: OperatorOverrides::default(),
-            prefixes: KeyPrefixes::default(),
-            is_uncommitted: false,
-            node_ms: 0,
-            last_reply_at: Duration::ZERO,
-            last_request_at: Duration::ZERO,
-            recorded_ids: vec![(IncarnationId::NONE, Duration::MAX); nodes],
-            incarnations: None,
-            settled: false,
-            last_written: None,
-            owned_recovery: None,
-            confirmed_recovery: None,
-            progress: 0,
-            superseded_since: None,
-            rejoin_count: 0,
-            had_our_list: false,
-            last_full_record: None,
-            block_text: "".into(),
-            block_end: 0,
-            has_no_counters: None,
-        };
-        let bootstrap =
-            if cluster.bootstrap { BootstrapState::Requested } else { BootstrapState::NotNew };
         Self {
-            clocks: ClusterClocks::new(cluster.drift, quorum),
-            lists: NodeLists::new(&cluster.nodes, quorum),
             options: StartOptions::default(),
-            has_read_voter: false,
-            cluster_id: None,
-            id_history: Default::default(),
-            policy: None,
-            configured_policy: DataLossPolicy::Wait,
-            counter_in_use: None,
-            pins: OperatorOverrides::default(),
-            prefixes: KeyPrefixes::default(),
             failover_margin: DEFAULT_FAILOVER_MARGIN,
-            unused: SettingFlags::default(),
-            nodes: vec![unknown; nodes],
-            latest: vec![IncarnationId::NONE; nodes],
-            numbers: vec![vec![IncarnationId::NONE]; nodes],
-            largest_ms: 0,
-            has_intact_quorum: false,
-            limit_stored_since: None,
+            jitter_seed,
+            nodes: vec![NodeMembership::new(nodes); nodes],
+            clocks: ClusterClocks::new(cluster.drift, quorum),
+            identity: Identity::new(nodes, jitter_seed),
+            policy: KnownPolicy::new(),
+            settings: KnownSettings::new(cluster.max_ttl, cluster.drift),
+            lists: NodeLists::new(&cluster.nodes, quorum),
+            incarnations: Incarnations::new(nodes),
+            bootstrap: Bootstrap::new(cluster.bootstrap),
+            prefixes: KeyPrefixes::default(),
             routes: Arc::default(),
             others_have_no_table: false,
-            cluster,
-            counter_is_unused: None,
-            bootstrap,
+            latest_block: TokenBlock::default(),
+            counter_in_use: None,
             began: None,
             needs_broadcast: false,
-            recorded_ms: 0,
-            handed_off: None,
-            latest_block: (0, "".into()),
-            jitter_seed,
+            cluster,
         }
     }
 
@@ -423,46 +269,32 @@ impl MembershipView {
         now: Duration,
     ) {
         self.began.get_or_insert(now);
+
         let known = &mut self.nodes[node];
-        if known.run_id != run_id {
-            (
-                known.superseded_since,
-                known.has_no_counters,
-                known.last_full_record,
-                known.owned_recovery,
-            ) = (None, None, None, None);
-            (known.block_text, known.block_end, known.replication) =
-                ("".into(), 0, ReplicationHistory::default());
+        if known.process().run_id != run_id {
+            known.on_new_process(run_id);
             self.clocks.on_new_process(node);
         }
-        let known = &mut self.nodes[node];
-        known.replication.on_probe(replication, now, known.max_probe_gap);
-        (known.run_id, known.reachable, known.connected) = (run_id, true, now);
-        (known.record_state, known.incarnations, known.settled, known.text) =
-            (MembershipRecordState::Unread, None, false, "".into());
+        known.on_connected(replication, now);
     }
 
     /// Records the node's replication state from a probe, and re-evaluates the votes if it has
     /// changed.
     pub fn on_replication(&mut self, node: NodeIndex, replication: ReplicationInfo) {
-        let known = &mut self.nodes[node];
-        let has_changed =
-            known.replication.awaits_probe || known.replication.current != replication;
-        known.replication.on_probe(replication, known.last_reply_at, known.max_probe_gap);
-        if has_changed {
+        if self.nodes[node].on_replication(replication) {
             self.review();
         }
     }
 
     /// Marks a node as unreachable after a lost connection or a timeout.
     pub fn on_lost(&mut self, node: NodeIndex, now: Duration) {
-        self.nodes[node].reachable = false;
+        self.nodes[node].set_reachable(false);
         self.clocks.resolve_steps(now);
     }
 
     /// Marks a node as reachable again.
     pub fn on_reachable(&mut self, node: NodeIndex) {
-        self.nodes[node].reachable = true;
+        self.nodes[node].set_reachable(true);
     }
 
     /// Updates a node's state from the status data that it returns with every batch of replies.
@@ -479,17 +311,16 @@ impl MembershipView {
         sample: ClockSample,
     ) -> Option<MembershipProof> {
         self.clocks.add_sample(node, sample);
+
         let known = &mut self.nodes[node];
-        (known.node_ms, known.last_reply_at) = (sample.node_us / 1_000, sample.received);
-        known.last_request_at = sample.sent;
-        if *known.block_text != *block {
-            known.block_text = block.into();
-            known.block_end = TokenBlockEnd::parse(block).map_or(0, |end| end.number);
-            if known.block_end >= self.latest_block.0 {
-                self.latest_block = (known.block_end, known.block_text.clone());
-            }
+        known.on_reply(sample);
+        if let Some(block) = known.on_token_block(block)
+            && block.end >= self.latest_block.end
+        {
+            self.latest_block = block.clone();
         }
-        if matches!(known.record_state, MembershipRecordState::Unread) || *known.text != *record {
+
+        if !known.is_read() || *known.connection().text != *record {
             self.on_record(node, record, sample.received);
         }
         self.vote(node)
@@ -498,38 +329,20 @@ impl MembershipView {
     /// Returns the membership state to attach to the node's votes, or `None` if it cannot vote now.
     pub fn vote(&self, node: NodeIndex) -> Option<MembershipProof> {
         let known = &self.nodes[node];
-        let names = if mutant!("quarantine-ignored") {
-            Some(self.view_of(&self.latest))
-        } else {
-            known.incarnations
-        };
-        let block_end = known.block_end;
-        names
-            .filter(|_| !self.clocks.is_untrusted(node))
-            .map(|names| MembershipProof { names, block_end })
+        let mut incarnations = known.connection().incarnations;
+        if mutant!("quarantine-ignored") {
+            incarnations = Some(self.incarnations.latest_numbers());
+        }
+
+        let names = incarnations?;
+        if self.clocks.is_untrusted(node) {
+            return None;
+        }
+        Some(MembershipProof { names, block_end: known.process().block.end })
     }
 
     fn on_record(&mut self, node: NodeIndex, text: &str, now: Duration) {
-        let known = &mut self.nodes[node];
-        (known.text, known.pins, known.prefixes) =
-            (text.into(), OperatorOverrides::parse(text), KeyPrefixes::parse(text));
-        known.is_uncommitted = stored_list::is_marked_uncommitted(text);
-        let record = MembershipRecord::parse(text);
-        if let (MembershipRecordState::Record(old), Some(new)) = (&known.record_state, &record)
-            && old.replid != new.replid
-            && !known.replication.includes(&new.replid)
-        {
-            (known.replication.awaits_probe, self.needs_broadcast) = (true, true);
-        }
-        if let (MembershipRecordState::Record(old), Some(new)) = (&known.record_state, &record) {
-            // The next node can be written only after this one, so do not wait for its probe.
-            self.needs_broadcast |= old.nodes != new.nodes;
-        }
-        known.record_state = match record {
-            _ if text.is_empty() => MembershipRecordState::Absent,
-            Some(record) => MembershipRecordState::Record(record),
-            None => MembershipRecordState::Unreadable,
-        };
+        self.needs_broadcast |= self.nodes[node].on_record(text);
         self.choose_and_learn(Some(node), now);
         self.review();
         self.verify_bootstrap();
@@ -553,56 +366,44 @@ impl MembershipView {
     /// This covers the owner of the node's recovery, the incarnation IDs, the maximum TTL, the
     /// pinned settings, the key prefixes and the routing table.
     fn learn_from_record(&mut self, node: NodeIndex, record: &MembershipRecord, now: Duration) {
-        let is_compatible = self.is_of_our_group(record)
-            && self.has_enough_addresses()
-            && (!matches!(self.match_node_list(node, record), NodeListMatch::Not(_))
-                || self
-                    .lists
-                    .previous
-                    .as_ref()
-                    .is_some_and(|list| reconfiguration::is_same(&list.names, &record.nodes)))
-            && record.counter == self.cluster.counter;
+        // This depends on `had_our_list`, so it precedes the update of that flag.
+        let is_of_our_cluster = self.is_of_our_cluster(node, record);
+
         let known = &mut self.nodes[node];
-        known.had_our_list |= reconfiguration::is_same(&self.lists.current.names, &record.nodes);
+        if reconfiguration::is_same(self.lists.names(), &record.nodes) {
+            known.set_had_our_list(true);
+        }
         if let Some(joining) = &record.joining {
             self.clocks.on_recovery_record(node, joining.seen_ms);
-            let written_by_us = known.last_written.as_deref() == Some(&*known.text);
-            // A later heartbeat means that another proxy has taken over the recovery.
-            let still_ours = known.owned_recovery.as_ref() == Some(&joining.mark)
-                && known.last_written.as_ref().is_some_and(|wrote| {
-                    MembershipRecord::parse(wrote)
-                        .and_then(|wrote| wrote.joining)
-                        .is_some_and(|ours| ours.seen_ms >= joining.seen_ms)
-                });
-            known.owned_recovery = (written_by_us || still_ours).then(|| joining.mark.clone());
-        } else {
-            (known.owned_recovery, known.progress) = (None, 0);
-            if record.run_id == known.run_id && record.id != IncarnationId::NONE {
-                known.last_full_record = Some(record.clone());
-            }
         }
-        if !is_compatible {
+        known.track_recovery(record);
+        if !is_of_our_cluster {
             return;
         }
+
         self.learn_routes(&record.routes);
         let known = &mut self.nodes[node];
-        self.prefixes.merge(&known.prefixes);
-        let limit = self.pins.max_ttl_ms.clone();
-        self.needs_broadcast |= self.pins.merge(&known.pins);
-        self.limit_stored_since.take_if(|_| limit != self.pins.max_ttl_ms);
-        if !mutant!("longest-ttl-is-not-read") {
-            // This includes the first record, after which the proxy can announce what it uses.
-            self.needs_broadcast |= record.max_ttl_ms > self.largest_ms;
-            self.largest_ms = self.largest_ms.max(record.max_ttl_ms);
-        }
-        for (index, name) in self.cluster.nodes.iter().enumerate() {
+        self.prefixes.merge(&known.extras().prefixes);
+        self.needs_broadcast |= self.settings.learn_pins(&known.extras().pins);
+        // This includes the first record, after which the proxy can announce what it uses.
+        self.needs_broadcast |= self.settings.learn_max_ttl(record.max_ttl_ms);
+
+        for (other, name) in self.cluster.nodes.iter().enumerate() {
             let Some(id) = record.incarnation_of(name) else { continue };
-            if known.recorded_ids[index].0 != id || known.recorded_ids[index].1 == Duration::MAX {
-                known.recorded_ids[index] = (id, now);
-            }
-            self.needs_broadcast |= id > self.latest[index];
-            self.latest[index] = self.latest[index].max(id);
+            known.on_recorded_id(other, id, now);
+            self.needs_broadcast |= self.incarnations.raise(other, id);
         }
+    }
+
+    /// Returns whether the proxy may take settings and incarnation IDs from `record`.
+    fn is_of_our_cluster(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        if !self.is_compatible(record) || !self.has_enough_addresses() {
+            return false;
+        }
+
+        let previous = self.lists.previous();
+        !matches!(self.match_node_list(node, record), NodeListMatch::Not(_))
+            || previous.is_some_and(|list| reconfiguration::is_same(&list.names, &record.nodes))
     }
 
     /// Recomputes which nodes may vote and which need an update of their membership record.
@@ -612,49 +413,62 @@ impl MembershipView {
         self.review_max_ttl();
         self.choose_and_learn(None, self.last_reply());
         self.review_displacements();
+        // The last two steps can change which nodes are listed and intact.
         self.review_max_ttl();
         self.review_prefixes();
+
         for node in 0..self.nodes.len() {
-            let status = self.status_by_record(node);
-            let previous = self
-                .lists
-                .previous
-                .as_ref()
-                .filter(|list| self.status_in(list, node) == VoteStatus::Votes);
-            let lists = [
-                (status == VoteStatus::Votes).then(|| self.list_quorum()),
-                previous.map(|list| list.quorum),
-            ];
-            let names = if lists == [None; 2] {
-                None
-            } else {
-                self.recorded_view(node).map(|view| view.for_lists(lists))
-            };
-            let known = &mut self.nodes[node];
-            known.incarnations = names;
-            known.superseded_since = match status {
-                VoteStatus::OutNamed => known.superseded_since.or(Some(known.last_reply_at)),
-                // The node has just reconnected, so keep the earlier state.
-                VoteStatus::Unread => known.superseded_since,
-                _ => None,
-            };
-            let is_stored = |new: MembershipRecord| {
-                let known = &self.nodes[node];
-                self.record(node) == Some(&new)
-                    && known.pins == self.pins
-                    && known.is_uncommitted == self.needs_mark(node, &new)
-            };
-            self.nodes[node].settled = match self.record(node) {
-                _ if !self.list_quorum().includes(node) => {
-                    self.non_member_record(node).is_none_or(is_stored)
-                }
-                Some(record) if status == VoteStatus::Votes => {
-                    is_stored(self.updated_record(node, record))
-                        && self.nodes[node].prefixes.covers(&self.prefixes)
-                }
-                _ => false,
-            };
+            let phase = self.phase(node);
+            let incarnations = self.voting_incarnations(node, &phase);
+            self.nodes[node].enter(phase, incarnations);
+
+            let is_settled = self.is_up_to_date(node);
+            self.nodes[node].set_settled(is_settled);
         }
+    }
+
+    /// Returns the incarnation IDs for the node's votes, or `None` if it votes for neither the
+    /// current nor the previous list. `phase` is its phase for the current list.
+    fn voting_incarnations(&mut self, node: NodeIndex, phase: &Phase) -> Option<KnownIncarnations> {
+        let current = if *phase == Phase::Voting { Some(self.list_quorum()) } else { None };
+        let previous = self
+            .lists
+            .previous()
+            .filter(|list| self.phase_in(list, node) == Phase::Voting)
+            .map(|list| list.quorum);
+        if current.is_none() && previous.is_none() {
+            return None;
+        }
+
+        Some(self.recorded_view(node)?.for_lists([current, previous]))
+    }
+
+    /// Returns the incarnation IDs in the membership record of `node`, or `None` if it has no
+    /// record.
+    fn recorded_view(&mut self, node: NodeIndex) -> Option<KnownIncarnations> {
+        let record = self.nodes[node].record()?;
+        Some(self.incarnations.number_record(record, &self.cluster.nodes))
+    }
+
+    /// Returns whether the node votes or is not listed, and its record needs no update.
+    fn is_up_to_date(&self, node: NodeIndex) -> bool {
+        if !self.list_quorum().includes(node) {
+            return self.non_member_record(node).is_none_or(|new| self.stores(node, &new));
+        }
+
+        let known = &self.nodes[node];
+        let Some(record) = known.record() else { return false };
+        known.connection().phase == Phase::Voting
+            && self.stores(node, &self.updated_record(node, record))
+            && known.extras().prefixes.covers(&self.prefixes)
+    }
+
+    /// Returns whether the node stores `record`, with the due pins and `uncommitted` field.
+    fn stores(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        let extras = self.nodes[node].extras();
+        self.record(node) == Some(record)
+            && extras.pins == *self.settings.pins()
+            && extras.is_uncommitted == self.needs_mark(node, record)
     }
 
     /// Returns whether the proxy has learned of a cluster change that must be sent to all nodes,
@@ -669,16 +483,25 @@ impl MembershipView {
 
     fn now_ms(&self, node: NodeIndex, now: Duration) -> u64 {
         let known = &self.nodes[node];
-        known.node_ms
-            + u64::try_from(now.saturating_sub(known.last_reply_at).as_millis()).unwrap_or_default()
+        known.node_ms()
+            + u64::try_from(now.saturating_sub(known.last_reply_at()).as_millis())
+                .unwrap_or_default()
     }
     /// Returns whether the node has restarted, failed over, evicted keys or been renamed since
     /// `record` was written.
     fn may_have_lost_data(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let known = &self.nodes[node];
-        record.run_id != known.run_id
+        record.run_id != known.process().run_id
             || self.is_record_of_other_node(node, record)
-            || !(known.replication.includes(&record.replid) || mutant!("replicas-are-trusted"))
+            || !(known.process().replication.includes(&record.replid)
+                || mutant!("replicas-are-trusted"))
+    }
+
+    /// Returns whether `record` was written by a proxy that took the server for another node.
+    fn is_record_of_other_node(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        let mut incarnations = record.nodes.iter().zip(&record.seats);
+        record.id != IncarnationId::NONE
+            && incarnations.any(|(name, id)| *id == record.id && *name != self.cluster.nodes[node])
     }
 
     /// Returns how long a node that lost data must wait to vote if its locks cannot be restored.
@@ -686,23 +509,22 @@ impl MembershipView {
     /// This is the largest `max_ttl` plus clock drift. After that time, no holder relies on any
     /// lease that the node lost.
     pub fn quarantine(&self) -> Duration {
-        let ms = self.stored_max_ttl_ms() / if mutant!("quarantine-ends-early") { 4 } else { 1 };
-        Duration::from_millis(ms.saturating_add(self.cluster.drift.drift_ms(ms)))
+        self.settings.quarantine()
     }
 
     /// Returns whether any reachable node cannot vote or has an outdated membership record. Such
     /// nodes should be polled more often.
     pub fn has_unsettled_nodes(&self) -> bool {
         self.nodes.iter().any(|known| {
-            known.reachable
-                && !known.settled
-                && !matches!(known.record_state, MembershipRecordState::Unread)
+            known.is_reachable()
+                && !known.connection().is_settled
+                && !matches!(known.connection().record_state, MembershipRecordState::Unread)
         })
     }
 
     /// Returns whether the node had replicas, or was one, at its last probe.
     pub fn has_replicas(&self, node: NodeIndex) -> bool {
-        self.nodes[node].replication.current.has_others
+        self.nodes[node].process().replication.current().has_others
     }
 
     /// Returns the number of detected suspends of the proxy's host. Operations in flight during a

@@ -34,7 +34,7 @@ impl MembershipView {
     ///
     /// The replacement waits until no other proxy uses `stored`.
     pub(super) fn wants_configured_list(&self, stored: &[Arc<str>]) -> bool {
-        self.pins.nodes.is_none()
+        self.settings.pins().nodes.is_none()
             && reconfiguration::difference(&self.cluster.nodes, stored).len() == 1
     }
 
@@ -43,14 +43,14 @@ impl MembershipView {
     }
 
     pub(super) fn is_reachable(&self, name: &str) -> bool {
-        self.index_of(name).is_some_and(|node| self.nodes[node].reachable)
+        self.index_of(name).is_some_and(|node| self.nodes[node].is_reachable())
     }
 
     /// Returns whether the node has joined the cluster and has lost no data since.
     pub(super) fn is_intact(&self, node: NodeIndex) -> bool {
         self.record(node).is_some_and(|record| {
             record.joining.is_none()
-                && record.id >= self.latest[node]
+                && record.id >= self.incarnations.latest(node)
                 && !self.may_have_lost_data(node, record)
         })
     }
@@ -60,10 +60,10 @@ impl MembershipView {
         &self,
         stored: &[Arc<str>],
     ) -> Result<Vec<Arc<str>>, ListChangeBlocker> {
-        let target = match &self.pins.nodes {
+        let target = match &self.settings.pins().nodes {
             Some(pin) => &pin.value,
             None if !self.wants_configured_list(stored) => return Err(ListChangeBlocker::NoTarget),
-            None if self.unused.nodes || mutant!("stray-proxy-changes-the-list") => {
+            None if self.settings.unused().nodes || mutant!("stray-proxy-changes-the-list") => {
                 &self.cluster.nodes
             }
             None => return Err(ListChangeBlocker::InUse),
@@ -89,11 +89,11 @@ impl MembershipView {
             let known = &self.nodes[node];
             let is_current = self.is_intact(node)
                 && !self.clocks.is_untrusted(node)
-                && known.pins == self.pins
-                && !known.is_uncommitted;
+                && known.extras().pins == *self.settings.pins()
+                && !known.extras().is_uncommitted;
             match self.record(node).filter(|record| is_current && is_same(stored, &record.nodes)) {
                 Some(record) => {
-                    let age_ms = self.nodes[node].node_ms.saturating_sub(record.listed_ms);
+                    let age_ms = self.nodes[node].node_ms().saturating_sub(record.listed_ms);
                     left_ms =
                         left_ms.max(self.longest_ms().saturating_mul(2).saturating_sub(age_ms));
                     (voters, remaining_voters) =
@@ -124,6 +124,6 @@ impl MembershipView {
     /// is this cluster's node list.
     pub(super) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
         self.index_of(name)
-            .is_some_and(|node| self.nodes[node].reachable && self.is_unclaimed(node, stored))
+            .is_some_and(|node| self.nodes[node].is_reachable() && self.is_unclaimed(node, stored))
     }
 }

@@ -71,7 +71,7 @@ impl MembershipView {
     /// or the node has no membership record.
     pub fn served_names(&self, node: NodeIndex) -> Option<ServedLockNames> {
         let MembershipRecordState::Record(MembershipRecord { routes, .. }) =
-            &self.nodes[node].record_state
+            &self.nodes[node].connection().record_state
         else {
             return None;
         };
@@ -89,9 +89,10 @@ impl MembershipView {
         let has = |record: &MembershipRecord, run_id: &str| {
             *record.run_id == *run_id && *record.routes == *routes
         };
-        let nodes = self.members().map(|node| &self.nodes[node]).filter(|known| known.reachable);
+        let nodes =
+            self.members().map(|node| &self.nodes[node]).filter(|known| known.is_reachable());
         nodes
-            .filter(|known| matches!(&known.record_state, MembershipRecordState::Record(record) if has(record, &known.run_id)))
+            .filter(|known| matches!(&known.connection().record_state, MembershipRecordState::Record(record) if has(record, &known.process().run_id)))
             .count()
     }
 
@@ -144,12 +145,14 @@ impl MembershipView {
     /// Returns how long a reachable node has been recovering from data loss, as of its last reply.
     fn recovery_age_ms(&self, node: NodeIndex) -> Option<u64> {
         let known = &self.nodes[node];
-        let MembershipRecordState::Record(record) = &known.record_state else { return None };
+        let MembershipRecordState::Record(record) = &known.connection().record_state else {
+            return None;
+        };
         let joining = record
             .joining
             .as_ref()
-            .filter(|joining| joining.ahead_ms.is_none() && known.reachable)?;
-        Some(known.node_ms.saturating_sub(joining.since_ms))
+            .filter(|joining| joining.ahead_ms.is_none() && known.is_reachable())?;
+        Some(known.node_ms().saturating_sub(joining.since_ms))
     }
 
     /// Prepares a compare-and-swap that replaces the routing table `present` with `next`.
@@ -163,14 +166,24 @@ impl MembershipView {
         present: &RoutingTable,
         next: &Arc<RoutingTable>,
     ) -> Option<(NodeIndex, MembershipRecordChange)> {
-        let node = self.index_of(self.lists.current.names.iter().min()?)?;
+        let node = self.index_of(self.lists.names().iter().min()?)?;
         let known = &self.nodes[node];
-        let MembershipRecordState::Record(record) = &known.record_state else { return None };
+        let MembershipRecordState::Record(record) = &known.connection().record_state else {
+            return None;
+        };
         let new =
             self.record_text(node, &MembershipRecord { routes: next.clone(), ..record.clone() });
-        let can_decide = known.reachable && self.vote(node).is_some() && *record.routes == *present;
+        let can_decide =
+            known.is_reachable() && self.vote(node).is_some() && *record.routes == *present;
         can_decide.then(|| {
-            (node, MembershipRecordChange { expected: known.text.clone(), new, lift: None })
+            (
+                node,
+                MembershipRecordChange {
+                    expected: known.connection().text.clone(),
+                    new,
+                    lift: None,
+                },
+            )
         })
     }
 
@@ -178,14 +191,19 @@ impl MembershipView {
         record.group == self.cluster.group.name
     }
 
-    pub(super) fn wrong_group_message(&self, record: &MembershipRecord) -> String {
+    /// Returns whether `record` has this proxy's group and source of fencing tokens.
+    pub(super) fn is_compatible(&self, record: &MembershipRecord) -> bool {
+        self.is_of_our_group(record) && record.counter == self.cluster.counter
+    }
+
+    pub(super) fn wrong_group_message(&self, group: &Arc<str>) -> String {
         let display_name = |name: &Arc<str>| {
             if name.is_empty() { DEFAULT_GROUP.to_owned() } else { name.to_string() }
         };
         format!(
             "unfit: the node belongs to the group {}, but this proxy's configuration lists it in \
              the group {}",
-            display_name(&record.group),
+            display_name(group),
             display_name(&self.cluster.group.name)
         )
     }

@@ -70,16 +70,15 @@ impl MembershipView {
                 || quorum.reached(changed + 1)
                 || present.nodes.len() == 2
         };
-        if changed > 0 || !self.lists.is_proposal {
-            return is_due(node)
-                && (changed > 0 || self.is_stored_on_quorum(&self.lists.current.names));
+        if changed > 0 || !self.lists.is_proposal() {
+            return is_due(node) && (changed > 0 || self.is_stored_on_quorum(self.lists.names()));
         }
         let candidates = matching(NodeListMatch::Follows)
-            .filter(|other| self.nodes[*other].reachable && is_due(*other));
+            .filter(|other| self.nodes[*other].is_reachable() && is_due(*other));
         // Every step towards the pinned list keeps that list's nodes, so all start at the same one.
         let order = |other: &NodeIndex| {
             let name = &self.cluster.nodes[*other];
-            (self.pins.nodes.as_ref().is_some_and(|pin| !pin.value.contains(name)), name)
+            (self.settings.pins().nodes.as_ref().is_some_and(|pin| !pin.value.contains(name)), name)
         };
         quorum.reached(matching(NodeListMatch::Follows).count())
             && candidates.min_by_key(order) == Some(node)
@@ -100,14 +99,14 @@ impl MembershipView {
         let changed = || {
             self.records()
                 .map(|(_, record)| record)
-                .filter(|record| reconfiguration::is_same(&self.lists.current.names, &record.nodes))
+                .filter(|record| reconfiguration::is_same(self.lists.names(), &record.nodes))
         };
         // The proxy that began the change has done the handoff.
         let has_begun = changed()
             .any(|record| reconfiguration::is_same(&record.before, &stored.nodes))
-            || self.is_stored_on_quorum(&self.lists.current.names);
+            || self.is_stored_on_quorum(self.lists.names());
         // An older handoff may predate two further changes that led back to the same list.
-        let is_done = self.handed_off.is_some_and(|began| {
+        let is_done = self.lists.handed_off().is_some_and(|began| {
             self.last_reply() < began + HANDOFF_LIFETIME + 2 * self.quarantine()
         });
         (!has_begun && !is_done && !mutant!("no-counter-handoff")).then_some(stored)
@@ -127,7 +126,7 @@ impl MembershipView {
             self.cluster.nodes.iter().map(|name| stored.nodes.contains(name)),
         )?;
         let is_intact = |(node, record): &(NodeIndex, &MembershipRecord)| {
-            self.nodes[*node].reachable
+            self.nodes[*node].is_reachable()
                 && stored.nodes.contains(&self.cluster.nodes[*node])
                 && matches!(
                     self.match_node_list(*node, record),
@@ -166,7 +165,7 @@ impl MembershipView {
                 && vote.is_some_and(|vote| handoff.incarnations.is_same_incarnation(node, &vote))
         };
         if handoff.nodes.iter().all(is_unchanged) {
-            self.handed_off = Some(handoff.began);
+            self.lists.on_handoff(handoff.began);
         }
     }
 
@@ -182,7 +181,7 @@ impl MembershipView {
         let changes = self.records().filter(|(other, record)| {
             *other != node
                 && record.listed_ms != 0
-                && reconfiguration::is_same(&self.lists.current.names, &record.nodes)
+                && reconfiguration::is_same(self.lists.names(), &record.nodes)
         });
         let on_own_clock = |(other, record): (NodeIndex, &MembershipRecord)| {
             record

@@ -5,9 +5,7 @@
 
 use std::sync::Arc;
 
-use super::data_loss_policy::shows_earlier_policy;
-use super::stored_list::NodeLists;
-use super::{MembershipRecordState, MembershipView};
+use super::MembershipView;
 use crate::node_identity::{DataLossPolicy, IdentityError, IdentityReading};
 use crate::quorum::Quorum;
 
@@ -28,12 +26,7 @@ impl MembershipView {
             return Ok(());
         }
 
-        let policy = match self.policy.max(reading.identity.policy) {
-            Some((_, policy)) => policy,
-            None if shows_earlier_policy(reading) => DataLossPolicy::Wait,
-            None => self.configured_policy,
-        };
-        if policy == DataLossPolicy::Wait {
+        if self.policy.for_only_node(reading) == DataLossPolicy::Wait {
             return Err(IdentityError::NewAddress { stored: stored.clone() });
         }
         self.rename_only_node(stored.clone());
@@ -54,16 +47,16 @@ impl MembershipView {
     /// with the same cluster ID, such as its promoted replica.
     pub(super) fn follows_only_node(&self, previous: &Self) -> bool {
         let ([new], [old]) = (&self.nodes[..], &previous.nodes[..]) else { return false };
-        self.resumes() && new.reachable && !old.reachable && self.is_cluster_id_stored()
+        self.resumes() && new.is_reachable() && !old.is_reachable() && self.is_cluster_id_stored()
     }
 
     fn rename_only_node(&mut self, name: Arc<str>) {
         self.cluster.nodes = vec![name];
         let quorum = Quorum::of(1).expect("one node is a valid list");
-        self.lists = NodeLists::new(&self.cluster.nodes, quorum);
+        self.lists.rename(&self.cluster.nodes, quorum);
 
         // The record was evaluated under the previous name.
-        self.nodes[0].record_state = MembershipRecordState::Unread;
+        self.nodes[0].forget_record();
         self.review();
     }
 }

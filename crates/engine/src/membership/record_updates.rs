@@ -1,19 +1,13 @@
-//! Derives a node's vote status from its membership record, and computes the updates that the
-//! record needs.
+//! Builds the membership record that each transition writes.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::stored_list::NodeList;
-use super::vote_status::VoteStatus;
-use super::{
-    MembershipRecordChange, MembershipRecordState, MembershipView, SUPERSEDED_REJOIN_DELAY,
-};
+use super::phase::Transition;
+use super::{MembershipRecordChange, MembershipView, SUPERSEDED_REJOIN_DELAY};
 use crate::cluster_clocks::{ALL_NODES_TIMEOUT, ClockStep};
-use crate::membership_record::{
-    EVICTED, IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason, STANDBY,
-};
+use crate::membership_record::{IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason};
 use crate::node_incarnation::NodeSet;
 use crate::quorum::NodeIndex;
 use crate::reconfiguration::{self, NodeListMatch};
@@ -31,9 +25,6 @@ const TAKEOVER_DELAY_MS: Range<u64> = 2_000..5_000;
 /// milliseconds. It is longer, so that a proxy with access to the source nodes is first.
 const STALLED_TAKEOVER_DELAY_MS: u64 = 6_000;
 
-/// The minimum time between two recoveries of a node that keeps evicting keys, in milliseconds.
-const EVICTION_RETRY_INTERVAL_MS: u64 = 1_000;
-
 impl MembershipView {
     /// Compares this proxy's node list with the one in the node's membership record.
     pub(super) fn match_node_list(
@@ -41,7 +32,7 @@ impl MembershipView {
         node: NodeIndex,
         record: &MembershipRecord,
     ) -> NodeListMatch {
-        self.match_list(&self.lists.current.names, node, record)
+        self.match_list(self.lists.names(), node, record)
     }
 
     pub(super) fn match_list(
@@ -51,124 +42,26 @@ impl MembershipView {
         record: &MembershipRecord,
     ) -> NodeListMatch {
         let known = &self.nodes[node];
-        let age_ms = known.node_ms.saturating_sub(record.listed_ms);
+        let age_ms = known.node_ms().saturating_sub(record.listed_ms);
         reconfiguration::match_node_list(
             names,
             record,
             age_ms,
             self.longest_ms(),
-            known.had_our_list,
+            known.had_our_list(),
         )
     }
 
-    /// Returns the node's vote status according to its membership record, ignoring clock jumps.
-    pub(super) fn status_by_record(&self, node: NodeIndex) -> VoteStatus {
-        match self.status_in(&self.lists.current, node) {
-            VoteStatus::Unread => VoteStatus::Unread,
-            _ if !self.has_enough_addresses() => {
-                VoteStatus::Foreign(self.missing_addresses_message().into())
-            }
-            VoteStatus::Votes if !self.is_list_committed() => VoteStatus::Listing,
-            status => status,
-        }
-    }
-
-    fn missing_addresses_message(&self) -> String {
-        let stored = &self.lists.current.names;
-        format!(
-            "unfit: the node list in effect is {}, and the list in this proxy's file differs \
-             in {}. The proxy needs the addresses of a majority of the list in effect; correct \
-             nodes.urls or nodes.names",
-            stored.join(", "),
-            reconfiguration::difference(&self.cluster.nodes, stored).join(", "),
-        )
-    }
-
-    /// Returns the vote status that the node would have if `list` were the node list in effect.
-    pub(super) fn status_in(&self, list: &NodeList, node: NodeIndex) -> VoteStatus {
-        if self.has_policy_conflict() {
-            return VoteStatus::Foreign(self.policy_conflict_message().into());
-        }
-        if let Some(conflict) = self.anonymous_server_conflict(node) {
-            return VoteStatus::Foreign(format!("unfit: {conflict}").into());
-        }
-        if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
-            return VoteStatus::Foreign(
-                format!(
-                    "{STANDBY}: the node is not in the node list in effect ({}), and votes only \
-                     after `redlockd nodes set` has added it",
-                    list.names.join(", ")
-                )
-                .into(),
-            );
-        }
-        // One node of another cluster must not decide before the other configured nodes are read.
-        if 2 * list.quorum.members().count() <= self.nodes.len()
-            && !self.has_read_all(self.last_reply())
-        {
-            return VoteStatus::Unread;
-        }
-        let known = &self.nodes[node];
-        let quarantined = |because| VoteStatus::Quarantined { because, left: None };
-        let record = match &known.record_state {
-            MembershipRecordState::Unread => return VoteStatus::Unread,
-            MembershipRecordState::Absent => return quarantined(RecoveryReason::Missing),
-            MembershipRecordState::Unreadable => {
-                return VoteStatus::Foreign(
-                    "unfit: the key redlockd:member was written by another version of redlockd, or by \
-                     a proxy with ?slots= in its URL; use its version and URL. If no such proxy \
-                     runs, delete the key so that the node rejoins"
-                        .into(),
-                );
-            }
-            MembershipRecordState::Record(record) if *record.run_id == *STANDBY => {
-                return quarantined(RecoveryReason::Missing);
-            }
-            MembershipRecordState::Record(record) => record,
-        };
-        if !self.is_of_our_group(record) {
-            return VoteStatus::Foreign(self.wrong_group_message(record).into());
-        }
-        if record.counter != self.cluster.counter {
-            return VoteStatus::Foreign(
-                format!(
-                    "unfit: the node is set up for the `{}` kind of fencing token counter, but \
-                     this proxy is configured for the `{}` kind. To switch, stop every proxy, \
-                     delete the key redlockd:member on every node and redlockd:fence:counter on \
-                     the designated server, and start the proxies with the new counter",
-                    record.counter.as_str(),
-                    self.cluster.counter.as_str()
-                )
-                .into(),
-            );
-        }
-        match self.match_list(&list.names, node, record) {
-            NodeListMatch::Not(why) => return VoteStatus::Foreign(why.into()),
-            NodeListMatch::Follows => return VoteStatus::Listing,
-            _ if !list.quorum.includes(node) => return VoteStatus::Listing,
-            NodeListMatch::Same | NodeListMatch::Before => {}
-        }
-        match &record.joining {
-            _ if known.replication.awaits_probe => VoteStatus::Unread,
-            _ if self.may_have_lost_data(node, record) => quarantined(RecoveryReason::Restarted),
-            // A proxy of format 1 has dropped the incarnation ID. The next update restores it.
-            None if record.id == IncarnationId::NONE && known.last_full_record.is_some() => {
-                VoteStatus::Unread
-            }
-            _ if record.id < self.latest[node] && !mutant!("earlier-members-vote") => {
-                VoteStatus::OutNamed
-            }
-            Some(joining) => quarantined(joining.because),
-            None if !self.lists_own_prefix(node) => VoteStatus::Unread,
-            None => VoteStatus::Votes,
-        }
+    /// Returns whether `record` has this proxy's node list, or one that this list may replace.
+    pub(super) fn has_writable_list(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        matches!(self.match_node_list(node, record), NodeListMatch::Same | NodeListMatch::Follows)
     }
 
     /// Returns whether the node's membership record might need an update.
     ///
     /// This cheap check runs after every batch of replies and is almost always false.
     pub fn is_unsettled(&self, node: NodeIndex) -> bool {
-        !self.nodes[node].settled || self.clocks.is_untrusted(node)
+        !self.nodes[node].connection().is_settled || self.clocks.is_untrusted(node)
     }
 
     /// Returns the update that the node's membership record needs now, if any. `random` is called
@@ -180,18 +73,18 @@ impl MembershipView {
         random: impl FnOnce() -> u128,
     ) -> Option<MembershipRecordChange> {
         let known = &self.nodes[node];
-        if !self.is_unsettled(node) || self.anonymous_server_conflict(node).is_some() {
+        if !self.is_unsettled(node) {
             return None;
         }
         if self.clocks.has_unconfirmed_step(node)
-            || known.replication.awaits_probe
+            || known.process().replication.awaits_probe()
             || !self.may_write(now)
         {
             return None;
         }
         let new = self.record_text(node, &self.desired_record(node, now, random)?);
         self.needs_write(node, &new).then(|| MembershipRecordChange {
-            expected: known.text.clone(),
+            expected: known.connection().text.clone(),
             new,
             lift: None,
         })
@@ -199,19 +92,7 @@ impl MembershipView {
 
     /// Notes that this proxy has sent an update of the node's membership record.
     pub fn on_change(&mut self, node: NodeIndex, change: &MembershipRecordChange) {
-        let joining = |text: &str| {
-            MembershipRecord::parse(text)?.joining.map(|joining| (joining.mark, joining.seen_ms))
-        };
-        // An update that only adds incarnation IDs does not make this proxy the owner of a
-        // recovery.
-        let (old, new) = (joining(&change.expected), joining(&change.new));
-        let known = &mut self.nodes[node];
-        if new != old {
-            known.last_written = Some(change.new.clone());
-            // A heartbeat keeps the recovery ID, and is no rejoin.
-            let is_new_recovery = new.map(|(mark, _)| mark) != old.map(|(mark, _)| mark);
-            known.rejoin_count += u32::from(is_new_recovery && known.superseded_since.is_some());
-        }
+        self.nodes[node].on_change(change);
     }
 
     /// Returns whether this proxy may write membership records to the nodes.
@@ -237,8 +118,8 @@ impl MembershipView {
 
     /// Returns whether every configured node's membership record has been read, or the wait for the
     /// missing ones has timed out.
-    fn has_read_all(&self, now: Duration) -> bool {
-        self.nodes.iter().all(|known| !matches!(known.record_state, MembershipRecordState::Unread))
+    pub(super) fn has_read_all(&self, now: Duration) -> bool {
+        self.nodes.iter().all(|known| known.is_read())
             || self.began.is_some_and(|began| now.saturating_sub(began) >= ALL_NODES_TIMEOUT)
     }
 
@@ -248,71 +129,64 @@ impl MembershipView {
         now: Duration,
         random: impl FnOnce() -> u128,
     ) -> Option<MembershipRecord> {
-        let known = &self.nodes[node];
-        let record = match &known.record_state {
-            _ if !self.list_quorum().includes(node) => return self.non_member_record(node),
-            MembershipRecordState::Unread | MembershipRecordState::Unreadable => return None,
-            MembershipRecordState::Record(record) if !self.must_join(node, record) => record,
-            // A recovery stores the current list, so an added node waits until the change has
-            // begun.
-            _ if self.lists.is_proposal => return None,
-            _ if self.is_blocked(node) => return self.due_blocked_record(node, random),
-            _ => return Some(self.recovery_record(node, RecoveryReason::Missing, random)),
-        };
-        if !self.is_of_our_group(record)
-            || record.counter != self.cluster.counter
-            || matches!(
-                self.match_node_list(node, record),
-                NodeListMatch::Before | NodeListMatch::Not(_)
-            )
-        {
-            return None;
+        match self.due_transition(node, now)? {
+            Transition::StartRecovery(because) => Some(self.recovery_record(node, because, random)),
+            Transition::RecoverFromClockStep(record, step) => {
+                Some(self.clock_step_record(node, record, step, random))
+            }
+            Transition::Block => self.due_blocked_record(node, random),
+            Transition::Retire => self.non_member_record(node),
+            Transition::Refresh(record) => Some(self.refreshed_record(node, record)),
         }
-        if self.lists.is_proposal && !self.is_intact(node) {
-            return None;
-        }
-        if self.is_blocked(node) {
-            return self.due_blocked_record(node, random);
-        }
-        let is_recent = |joining: &RecordedRecovery| {
-            known.node_ms.abs_diff(joining.seen_ms) < EVICTION_RETRY_INTERVAL_MS
-        };
-        if *record.run_id == *EVICTED && record.joining.as_ref().is_some_and(is_recent) {
-            return None;
-        }
-        let should_rejoin = known
-            .superseded_since
-            .is_some_and(|since| now.saturating_sub(since) >= self.rejoin_delay(node));
-        if self.may_have_lost_data(node, record)
-            || should_rejoin
-            || self.must_restart_recovery(node)
-        {
-            return Some(self.recovery_record(node, RecoveryReason::Restarted, random));
-        }
-        if let Some(step) = self.clocks.step(node) {
-            return Some(self.clock_step_record(node, record, step, random));
-        }
+    }
+
+    /// Returns [`Self::updated_record`], with the quarantine start and heartbeat of a recovery.
+    fn refreshed_record(&self, node: NodeIndex, record: &MembershipRecord) -> MembershipRecord {
         let mut new = self.updated_record(node, record);
-        if let Some(joining) = &mut new.joining {
-            let unseen_ms = known.node_ms.saturating_sub(joining.seen_ms);
-            let is_ours = known.owned_recovery.as_ref() == Some(&joining.mark);
-            let can_progress = joining.ahead_ms.is_some() || self.has_other_voters(node);
-            let is_abandoned = unseen_ms >= self.takeover_delay_ms(node, can_progress);
-            // A proxy of format 1 starts a recovery without an incarnation ID, so start it again.
-            if is_abandoned
-                && joining.because != RecoveryReason::Clock
-                && record.id == IncarnationId::NONE
-            {
-                return Some(self.recovery_record(node, joining.because, random));
-            }
-            joining.since_ms = self.due_quarantine_start_ms(node, record.id, joining);
-            // A proxy that cannot make progress stops its heartbeat, so that another one takes
-            // over.
-            if is_abandoned || (is_ours && can_progress && unseen_ms >= HEARTBEAT_INTERVAL_MS) {
-                joining.seen_ms = known.node_ms;
-            }
+        let Some(joining) = &mut new.joining else { return new };
+        joining.since_ms = self.due_quarantine_start_ms(node, record.id, joining);
+
+        // A proxy that cannot make progress stops its heartbeat, so that another one takes over.
+        let known = &self.nodes[node];
+        let is_heartbeat_due = known.recovery.is_owned(joining)
+            && self.can_progress(node, joining)
+            && known.node_ms().saturating_sub(joining.seen_ms) >= HEARTBEAT_INTERVAL_MS;
+        if is_heartbeat_due || self.is_abandoned(node, joining) {
+            joining.seen_ms = known.node_ms();
         }
-        Some(new)
+        new
+    }
+
+    /// Returns the record that ends the node's recovery.
+    pub(super) fn admitted_record(
+        &self,
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> MembershipRecord {
+        let mut new = MembershipRecord { joining: None, ..self.updated_record(node, record) };
+        if new.before.is_empty() {
+            new.listed_ms = new.listed_ms.max(self.latest_list_change_ms(node));
+        }
+
+        // Only a default group without leases may write the first routing table. Without a table
+        // all names belong to it, and they may be held there even if another group is new.
+        let is_unused = self.bootstrap.is_confirmed()
+            || (self.must_restore_table() && (self.has_no_leases() || self.resumes()));
+        if is_unused && self.cluster.group.name.is_empty() && new.routes.is_empty() {
+            new.routes.clone_from(&self.cluster.group.first);
+        }
+        new
+    }
+
+    /// Returns whether the recovery's heartbeat is so old that this proxy takes it over.
+    pub(super) fn is_abandoned(&self, node: NodeIndex, joining: &RecordedRecovery) -> bool {
+        let unseen_ms = self.nodes[node].node_ms().saturating_sub(joining.seen_ms);
+        unseen_ms >= self.takeover_delay_ms(node, self.can_progress(node, joining))
+    }
+
+    fn can_progress(&self, node: NodeIndex, joining: &RecordedRecovery) -> bool {
+        // The recovery from a clock step needs no other node.
+        joining.ahead_ms.is_some() || self.has_other_voters(node)
     }
 
     /// Returns whether enough other nodes are reachable and voting to copy the locks to `node`.
@@ -333,10 +207,10 @@ impl MembershipView {
         }
     }
 
-    fn rejoin_delay(&self, node: NodeIndex) -> Duration {
+    pub(super) fn rejoin_delay(&self, node: NodeIndex) -> Duration {
         let (first, last) = SUPERSEDED_REJOIN_DELAY;
         let jitter = first.mul_f64((self.jitter_of(node) % 1_000) as f64 / 1_000.0);
-        ((first + jitter) * 2_u32.saturating_pow(self.nodes[node].rejoin_count.min(8))).min(last)
+        ((first + jitter) * 2_u32.saturating_pow(self.nodes[node].rejoin_count().min(8))).min(last)
     }
 
     /// Returns a copy of a node's membership record, updated with this proxy's latest knowledge of
@@ -349,7 +223,7 @@ impl MembershipView {
         record: &MembershipRecord,
     ) -> MembershipRecord {
         let known = &self.nodes[node];
-        let mut new = match &known.last_full_record {
+        let mut new = match &known.process().last_full_record {
             Some(full) if record.id == IncarnationId::NONE && record.joining.is_none() => {
                 // The proxy that dropped the fields may also have changed the node list. The IDs
                 // then have other positions, and the remembered previous list has retired.
@@ -372,8 +246,8 @@ impl MembershipView {
             && self.may_replace_list(node, record)
         {
             // Add a second for the time that may have passed since the node's clock was read.
-            (new.before, new.listed_ms) = (record.nodes.clone(), known.node_ms + 1_000);
-            new.nodes.clone_from(&self.lists.current.names);
+            (new.before, new.listed_ms) = (record.nodes.clone(), known.node_ms() + 1_000);
+            new.nodes = self.lists.names().to_vec();
             new.seats = new
                 .nodes
                 .iter()
@@ -383,13 +257,13 @@ impl MembershipView {
         self.cluster
             .nodes
             .iter()
-            .zip(&self.latest)
+            .zip(self.incarnations.all_latest())
             .for_each(|(name, id)| new.update_incarnation(name, *id));
         if self.routes.is_later_than(&new.routes) {
             new.routes.clone_from(&self.routes);
         }
-        if known.replication.includes(&record.replid) {
-            new.replid = known.replication.current.replid.clone();
+        if known.process().replication.includes(&record.replid) {
+            new.replid = known.process().replication.current().replid.clone();
         }
         new.max_ttl_ms = self.due_max_ttl_ms(record);
         new
@@ -402,8 +276,12 @@ impl MembershipView {
         random: impl FnOnce() -> u128,
     ) -> MembershipRecord {
         let known = &self.nodes[node];
-        let id = IncarnationId::after(self.latest[node], known.node_ms * 1_000, random() as u32);
-        let (since_ms, seen_ms) = (self.first_quarantine_start_ms(node, id), known.node_ms);
+        let id = IncarnationId::after(
+            self.incarnations.latest(node),
+            known.node_ms() * 1_000,
+            random() as u32,
+        );
+        let (since_ms, seen_ms) = (self.first_quarantine_start_ms(node, id), known.node_ms());
         let joining = Some(RecordedRecovery {
             mark: id.to_string().into(),
             because,
@@ -416,7 +294,7 @@ impl MembershipView {
                 if index == node {
                     id
                 } else {
-                    self.latest[index]
+                    self.incarnations.latest(index)
                 }
             }
             None => self
@@ -425,21 +303,21 @@ impl MembershipView {
                 .max()
                 .unwrap_or_default(),
         };
-        let seats = self.lists.current.names.iter().map(latest_id).collect();
+        let seats = self.lists.names().iter().map(latest_id).collect();
         MembershipRecord {
-            run_id: known.run_id.clone(),
+            run_id: known.process().run_id.clone(),
             joining,
-            max_ttl_ms: self.stored_max_ttl_ms(),
+            max_ttl_ms: self.settings.stored_max_ttl_ms(),
             counter: self.cluster.counter,
             listed_ms: self.latest_list_change_ms(node),
             id,
             seats,
-            replid: known.replication.current.replid.clone(),
+            replid: known.process().replication.current().replid.clone(),
             // A recovered node never votes for the previous list, which may have retired already.
             before: Vec::new(),
             group: self.cluster.group.name.clone(),
             routes: self.routes.clone(),
-            nodes: self.lists.current.names.clone(),
+            nodes: self.lists.names().to_vec(),
         }
     }
 
@@ -478,7 +356,7 @@ impl MembershipView {
         } else {
             quarantine_ms
         };
-        let (mark, now_ms) = (format!("{:032x}", random()).into(), known.node_ms);
+        let (mark, now_ms) = (format!("{:032x}", random()).into(), known.node_ms());
         let joining = RecordedRecovery {
             mark,
             because: RecoveryReason::Clock,

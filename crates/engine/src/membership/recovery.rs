@@ -1,11 +1,10 @@
-//! Chooses the next step for each recovering node, and verifies that a bootstrapped cluster is new.
+//! Finds the recoveries that this proxy can advance, and the source nodes for a resync.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    BootstrapState, MembershipProof, MembershipRecordChange, MembershipRecordState, MembershipView,
-    NodeMembership, RecoveringNode, RecoveryAction, SUPERSEDED_REJOIN_DELAY,
+    MembershipProof, MembershipView, RecoveringNode, RecoveryAction, SUPERSEDED_REJOIN_DELAY,
 };
 use crate::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
 use crate::node_identity::DataLossPolicy;
@@ -20,24 +19,24 @@ pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 
 impl MembershipView {
     /// Returns the recovery of `node` if this proxy runs it and can write to the node.
-    ///
-    /// The returned `bool` is `true` if the node belongs to a new cluster.
-    fn owned_recovery(&self, node: NodeIndex) -> Option<(&RecordedRecovery, bool)> {
+    fn owned_recovery(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
         let known = &self.nodes[node];
-        let MembershipRecordState::Record(record) = &known.record_state else { return None };
+        let record = known.record()?;
         let joining = record.joining.as_ref()?;
-        let is_new = matches!(&self.bootstrap, BootstrapState::Confirmed(recovery_ids) if recovery_ids[node] == joining.mark);
+
         // A resumption is short, so no proxy waits for the one that began it.
-        let is_owned = is_new
+        let is_owned = self.bootstrap.covers(node, joining)
             || (joining.ahead_ms.is_none() && self.may_resume(node))
-            || known.owned_recovery.as_ref() == Some(&joining.mark);
-        let is_ready = known.reachable
-            && !self.is_blocked(node)
+            || known.recovery.is_owned(joining);
+        let is_valid = record.id >= self.incarnations.latest(node)
             && !self.must_restart_recovery(node)
-            && !self.clocks.is_untrusted(node)
             && !self.may_have_lost_data(node, record);
-        (is_owned && is_ready && record.id >= self.latest[node] && self.is_list_committed())
-            .then_some((joining, is_new))
+        let is_ready = known.is_reachable()
+            && !self.is_blocked(node)
+            && !self.clocks.is_untrusted(node)
+            && self.is_list_committed();
+
+        if is_owned && is_valid && is_ready { Some(joining) } else { None }
     }
 
     /// Returns whether this recovery may copy the locks from other nodes.
@@ -45,7 +44,7 @@ impl MembershipView {
     /// That is not allowed if a proxy of an older release (format 1) started the recovery after a
     /// clock jump, because such proxies do not record the jump's size. The node must then wait
     /// until its leases have expired.
-    fn allows_resync(&self, joining: &RecordedRecovery) -> bool {
+    pub(super) fn allows_resync(&self, joining: &RecordedRecovery) -> bool {
         self.can_scan_locks() && joining.because != RecoveryReason::Clock
     }
 
@@ -58,7 +57,7 @@ impl MembershipView {
         RecoveringNode {
             node,
             mark: joining.mark.clone(),
-            number: self.view_of(&self.latest).get(node),
+            number: self.incarnations.latest_numbers().get(node),
             care,
         }
     }
@@ -66,40 +65,35 @@ impl MembershipView {
     /// Returns the nodes whose recovery this proxy runs and can advance now, each with its next
     /// action.
     pub fn recovering_nodes(&self, now: Duration) -> Vec<RecoveringNode> {
-        let recovering = |node: NodeIndex| {
-            let (joining, is_new) = self.owned_recovery(node)?;
-            let passed_ms = self.now_ms(node, now).saturating_sub(joining.since_ms);
-            let source_nodes =
-                if self.allows_resync(joining) { self.source_nodes(node, now) } else { None };
-            let care = match (joining.ahead_ms, source_nodes) {
-                (Some(ms), _) => RecoveryAction::Lengthen { ms, over: passed_ms >= ms },
-                _ if is_new => RecoveryAction::Nothing,
-                (None, Some(source_nodes)) => RecoveryAction::Teach(source_nodes),
-                (None, None) if self.may_resume(node) => RecoveryAction::Counters,
-                (None, None) if self.must_restore_table() && !self.has_no_leases() => return None,
-                (None, None) if passed_ms >= self.longest_ms() && self.has_read_quorum() => {
-                    RecoveryAction::Counters
-                }
-                _ => return None,
-            };
-            Some(self.recovering_node(node, joining, care))
-        };
-        self.members().filter_map(recovering).collect()
+        let mut recovering = Vec::new();
+        for node in self.members() {
+            if let Some(joining) = self.owned_recovery(node)
+                && let Some(action) = self.recovery_action(node, joining, now)
+            {
+                recovering.push(self.recovering_node(node, joining, action));
+            }
+        }
+        recovering
     }
 
     /// Returns the nodes whose recovery this proxy runs, but whose locks cannot be copied from
     /// other nodes. They must wait until the lost leases have expired.
     #[doc(hidden)]
     pub fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
-        let quarantined = |node: NodeIndex| {
-            let (joining, _) = self
-                .owned_recovery(node)
-                .filter(|(joining, _)| joining.ahead_ms.is_none() && !self.seems_new(node))?;
+        let mut quarantined = Vec::new();
+        for node in self.members() {
+            let Some(joining) = self.owned_recovery(node) else { continue };
+            if joining.ahead_ms.is_some() || self.seems_new(node) {
+                continue;
+            }
+
             let voters = self.voters_in(self.list_quorum()).fold(NodeSet::default(), NodeSet::with);
             let can_resync = self.allows_resync(joining) && self.are_enough_sources(voters);
-            (!can_resync).then(|| self.recovering_node(node, joining, RecoveryAction::Counters))
-        };
-        self.members().filter_map(quarantined).collect()
+            if !can_resync {
+                quarantined.push(self.recovering_node(node, joining, RecoveryAction::Counters));
+            }
+        }
+        quarantined
     }
 
     /// Returns a quorum of healthy nodes from which the locks can be copied to the recovering
@@ -108,24 +102,29 @@ impl MembershipView {
     /// These nodes can vote, agree with each other on their incarnation IDs, and have stored the
     /// new ID of `node` for `RESYNC_DELAY`.
     pub(super) fn source_nodes(&self, node: NodeIndex, now: Duration) -> Option<NodeSet> {
-        let has_recorded_id = |known: &NodeMembership| {
-            let (id, since) = known.recorded_ids[node];
-            mutant!("resync-precedes-incarnation-id")
-                || (id == self.latest[node] && now.saturating_sub(since) >= RESYNC_DELAY)
-        };
-        let others = self
+        let votes: Vec<(NodeIndex, MembershipProof)> = self
             .voters_in(self.list_quorum())
-            .filter(|other| *other != node && has_recorded_id(&self.nodes[*other]));
-        let votes: Vec<(NodeIndex, MembershipProof)> =
-            others.filter_map(|other| Some((other, self.vote(other)?))).collect();
-        let source_nodes =
-            largest_agreeing_set(votes.iter().map(|(other, vote)| (*other, &vote.names)));
-        let enough = if mutant!("one-source-node-is-enough") {
-            source_nodes.count() > 0
-        } else {
-            self.are_enough_sources(source_nodes)
-        };
-        enough.then_some(source_nodes)
+            .filter(|other| *other != node && self.may_be_source(*other, node, now))
+            .filter_map(|other| Some((other, self.vote(other)?)))
+            .collect();
+        let sources = largest_agreeing_set(votes.iter().map(|(other, vote)| (*other, &vote.names)));
+
+        let mut are_enough = self.are_enough_sources(sources);
+        if mutant!("one-source-node-is-enough") {
+            are_enough = sources.count() > 0;
+        }
+        if are_enough { Some(sources) } else { None }
+    }
+
+    /// Returns whether `source` has stored the latest incarnation ID of `node` for long enough.
+    fn may_be_source(&self, source: NodeIndex, node: NodeIndex, now: Duration) -> bool {
+        if mutant!("resync-precedes-incarnation-id") {
+            return true;
+        }
+
+        let source = &self.nodes[source];
+        source.recorded_id(node) == self.incarnations.latest(node)
+            && source.recorded_id_age(node, now) >= RESYNC_DELAY
     }
 
     /// Returns whether the set `sources` is large enough that every valid lease is stored on at
@@ -156,78 +155,42 @@ impl MembershipView {
     ///
     /// Returns `false` once the recovery `recovery_id` has ended or been replaced.
     pub fn may_lack_leases(&self, node: NodeIndex, recovery_id: &str, now: Duration) -> bool {
-        let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
-            return true;
-        };
-        record.joining.as_ref().filter(|joining| *joining.mark == *recovery_id).is_some_and(
-            |joining| {
-                self.clocks.is_untrusted(node)
-                    || self.now_ms(node, now).saturating_sub(joining.since_ms) < self.longest_ms()
-            },
-        )
+        let Some(record) = self.record(node) else { return true };
+        let Some(joining) = &record.joining else { return false };
+        if *joining.mark != *recovery_id {
+            return false;
+        }
+
+        self.clocks.is_untrusted(node)
+            || self.now_ms(node, now).saturating_sub(joining.since_ms) < self.longest_ms()
     }
 
     /// Returns whether a quorum of the nodes has replied to this proxy.
     ///
     /// Only then does the proxy know the largest `max_ttl` ever recorded.
-    fn has_read_quorum(&self) -> bool {
+    pub(super) fn has_read_quorum(&self) -> bool {
         let read = self.members().filter(|node| self.clocks.sampled(*node).is_some());
         self.list_quorum().reached(read.count())
-    }
-
-    /// Returns the update of a node's membership record that completes its recovery and lets it
-    /// vote again.
-    ///
-    /// Returns `None` if the recovery has been replaced or the node has lost data again.
-    ///
-    /// `block_end` is the highest reserved fencing token, which the node must store before it
-    /// votes.
-    pub fn admission_change(
-        &self,
-        node: NodeIndex,
-        recovery_id: &str,
-        block_end: Option<Arc<str>>,
-    ) -> Option<MembershipRecordChange> {
-        let known = &self.nodes[node];
-        let MembershipRecordState::Record(record) = &known.record_state else { return None };
-        record.joining.as_ref().filter(|joining| {
-            *joining.mark == *recovery_id
-                && !self.may_have_lost_data(node, record)
-                && !self.must_restart_recovery(node)
-        })?;
-        let mut new = MembershipRecord { joining: None, ..self.updated_record(node, record) };
-        if new.before.is_empty() {
-            new.listed_ms = new.listed_ms.max(self.latest_list_change_ms(node));
-        }
-        // Only a default group without leases may write the first routing table. Without a table
-        // all names belong to it, and they may be held there even if another group is new.
-        let is_unused = matches!(self.bootstrap, BootstrapState::Confirmed(_))
-            || (self.must_restore_table() && (self.has_no_leases() || self.resumes()));
-        if is_unused && self.cluster.group.name.is_empty() && new.routes.is_empty() {
-            new.routes.clone_from(&self.cluster.group.first);
-        }
-        let new = self.record_text(node, &new);
-        Some(MembershipRecordChange { expected: known.text.clone(), new, lift: block_end })
     }
 
     /// Returns the highest reserved fencing token that any node has reported, in the text form that
     /// nodes store. Empty if there is none.
     pub fn latest_block(&self) -> Arc<str> {
-        self.latest_block.1.clone()
+        self.latest_block.text.clone()
     }
 
     /// Records how many locks have been read so far from healthy nodes for this node's recovery.
     pub fn on_progress(&mut self, node: NodeIndex, read: u64) {
-        self.nodes[node].progress = read;
+        self.nodes[node].recovery.on_progress(read);
     }
 
     /// Returns whether the proxy must resolve the node's hostname again and reconnect, because a
     /// newer Redis server has replaced the connected one.
     pub fn must_reconnect(&self, node: NodeIndex, now: Duration) -> bool {
         let known = &self.nodes[node];
-        let is_due = now.saturating_sub(known.connected) >= SUPERSEDED_REJOIN_DELAY.0;
-        match known.superseded_since {
-            Some(since) => known.connected < since || is_due,
+        let is_due = now.saturating_sub(known.connected_at()) >= SUPERSEDED_REJOIN_DELAY.0;
+        match known.process().superseded_since {
+            Some(since) => known.connected_at() < since || is_due,
             None => is_due && self.has_blocked_record(node),
         }
     }
@@ -248,33 +211,27 @@ impl MembershipView {
 
     /// Records whether the fencing token counter is unused, to help verify that the cluster is new.
     pub fn on_counter(&mut self, is_unused: bool) {
-        self.counter_is_unused = Some(is_unused);
+        self.bootstrap.on_counter(is_unused);
         self.verify_bootstrap();
     }
 
     /// Returns whether the operator has declared the cluster new, and the proxy is still verifying
     /// that claim.
     pub fn may_be_new(&self) -> bool {
-        self.bootstrap == BootstrapState::Requested
+        self.bootstrap.is_pending()
     }
 
     /// Returns whether the node might be empty because the cluster is new, not because it lost
     /// data.
     pub(super) fn seems_new(&self, node: NodeIndex) -> bool {
-        match (&self.bootstrap, &self.nodes[node].record_state) {
-            (BootstrapState::Requested, _) => true,
-            (
-                BootstrapState::Confirmed(recovery_ids),
-                MembershipRecordState::Record(MembershipRecord { joining: Some(joining), .. }),
-            ) => joining.mark == recovery_ids[node],
-            (BootstrapState::Confirmed(_) | BootstrapState::NotNew, _) => false,
-        }
+        self.bootstrap.is_pending()
+            || self.recovery_of(node).is_some_and(|joining| self.bootstrap.covers(node, joining))
     }
 
     /// Records whether a node's fencing counters are unused, to help verify that the cluster is
     /// new.
     pub fn on_node_counters(&mut self, node: NodeIndex, is_unused: bool) {
-        self.nodes[node].has_no_counters = Some(is_unused);
+        self.nodes[node].on_counters(is_unused);
         self.verify_bootstrap();
     }
 
@@ -282,7 +239,8 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn shows_earlier_use(&self) -> bool {
         // A new cluster stores no `wait`, and running proxies restore it after a loss of all data.
-        self.has_read_voter || matches!(self.policy, Some((_, DataLossPolicy::Wait)))
+        self.identity.has_read_voter()
+            || matches!(self.policy.stored(), Some((_, DataLossPolicy::Wait)))
     }
 
     /// Returns whether `nodes.bootstrap` is left over from the first start of a used cluster.
@@ -292,41 +250,8 @@ impl MembershipView {
             && !mutant!("leftover-flag-ends-a-quarantine")
     }
 
-    /// Verifies the operator's claim that the cluster is new. The claim is accepted once all nodes
-    /// have replied, and no node or fencing counter shows earlier use.
-    ///
-    /// This is decided once per proxy process, because a cluster that has voted is no longer new.
+    /// Decides a pending bootstrap, if enough is known by now.
     pub(super) fn verify_bootstrap(&mut self) {
-        if self.bootstrap != BootstrapState::Requested {
-            return;
-        }
-        let mark = |known: &NodeMembership| match &known.record_state {
-            MembershipRecordState::Record(MembershipRecord {
-                joining: Some(RecordedRecovery { because: RecoveryReason::Missing, mark, .. }),
-                run_id,
-                ..
-            }) if *run_id == known.run_id && known.reachable => Some(mark.clone()),
-            _ => None,
-        };
-        let recovery_ids: Option<Vec<Arc<str>>> = self.nodes.iter().map(mark).collect();
-        let was_used = |known: &NodeMembership| {
-            let in_record = match &known.record_state {
-                MembershipRecordState::Unread | MembershipRecordState::Absent => false,
-                MembershipRecordState::Unreadable => true,
-                MembershipRecordState::Record(_) => mark(known).is_none(),
-            };
-            in_record || known.has_no_counters == Some(false) || !known.block_text.is_empty()
-        };
-        let all_checked = self.nodes.iter().all(|known| known.has_no_counters.is_some());
-        if self.is_bootstrap_left_over()
-            || self.counter_is_unused == Some(false)
-            || self.nodes.iter().any(was_used)
-        {
-            self.bootstrap = BootstrapState::NotNew;
-        } else if let (Some(recovery_ids), Some(true), true) =
-            (recovery_ids, self.counter_is_unused, all_checked)
-        {
-            self.bootstrap = BootstrapState::Confirmed(recovery_ids);
-        }
+        self.bootstrap.verify(&self.nodes, self.is_bootstrap_left_over());
     }
 }

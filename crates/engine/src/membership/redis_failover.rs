@@ -34,14 +34,14 @@ pub struct ReplicationInfo {
 /// The replication IDs that a proxy has seen for one server process.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplicationHistory {
-    pub current: ReplicationInfo,
+    current: ReplicationInfo,
     /// The server's previous replication ID, if the server kept its data when the ID changed.
     continues: Option<Arc<str>>,
     probed: Option<Duration>,
     /// Whether the node must be probed to find out if it has failed over.
     ///
     /// Set if another proxy has recorded an unknown replication ID for this node.
-    pub awaits_probe: bool,
+    awaits_probe: bool,
 }
 
 impl ReplicationHistory {
@@ -58,6 +58,18 @@ impl ReplicationHistory {
         }
         (self.current, self.probed, self.awaits_probe) =
             (replication, self.probed.max(Some(now)), false);
+    }
+
+    pub(super) fn require_probe(&mut self) {
+        self.awaits_probe = true;
+    }
+
+    pub(super) fn awaits_probe(&self) -> bool {
+        self.awaits_probe
+    }
+
+    pub(super) fn current(&self) -> &ReplicationInfo {
+        &self.current
     }
 
     /// Returns whether the server still has all the data that it had under the replication ID
@@ -79,7 +91,7 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn on_backlog_ttl(&mut self, node: NodeIndex, backlog_ttl: Option<Duration>) {
         let ttl = backlog_ttl.unwrap_or(ASSUMED_BACKLOG_TTL);
-        self.nodes[node].max_probe_gap =
-            if ttl.is_zero() { MAX_PROBE_GAP } else { ttl.min(MAX_PROBE_GAP) };
+        let gap = if ttl.is_zero() { MAX_PROBE_GAP } else { ttl.min(MAX_PROBE_GAP) };
+        self.nodes[node].set_max_probe_gap(gap);
     }
 }

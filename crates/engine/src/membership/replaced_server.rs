@@ -71,15 +71,15 @@ impl MembershipView {
     /// confirmation applies only to the current recovery.
     #[doc(hidden)]
     pub fn confirm_old_server_stopped(&mut self, node: NodeIndex) {
-        self.nodes[node].confirmed_recovery =
-            self.recovery_of(node).map(|joining| joining.mark.clone());
+        let recovery_id = self.recovery_of(node).map(|joining| joining.mark.clone());
+        self.nodes[node].recovery.confirm_old_server_stopped(recovery_id);
         self.needs_broadcast = true;
     }
 
     /// Returns whether a recovering node has yet to start waiting for its lost leases to expire.
     #[doc(hidden)]
     pub fn is_quarantine_delayed(&self, node: NodeIndex) -> bool {
-        self.recovery_of(node).is_some_and(|joining| joining.since_ms > self.nodes[node].node_ms)
+        self.recovery_of(node).is_some_and(|joining| joining.since_ms > self.nodes[node].node_ms())
     }
 
     pub(super) fn recovery_of(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
@@ -98,9 +98,9 @@ impl MembershipView {
             return self.latest_start_ms(node);
         }
         let earlier = self.recovery_of(node);
-        let confirmed = self.nodes[node].confirmed_recovery.as_ref();
+        let confirmed = self.nodes[node].recovery.confirmed_id();
         if self.has_blocked_record(node) && earlier.map(|joining| &joining.mark) == confirmed {
-            return self.nodes[node].node_ms;
+            return self.nodes[node].node_ms();
         }
         if self.may_replace_running_server(node)
             || self.must_restart_recovery(node)
@@ -113,7 +113,7 @@ impl MembershipView {
         }
         earlier
             .map_or(0, |joining| joining.since_ms)
-            .clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
+            .clamp(self.nodes[node].node_ms(), self.latest_start_ms(node))
     }
 
     /// Recomputes when a recovering node starts waiting for its lost leases to expire.
@@ -127,8 +127,8 @@ impl MembershipView {
         joining: &RecordedRecovery,
     ) -> u64 {
         let known = &self.nodes[node];
-        if known.confirmed_recovery.as_ref() == Some(&joining.mark) {
-            joining.since_ms.min(known.node_ms)
+        if known.recovery.confirmed_id() == Some(&joining.mark) {
+            joining.since_ms.min(known.node_ms())
         } else if joining.awaits_old_server() {
             self.start_after_exclusion_ms(node, id)
         } else {
@@ -142,7 +142,7 @@ impl MembershipView {
     pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
         let margin_ms =
             if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
-        self.nodes[node].node_ms.saturating_add(margin_ms)
+        self.nodes[node].node_ms().saturating_add(margin_ms)
     }
 
     fn start_after_exclusion_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
@@ -159,13 +159,14 @@ impl MembershipView {
     /// promoted again.
     fn may_replace_running_server(&self, node: NodeIndex) -> bool {
         let (known, record) = (&self.nodes[node], self.record(node));
-        let current = &known.replication.current;
+        let current = known.process().replication.current();
         let was_promoted =
             current.was_replica && record.is_none_or(|record| record.replid != current.replid);
         let may_have_failed_back = record.is_some_and(|record| {
-            record.run_id == known.run_id && !known.replication.includes(&record.replid)
+            record.run_id == known.process().run_id
+                && !known.process().replication.includes(&record.replid)
         });
-        was_promoted || may_have_failed_back || known.superseded_since.is_some()
+        was_promoted || may_have_failed_back || known.process().superseded_since.is_some()
     }
 
     /// Returns whether the old server of `node` is shut out of every quorum of `list`.
@@ -182,10 +183,11 @@ impl MembershipView {
             *other == node || (self.is_quarantine_delayed(*other) && is_usable(other))
         };
         let stores_id = |other: &NodeIndex| {
-            let stored = self.record(*other).filter(|record| record.id >= self.latest[*other]);
+            let stored =
+                self.record(*other).filter(|record| record.id >= self.incarnations.latest(*other));
             let stored = stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node]));
             is_shared(other)
-                || (self.nodes[*other].reachable && is_usable(other) && stored == Some(id))
+                || (self.nodes[*other].is_reachable() && is_usable(other) && stored == Some(id))
         };
         !list.includes(node)
             || list.reached(list.members().filter(has_failed_over).count())

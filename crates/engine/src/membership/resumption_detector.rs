@@ -58,8 +58,7 @@ impl ResumptionDetector {
         }
 
         // An empty node looks new, unless a voter has listed an earlier incarnation of it.
-        let was_listed =
-            view.numbers[node].iter().any(|id| IncarnationId::NONE < *id && *id < record.id);
+        let was_listed = view.incarnations.has_earlier(node, record.id);
         if was_listed || recovery.because != RecoveryReason::Missing {
             self.used.entry(node).or_insert(IncarnationId::NONE);
         }

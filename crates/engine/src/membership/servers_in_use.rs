@@ -43,7 +43,7 @@ impl MembershipView {
     pub(super) fn in_use_on(&self, node: NodeIndex, name: &str) -> Option<&(InUseEntry, Duration)> {
         let known = &self.nodes[node];
         let entry = known.in_use.entries.get(name);
-        entry.filter(|(_, expiry)| known.reachable || *expiry > self.last_reply())
+        entry.filter(|(_, expiry)| known.is_reachable() || *expiry > self.last_reply())
     }
 
     /// Returns whether any node has an entry for `name`.
@@ -63,7 +63,7 @@ impl MembershipView {
             Some(InUseEntry {
                 node: self.cluster.nodes[node].clone(),
                 instance: self.record(node)?.id.to_string().into(),
-                endpoint: self.nodes[node].server.accepted.clone()?,
+                endpoint: self.identity.accepted_endpoint(node)?.clone(),
                 ttl: IN_USE_TTL.max(4 * probe_interval),
             })
         });
@@ -87,7 +87,7 @@ impl MembershipView {
     /// that server has the given address or `run_id`.
     #[doc(hidden)]
     pub fn other_counter_in_use(&self, address: &str, run_id: &str) -> Option<Arc<str>> {
-        let owner = TokenBlockEnd::parse(&self.latest_block.1)?.owner;
+        let owner = TokenBlockEnd::parse(&self.latest_block.text)?.owner;
         let mut entries = self.members().filter_map(|node| Some(&self.in_use_on(node, "")?.0));
         let entry = entries.find(|entry| *entry.instance == *owner && *owner != *run_id)?;
         Some(entry.endpoint.clone()).filter(|endpoint| **endpoint != *address)

@@ -8,7 +8,6 @@ use std::time::Duration;
 use super::MembershipView;
 use super::next_node_list::ListChangeBlocker;
 use crate::lease::Ttl;
-use crate::operator_overrides::VersionedSetting;
 use crate::quorum::{MAX_NODES, Quorum};
 use crate::reconfiguration::{self, is_same};
 
@@ -158,7 +157,7 @@ impl MembershipView {
     /// Each change waits until no other proxy uses the stored value.
     pub fn wanted_changes(&self) -> SettingFlags {
         let nodes = self.stored_list().is_some_and(|stored| self.wants_configured_list(stored));
-        SettingFlags { nodes, max_ttl: self.wants_configured_max_ttl() }
+        SettingFlags { nodes, max_ttl: self.settings.wants_configured_max_ttl() }
     }
 
     /// Returns the stored settings that this proxy relies on.
@@ -167,16 +166,16 @@ impl MembershipView {
     pub fn settings_in_use(&self) -> SettingFlags {
         let (is_known, wanted) = (self.stored_list().is_some(), self.wanted_changes());
         SettingFlags {
-            nodes: is_known && !wanted.nodes && self.pins.nodes.is_none(),
-            max_ttl: is_known && !wanted.max_ttl && self.pins.max_ttl_ms.is_none(),
+            nodes: is_known && !wanted.nodes && self.settings.pins().nodes.is_none(),
+            max_ttl: is_known && !wanted.max_ttl && self.settings.pins().max_ttl_ms.is_none(),
         }
     }
 
     /// Records which of the settings stored on the nodes are no longer in use by any running proxy.
     pub fn on_unused_settings(&mut self, unused: SettingFlags) {
-        if self.unused != unused {
-            (self.unused, self.needs_broadcast) = (unused, true);
-            self.review();
+        if self.settings.unused() != unused {
+            self.settings.set_unused(unused);
+            self.on_settings_changed();
         }
     }
 
@@ -221,28 +220,23 @@ impl MembershipView {
     /// Sets `target` as the node list that the group must reach, overriding the configuration of
     /// all proxies.
     pub fn pin_nodes(&mut self, target: Vec<Arc<str>>) {
-        self.pins.nodes =
-            Some(VersionedSetting::after(self.pins.nodes.as_ref(), self.latest_node_ms(), target));
-        self.on_pins_changed();
+        self.settings.pin_nodes(target, self.latest_node_ms());
+        self.on_settings_changed();
     }
 
     /// Sets the `max_ttl` that the nodes must store, overriding the configuration of all proxies.
     pub fn pin_max_ttl(&mut self, max_ttl: Ttl) {
-        self.pins.max_ttl_ms = Some(VersionedSetting::after(
-            self.pins.max_ttl_ms.as_ref(),
-            self.latest_node_ms(),
-            max_ttl.as_millis(),
-        ));
-        self.on_pins_changed();
+        self.settings.pin_max_ttl(max_ttl, self.latest_node_ms());
+        self.on_settings_changed();
     }
 
-    fn on_pins_changed(&mut self) {
-        (self.limit_stored_since, self.needs_broadcast) = (None, true);
+    fn on_settings_changed(&mut self) {
+        self.needs_broadcast = true;
         self.review();
     }
 
     fn latest_node_ms(&self) -> u64 {
-        self.members().map(|node| self.nodes[node].node_ms).max().unwrap_or_default()
+        self.members().map(|node| self.nodes[node].node_ms()).max().unwrap_or_default()
     }
 
     /// Returns whether a quorum stores the operator's overrides, so that they outlive this proxy.
@@ -251,7 +245,9 @@ impl MembershipView {
     pub fn are_pins_stored(&self) -> bool {
         let quorum = self.quorum();
         quorum.reached(
-            self.voters_in(quorum).filter(|node| self.nodes[*node].pins == self.pins).count(),
+            self.voters_in(quorum)
+                .filter(|node| self.nodes[*node].extras().pins == *self.settings.pins())
+                .count(),
         )
     }
 
@@ -260,11 +256,11 @@ impl MembershipView {
         let stored = self.stored_list()?;
         Some(StoredSettings {
             nodes: stored.to_vec(),
-            pinned_nodes: self.pins.nodes.as_ref().map(|pin| pin.value.clone()),
+            pinned_nodes: self.settings.pins().nodes.as_ref().map(|pin| pin.value.clone()),
             configured_nodes: self.cluster.nodes.clone(),
-            max_ttl: Duration::from_millis(self.stored_max_ttl_ms()),
-            grant_limit: Duration::from_millis(self.recorded_ms),
-            pinned_max_ttl: self.pins.ttl_limit_ms().map(Duration::from_millis),
+            max_ttl: Duration::from_millis(self.settings.stored_max_ttl_ms()),
+            grant_limit: Duration::from_millis(self.settings.grant_limit_ms()),
+            pinned_max_ttl: self.settings.pins().ttl_limit_ms().map(Duration::from_millis),
             configured_max_ttl: self.cluster.max_ttl.as_duration(),
             list_change: self.list_change_wait(stored),
             max_ttl_change: self.max_ttl_wait(),
@@ -273,13 +269,13 @@ impl MembershipView {
 
     fn list_change_wait(&self, stored: &[Arc<str>]) -> Option<SettingChangeBlocker> {
         let is_joining = |name: &&Arc<str>| {
-            let node = self.index_of(name).filter(|node| self.nodes[*node].reachable);
+            let node = self.index_of(name).filter(|node| self.nodes[*node].is_reachable());
             node.is_some_and(|node| !self.votes_in(node, self.list_quorum()))
         };
         Some(match self.due_list_change(stored) {
             Ok(_) => SettingChangeBlocker::Nodes,
             Err(ListChangeBlocker::NoTarget) => SettingChangeBlocker::Node(
-                stored.iter().find(is_joining).filter(|_| self.lists.previous.is_some())?.clone(),
+                stored.iter().find(is_joining).filter(|_| self.lists.previous().is_some())?.clone(),
             ),
             Err(ListChangeBlocker::InUse) => SettingChangeBlocker::OtherProxies,
             Err(ListChangeBlocker::Migration) => SettingChangeBlocker::Migration,
@@ -290,22 +286,25 @@ impl MembershipView {
     }
 
     fn max_ttl_wait(&self) -> Option<SettingChangeBlocker> {
-        let down = self.lists.current.names.iter().find(|name| !self.is_reachable(name));
+        let down = self.lists.names().iter().find(|name| !self.is_reachable(name));
         let for_nodes =
             || down.cloned().map_or(SettingChangeBlocker::Nodes, SettingChangeBlocker::Node);
-        match self.pins.ttl_limit_ms() {
-            None if self.wants_configured_max_ttl() => Some(if self.unused.max_ttl {
-                for_nodes()
-            } else {
-                SettingChangeBlocker::OtherProxies
-            }),
+        match self.settings.pins().ttl_limit_ms() {
+            None if self.settings.wants_configured_max_ttl() => {
+                Some(if self.settings.unused().max_ttl {
+                    for_nodes()
+                } else {
+                    SettingChangeBlocker::OtherProxies
+                })
+            }
             None => None,
-            Some(limit_ms) if limit_ms < self.stored_max_ttl_ms() => Some(
-                self.lowering_left()
+            Some(limit_ms) if limit_ms < self.settings.stored_max_ttl_ms() => Some(
+                self.settings
+                    .lowering_left(self.last_reply())
                     .filter(|left| !left.is_zero())
                     .map_or_else(for_nodes, SettingChangeBlocker::Leases),
             ),
-            Some(limit_ms) => (self.recorded_ms < limit_ms).then(for_nodes),
+            Some(limit_ms) => (self.settings.grant_limit_ms() < limit_ms).then(for_nodes),
         }
     }
 }

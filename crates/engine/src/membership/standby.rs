@@ -18,7 +18,7 @@ impl MembershipView {
     pub fn is_standby(&self, node: NodeIndex) -> bool {
         self.has_enough_addresses()
             && !self.list_quorum().includes(node)
-            && self.is_unclaimed(node, &self.lists.current.names)
+            && self.is_unclaimed(node, self.lists.names())
     }
 
     /// Returns whether no other cluster uses the node.
@@ -26,7 +26,7 @@ impl MembershipView {
     /// That is the case if it is empty, is on standby, or has a membership record of this cluster.
     /// `list` is this cluster's node list.
     pub(super) fn is_unclaimed(&self, node: NodeIndex, list: &[Arc<str>]) -> bool {
-        match &self.nodes[node].record_state {
+        match &self.nodes[node].connection().record_state {
             MembershipRecordState::Absent => true,
             MembershipRecordState::Unread | MembershipRecordState::Unreadable => false,
             MembershipRecordState::Record(record) => {
@@ -45,7 +45,7 @@ impl MembershipView {
     /// Returns whether the node's membership record belongs to this cluster, but was written before
     /// the last change of the node list.
     fn is_outdated(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
-        let names = &self.lists.current.names;
+        let names = self.lists.names();
         self.is_unclaimed(node, names)
             && self.is_stored_on_quorum(names)
             && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
@@ -57,7 +57,7 @@ impl MembershipView {
     /// That applies if the node was on standby, was removed earlier, has missed more than one
     /// change of the list, or is recovering under another list.
     pub(super) fn must_join(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
-        let names = &self.lists.current.names;
+        let names = self.lists.names();
         let was_removed =
             || !record.nodes.contains(&self.cluster.nodes[node]) && self.is_unclaimed(node, names);
         let has_missed_changes = || {
@@ -80,7 +80,7 @@ impl MembershipView {
     /// Returns the membership record to write to a node that is not in the node list, or `None` if
     /// no write is due.
     pub(super) fn non_member_record(&self, node: NodeIndex) -> Option<MembershipRecord> {
-        let names = &self.lists.current.names;
+        let names = self.lists.names();
         let Some(record) = self.record(node).filter(|record| *record.run_id != *STANDBY) else {
             let is_due = self.is_unclaimed(node, names)
                 && self.is_stored_on_quorum(names)
@@ -91,7 +91,7 @@ impl MembershipView {
                 .is_none_or(|record| record.nodes.iter().any(|name| names.contains(name)));
             return (is_due && is_ours).then(|| self.standby_record(node));
         };
-        match &self.lists.previous {
+        match self.lists.previous() {
             Some(previous) => {
                 let is_due = is_same(&previous.names, &record.nodes)
                     && self.is_intact(node)
@@ -100,15 +100,14 @@ impl MembershipView {
                 is_due.then(|| self.updated_record(node, record))
             }
             None => {
-                let is_retired = is_same(names, &record.nodes) && self.lists.is_committed;
+                let is_retired = is_same(names, &record.nodes) && self.lists.is_committed();
                 (is_retired || self.is_outdated(node, record)).then(|| self.standby_record(node))
             }
         }
     }
 
     fn standby_record(&self, node: NodeIndex) -> MembershipRecord {
-        let stored =
-            self.record(node).filter(|record| is_same(&self.lists.current.names, &record.nodes));
+        let stored = self.record(node).filter(|record| is_same(self.lists.names(), &record.nodes));
         let new = self.recovery_record(node, RecoveryReason::Missing, || 0);
         MembershipRecord {
             run_id: STANDBY.into(),

@@ -11,7 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{MembershipRecordState, MembershipView};
+use super::MembershipView;
+use super::node_lists::NodeList;
 use crate::membership_record::{MembershipRecord, STANDBY};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch, is_same};
@@ -33,64 +34,6 @@ fn is_recovering(record: &MembershipRecord) -> bool {
     record.joining.is_some() && record.before.is_empty()
 }
 
-/// A list of node names and its quorum.
-#[derive(Clone, Debug)]
-pub(super) struct NodeList {
-    pub names: Vec<Arc<str>>,
-    pub quorum: Quorum,
-}
-
-/// The node lists that this proxy currently uses.
-#[derive(Debug)]
-pub(super) struct NodeLists {
-    /// The list that this proxy writes into membership records.
-    pub current: NodeList,
-    /// The node list that `current` replaced. `None` once it can no longer get a quorum.
-    pub previous: Option<NodeList>,
-    /// Whether `current` is only this proxy's proposal, which no node stores yet.
-    pub is_proposal: bool,
-    /// Whether the change to `current` has taken effect, so that locks may be granted with it.
-    ///
-    /// That requires enough nodes of the previous list to have stored it.
-    pub is_committed: bool,
-    /// Every node list seen so far, starting with the configured one. A list's index here
-    /// identifies it in a `Quorum`.
-    known: Vec<Vec<Arc<str>>>,
-}
-
-impl NodeLists {
-    pub(super) fn new(configured: &[Arc<str>], quorum: Quorum) -> Self {
-        let current = NodeList { names: configured.to_vec(), quorum };
-        Self {
-            current,
-            previous: None,
-            is_proposal: false,
-            is_committed: false,
-            known: vec![configured.to_vec()],
-        }
-    }
-
-    /// Returns the node list with these names and its quorum. `None` if there are no names or too
-    /// many.
-    fn resolve(&mut self, names: &[Arc<str>]) -> Option<NodeList> {
-        Quorum::of(names.len())?;
-        let number =
-            self.known.iter().position(|known| is_same(known, names)).unwrap_or_else(|| {
-                self.known.push(names.to_vec());
-                self.known.len() - 1
-            });
-        let (configured, names) = (&self.known[0], self.known[number].clone());
-        Some(NodeList {
-            quorum: Quorum::over(
-                number,
-                names.len(),
-                configured.iter().map(|name| names.contains(name)),
-            )?,
-            names,
-        })
-    }
-}
-
 impl MembershipView {
     /// Returns the quorum that new operations must reach.
     ///
@@ -109,11 +52,11 @@ impl MembershipView {
 
     /// Returns the quorum of the previous node list, or `None` once that list cannot grant locks.
     pub fn previous_quorum(&self) -> Option<Quorum> {
-        self.lists.previous.as_ref().map(|list| list.quorum)
+        self.lists.previous().map(|list| list.quorum)
     }
 
     pub(super) fn list_quorum(&self) -> Quorum {
-        self.lists.current.quorum
+        self.lists.current().quorum
     }
 
     /// Returns the configured nodes that are in the current list.
@@ -125,7 +68,7 @@ impl MembershipView {
     pub(super) fn voters_in(&self, quorum: Quorum) -> impl Iterator<Item = NodeIndex> {
         quorum
             .members()
-            .filter(move |node| self.nodes[*node].reachable && self.votes_in(*node, quorum))
+            .filter(move |node| self.nodes[*node].is_reachable() && self.votes_in(*node, quorum))
     }
 
     /// Returns whether the node's replies count as votes towards `quorum`.
@@ -134,10 +77,7 @@ impl MembershipView {
     }
 
     pub(super) fn record(&self, node: NodeIndex) -> Option<&MembershipRecord> {
-        match &self.nodes[node].record_state {
-            MembershipRecordState::Record(record) => Some(record),
-            _ => None,
-        }
+        self.nodes[node].record()
     }
 
     /// Returns the membership records that match this proxy's group and source of fencing tokens,
@@ -156,7 +96,7 @@ impl MembershipView {
     }
 
     pub(super) fn last_reply(&self) -> Duration {
-        self.nodes.iter().map(|known| known.last_reply_at).max().unwrap_or_default()
+        self.nodes.iter().map(|known| known.last_reply_at()).max().unwrap_or_default()
     }
 
     /// Returns the milliseconds since the node list in `record` was stored.
@@ -182,7 +122,7 @@ impl MembershipView {
     /// Only nodes that are reachable and not recovering count.
     pub(super) fn is_stored_on_quorum(&self, names: &[Arc<str>]) -> bool {
         let has_joined = |(node, record): &(NodeIndex, &MembershipRecord)| {
-            self.nodes[*node].reachable
+            self.nodes[*node].is_reachable()
                 && record.joining.is_none()
                 && names.contains(&self.cluster.nodes[*node])
                 && is_same(names, &record.nodes)
@@ -209,7 +149,7 @@ impl MembershipView {
                 has_joined,
                 recency,
                 count,
-                is_same(names, &self.lists.current.names),
+                is_same(names, self.lists.names()),
             )
         };
         let best =
@@ -236,30 +176,44 @@ impl MembershipView {
     /// Updates the current and the previous list from the records. Returns whether the current list
     /// has changed.
     pub(super) fn choose_lists(&mut self) -> bool {
-        let is_ignored =
-            [mutant!("configured-list-decides"), mutant!("any-list-is-accepted")].contains(&true);
-        let stored = self.stored_list().filter(|_| !is_ignored).map(<[_]>::to_vec);
+        let mut stored = self.stored_list().map(<[_]>::to_vec);
+        if mutant!("configured-list-decides") {
+            stored = None;
+        }
+        if mutant!("any-list-is-accepted") {
+            stored = None;
+        }
+
         let proposal = stored.as_ref().and_then(|stored| self.due_list_change(stored).ok());
-        self.lists.is_proposal = proposal.is_some();
-        let (current, previous) = match (proposal, stored) {
-            (Some(next), stored) => (next, stored),
-            (None, stored) => {
-                let names = stored.unwrap_or_else(|| self.lists.current.names.clone());
+        self.lists.set_proposal(proposal.is_some());
+        let (current, previous) = match proposal {
+            Some(next) => (next, stored),
+            None => {
+                let names = stored.unwrap_or_else(|| self.lists.names().to_vec());
                 let before = self.list_before(&names).map(<[_]>::to_vec);
                 (names, before)
             }
         };
+
         let Some(current) = self.lists.resolve(&current) else { return false };
-        let has_changed = current.quorum != self.list_quorum();
+        let has_changed = self.lists.switch_to(current);
         if has_changed {
-            self.nodes.iter_mut().for_each(|known| known.had_our_list = false);
-            (self.lists.current, self.lists.is_committed) = (current, false);
-            (self.handed_off, self.limit_stored_since, self.needs_broadcast) = (None, None, true);
+            for known in &mut self.nodes {
+                known.set_had_our_list(false);
+            }
+            self.settings.restart_lowering();
+            self.needs_broadcast = true;
         }
+
         let previous = previous.and_then(|names| self.lists.resolve(&names));
-        self.lists.previous = previous
-            .filter(|list| self.accepts_votes(list) && !mutant!("previous-list-is-not-counted"));
-        self.lists.is_committed |= self.has_commit_quorum();
+        self.lists.set_previous(previous.filter(|list| self.accepts_votes(list)));
+        if mutant!("previous-list-is-not-counted") {
+            self.lists.set_previous(None);
+        }
+
+        if self.has_commit_quorum() {
+            self.lists.commit();
+        }
         has_changed
     }
 
@@ -279,7 +233,7 @@ impl MembershipView {
     /// Returns whether enough nodes of the previous node list store the new one for the change to
     /// take effect.
     fn has_commit_quorum(&self) -> bool {
-        let names = &self.lists.current.names;
+        let names = self.lists.names();
         let changed = self.records().filter(|(_, record)| is_same(names, &record.nodes));
         // A node that joined after the change has no previous list.
         let Some(before) = self.list_before(names) else { return false };
@@ -305,14 +259,14 @@ impl MembershipView {
             let is_quarantined = is_recovering(record)
                 && (!self.has_served_quarantine(node) || mutant!("commit-awaits-recovery"));
             is_decided
-                || (self.nodes[node].reachable && !is_quarantined)
+                || (self.nodes[node].is_reachable() && !is_quarantined)
                 || mutant!("recovering-node-commits")
         };
         let on_previous = changed.filter(|(node, record)| {
             before.contains(&self.cluster.nodes[*node]) && counts(*node, record)
         });
         let ages: Vec<u64> = on_previous
-            .map(|(node, record)| self.nodes[node].node_ms.saturating_sub(record.listed_ms))
+            .map(|(node, record)| self.nodes[node].node_ms().saturating_sub(record.listed_ms))
             .collect();
         reconfiguration::is_committed(
             before,
@@ -328,7 +282,7 @@ impl MembershipView {
     fn shows_commit(&self, names: &[Arc<str>]) -> bool {
         self.records().any(|(node, record)| {
             is_same(names, &record.nodes)
-                && !self.nodes[node].is_uncommitted
+                && !self.nodes[node].extras().is_uncommitted
                 && !is_recovering(record)
         })
     }
@@ -340,8 +294,7 @@ impl MembershipView {
     /// other half of that list might store a competing change.
     pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
         let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
-        let is_committed =
-            self.lists.is_committed && is_same(&self.lists.current.names, &new.nodes);
+        let is_committed = self.lists.is_committed() && is_same(self.lists.names(), &new.nodes);
         // The record of a recovered node has no previous list.
         let before = if new.before.is_empty() {
             self.list_before(&new.nodes)
@@ -351,14 +304,15 @@ impl MembershipView {
         // Only an even-sized list has two halves.
         let can_split =
             before.is_some_and(|before| before.len().is_multiple_of(2)) && *new.run_id != *STANDBY;
-        can_split && !is_committed && (is_changed || self.nodes[node].is_uncommitted)
+        can_split && !is_committed && (is_changed || self.nodes[node].extras().is_uncommitted)
     }
 
     /// Serializes `new` as the membership record of `node`, adding the key prefixes and the
     /// settings that an operator has set.
     pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
         let mark = if self.needs_mark(node, new) { UNCOMMITTED_FIELD } else { "" };
-        self.pins
+        self.settings
+            .pins()
             .write_into(new)
             .replacen(" nodes=", &format!("{mark}{} nodes=", self.prefixes.to_field()), 1)
             .into()
@@ -368,13 +322,13 @@ impl MembershipView {
     /// the change to it has taken effect.
     pub(super) fn is_list_committed(&self) -> bool {
         let is_first_list =
-            || !self.lists.is_proposal && self.list_before(&self.lists.current.names).is_none();
-        self.lists.is_committed || is_first_list() || mutant!("any-list-is-accepted")
+            || !self.lists.is_proposal() && self.list_before(self.lists.names()).is_none();
+        self.lists.is_committed() || is_first_list() || mutant!("any-list-is-accepted")
     }
 
     /// Returns whether this proxy has enough node addresses to reach a quorum, in the current node
     /// list or the previous one.
     pub(super) fn has_enough_addresses(&self) -> bool {
-        self.list_quorum().reached(self.members().count()) || self.lists.previous.is_some()
+        self.list_quorum().reached(self.members().count()) || self.lists.previous().is_some()
     }
 }

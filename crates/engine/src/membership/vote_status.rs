@@ -4,9 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::phase::{Phase, UnfitReason};
 use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::{RecoveryReason, STANDBY};
 use crate::quorum::NodeIndex;
+use crate::reconfiguration;
 
 /// The remaining wait that is reported while a node's old primary might still vote.
 ///
@@ -196,7 +198,9 @@ impl MembershipView {
 
     /// Returns whether the proxy has read the node's identity, and has found no sign of earlier use.
     fn may_be_unused(&self, node: NodeIndex) -> bool {
-        self.reading(node).is_some() && self.policy.is_none() && !self.has_read_voter
+        self.identity.reading(node).is_some()
+            && self.policy.stored().is_none()
+            && !self.identity.has_read_voter()
     }
 
     fn status_by_clock(&self, node: NodeIndex, now: Duration) -> VoteStatus {
@@ -219,20 +223,21 @@ impl MembershipView {
                 return VoteStatus::Foreign(format!("unfit: {why}").into());
             }
             if (self.resumes() || self.can_resync(node)) && because != RecoveryReason::Clock {
-                return VoteStatus::Seating { because, read: known.progress };
+                return VoteStatus::Seating { because, read: known.recovery.locks_read() };
             }
         }
         let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) =
-            (&status, &known.record_state)
+            (&status, &known.connection().record_state)
         else {
             return status;
         };
-        let Some(joining) = record.joining.as_ref().filter(|_| record.run_id == known.run_id)
+        let Some(joining) =
+            record.joining.as_ref().filter(|_| record.run_id == known.process().run_id)
         else {
             return status;
         };
         if joining.ahead_ms.is_none() && self.can_resync(node) {
-            return VoteStatus::Seating { because: *because, read: known.progress };
+            return VoteStatus::Seating { because: *because, read: known.recovery.locks_read() };
         }
         let ends_ms =
             joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
@@ -241,5 +246,62 @@ impl MembershipView {
             because: *because,
             left: Some(if joining.awaits_old_server() { INDEFINITE } else { left }),
         }
+    }
+
+    /// Converts the node's phase to the released status type.
+    fn status_by_record(&self, node: NodeIndex) -> VoteStatus {
+        match self.phase(node) {
+            Phase::Unverified => VoteStatus::Unread,
+            Phase::Voting => VoteStatus::Votes,
+            Phase::LostData(because) | Phase::Recovering(because) => {
+                VoteStatus::Quarantined { because, left: None }
+            }
+            Phase::Superseded => VoteStatus::OutNamed,
+            Phase::Reconfiguring => VoteStatus::Listing,
+            Phase::Standby => VoteStatus::Foreign(self.standby_message().into()),
+            Phase::Unfit(reason) => VoteStatus::Foreign(self.unfit_message(reason)),
+        }
+    }
+
+    fn standby_message(&self) -> String {
+        format!(
+            "{STANDBY}: the node is not in the node list in effect ({}), and votes only after \
+             `redlockd nodes set` has added it",
+            self.lists.names().join(", ")
+        )
+    }
+
+    fn unfit_message(&self, reason: UnfitReason) -> Arc<str> {
+        match reason {
+            UnfitReason::PolicyConflict => self.policy_conflict_message().into(),
+            UnfitReason::AnonymousServer(conflict) => format!("unfit: {conflict}").into(),
+            UnfitReason::MissingAddresses => self.missing_addresses_message().into(),
+            UnfitReason::UnreadableRecord => Arc::from(
+                "unfit: the key redlockd:member was written by another version of redlockd, or by a \
+                 proxy with ?slots= in its URL; use its version and URL. If no such proxy runs, \
+                 delete the key so that the node rejoins",
+            ),
+            UnfitReason::OtherGroup(group) => self.wrong_group_message(&group).into(),
+            UnfitReason::OtherCounter(counter) => Arc::from(format!(
+                "unfit: the node is set up for the `{}` kind of fencing token counter, but \
+                 this proxy is configured for the `{}` kind. To switch, stop every proxy, \
+                 delete the key redlockd:member on every node and redlockd:fence:counter on \
+                 the designated server, and start the proxies with the new counter",
+                counter.as_str(),
+                self.cluster.counter.as_str()
+            )),
+            UnfitReason::OtherNodeList(why) => why,
+        }
+    }
+
+    fn missing_addresses_message(&self) -> String {
+        let stored = self.lists.names();
+        format!(
+            "unfit: the node list in effect is {}, and the list in this proxy's file differs \
+             in {}. The proxy needs the addresses of a majority of the list in effect; correct \
+             nodes.urls or nodes.names",
+            stored.join(", "),
+            reconfiguration::difference(&self.cluster.nodes, stored).join(", "),
+        )
     }
 }

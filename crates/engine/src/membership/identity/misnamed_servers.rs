@@ -1,19 +1,23 @@
-//! Renames a server that got another node's name through a stale DNS answer (protocol section 6).
+//! Renames a server that got another node's name through a stale DNS answer.
+//!
+//! See `docs/design/protocol/identity.md`, "Misnamed servers".
 
-use super::MembershipView;
-use super::servers_in_use::IN_USE_TTL;
-use crate::membership_record::{IncarnationId, MembershipRecord};
+use std::sync::Arc;
+
+use super::Identity;
+use crate::membership::servers_in_use::IN_USE_TTL;
 use crate::node_identity::{IdentityReading, IdentityUpdate, NodeIdentity};
 use crate::quorum::NodeIndex;
 
-impl MembershipView {
+impl Identity {
     /// Returns whether the server got its name through the hostname that this proxy configures for
     /// that name, and the hostname now leads to another server.
     ///
     /// A proxy whose list is permuted configures another hostname. Without that condition, it and the
     /// correct proxies would rename the servers in turn.
-    pub(super) fn is_misnamed(&self, reading: &IdentityReading) -> bool {
-        let named_node = reading.stored_name().and_then(|name| self.index_of(name));
+    pub(super) fn is_misnamed(&self, reading: &IdentityReading, names: &[Arc<str>]) -> bool {
+        let named_node =
+            reading.stored_name().and_then(|stored| names.iter().position(|name| name == stored));
         let Some(current) = named_node.and_then(|node| self.reading(node)) else { return false };
 
         let has_same_hostname =
@@ -30,9 +34,8 @@ impl MembershipView {
     }
 
     /// Returns the write that gives the node's refused server this node's name, if it is due.
-    #[doc(hidden)]
-    pub fn due_rename(&self, node: NodeIndex) -> Option<IdentityUpdate> {
-        let server = &self.nodes[node].server;
+    pub(crate) fn due_rename(&self, node: NodeIndex, name: &Arc<str>) -> Option<IdentityUpdate> {
+        let server = &self.servers[node];
         let reading = server.reading.as_ref()?;
         // This proxy's own DNS answers may be the stale ones, and other proxies may be reconnecting.
         if server.read_at < server.misnamed_since? + IN_USE_TTL {
@@ -44,7 +47,7 @@ impl MembershipView {
 
         let new = NodeIdentity {
             named_at: Some(reading.address),
-            node: self.cluster.nodes[node].clone(),
+            node: name.clone(),
             ..reading.identity.clone()
         };
         let expected = reading.text.clone();
@@ -54,23 +57,12 @@ impl MembershipView {
     /// Returns whether any server has an in-use entry for the server of `reading`.
     fn is_used_under_stored_name(&self, reading: &IdentityReading) -> bool {
         let incarnation = reading.record.as_ref().map(|record| record.id);
-        let readings = (0..self.nodes.len()).filter_map(|node| self.reading(node));
+        let readings = (0..self.servers.len()).filter_map(|node| self.reading(node));
         readings.flat_map(|other| &other.in_use).any(|entry| {
             // After a restart, the entry still has the previous incarnation.
             let is_same_server =
                 Some(entry.incarnation()) == incarnation || entry.endpoint == reading.endpoint;
             Some(&entry.node) == reading.stored_name() && is_same_server
         })
-    }
-
-    /// Returns whether `record` was written by a proxy that took the server for another node.
-    pub(super) fn is_record_of_other_node(
-        &self,
-        node: NodeIndex,
-        record: &MembershipRecord,
-    ) -> bool {
-        let mut incarnations = record.nodes.iter().zip(&record.seats);
-        record.id != IncarnationId::NONE
-            && incarnations.any(|(name, id)| *id == record.id && *name != self.cluster.nodes[node])
     }
 }

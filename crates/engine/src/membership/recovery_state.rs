@@ -1,0 +1,98 @@
+//! Tracks whether this proxy runs a node's recovery.
+//!
+//! See `docs/design/protocol/recovery.md`, "Recovery with several proxies".
+
+use std::sync::Arc;
+
+use super::MembershipRecordChange;
+use crate::membership_record::{MembershipRecord, RecordedRecovery};
+
+/// This proxy's part in the recoveries of one node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RecoveryState {
+    running: RunningRecovery,
+    /// The last membership record that this proxy wrote for the node's recovery.
+    ///
+    /// Such a write starts, takes over or continues the recovery.
+    last_written: Option<Arc<str>>,
+    /// The ID of the recovery during which an operator ran `nodes confirm-stopped`.
+    ///
+    /// That command confirms that the node's old server is stopped.
+    confirmed_id: Option<Arc<str>>,
+}
+
+/// The state that lasts until the node's record shows no recovery.
+#[derive(Clone, Debug, Default)]
+struct RunningRecovery {
+    /// The ID of the node's current recovery, if this proxy runs that recovery.
+    ///
+    /// Set once the proxy has read its own membership record update back from the node.
+    owned_id: Option<Arc<str>>,
+    /// The number of locks read so far from healthy nodes for this node's recovery.
+    locks_read: u64,
+}
+
+/// Returns the recovery ID and the last heartbeat in the text of a membership record.
+fn parse_heartbeat(text: &str) -> Option<(Arc<str>, u64)> {
+    let joining = MembershipRecord::parse(text)?.joining?;
+    Some((joining.mark, joining.seen_ms))
+}
+
+impl RecoveryState {
+    /// Notes that this proxy has sent `change`. Returns whether it changes the recovery ID.
+    pub(super) fn on_write(&mut self, change: &MembershipRecordChange) -> bool {
+        let old = parse_heartbeat(&change.expected);
+        let new = parse_heartbeat(&change.new);
+        // An update that only adds incarnation IDs does not make this proxy the owner.
+        if new == old {
+            return false;
+        }
+
+        self.last_written = Some(change.new.clone());
+        new.map(|(id, _)| id) != old.map(|(id, _)| id)
+    }
+
+    /// Decides whether this proxy runs the recovery `joining`, which is part of the record `text`.
+    pub(super) fn on_read(&mut self, joining: &RecordedRecovery, text: &str) {
+        let is_own_write = self.last_written.as_deref() == Some(text);
+        if is_own_write || (self.is_owned(joining) && !self.is_taken_over(joining)) {
+            self.running.owned_id = Some(joining.mark.clone());
+        } else {
+            self.disown();
+        }
+    }
+
+    /// Returns whether another proxy has written a later heartbeat than this one.
+    fn is_taken_over(&self, joining: &RecordedRecovery) -> bool {
+        let own = self.last_written.as_deref().and_then(parse_heartbeat);
+        own.is_none_or(|(_, seen_ms)| seen_ms < joining.seen_ms)
+    }
+
+    pub(super) fn on_progress(&mut self, locks_read: u64) {
+        self.running.locks_read = locks_read;
+    }
+
+    pub(super) fn on_finished(&mut self) {
+        self.running = RunningRecovery::default();
+    }
+
+    pub(super) fn disown(&mut self) {
+        self.running.owned_id = None;
+    }
+
+    pub(super) fn confirm_old_server_stopped(&mut self, recovery_id: Option<Arc<str>>) {
+        self.confirmed_id = recovery_id;
+    }
+
+    pub(super) fn is_owned(&self, joining: &RecordedRecovery) -> bool {
+        self.running.owned_id.as_ref() == Some(&joining.mark)
+    }
+
+    pub(super) fn confirmed_id(&self) -> Option<&Arc<str>> {
+        self.confirmed_id.as_ref()
+    }
+
+    pub(super) fn locks_read(&self) -> u64 {
+        self.running.locks_read
+    }
+}
