@@ -1,5 +1,7 @@
 //! Tracks the stored data loss policy, and decides when a node resumes instead of serving a
-//! quarantine (protocol section 6).
+//! quarantine.
+//!
+//! See `docs/design/protocol/recovery.md`, "The `resume` policy".
 
 use std::time::Duration;
 
@@ -106,14 +108,12 @@ impl MembershipView {
     /// Returns whether a quorum of the nodes stores the policy in effect.
     #[doc(hidden)]
     pub fn is_policy_stored(&self) -> bool {
-        let stores = |node: &NodeIndex| {
-            self.nodes[*node].is_reachable()
-                && self
-                    .identity
-                    .reading(*node)
-                    .is_some_and(|it| it.identity.policy == self.policy.stored())
-        };
-        self.list_quorum().reached(self.members().filter(stores).count())
+        let storing = self
+            .members()
+            .filter(|node| self.nodes[*node].is_reachable())
+            .filter_map(|node| self.identity.reading(node))
+            .filter(|reading| reading.identity.policy == self.policy.stored());
+        self.list_quorum().reached(storing.count())
     }
 
     /// Merges the policy that an accepted server stores. If no node stores one, a first start takes
@@ -136,10 +136,15 @@ impl MembershipView {
     /// The previous resumption may have used the clock of a node that does not respond now.
     #[doc(hidden)]
     pub fn resumption_time_us(&self, now: Duration) -> u64 {
-        let is_recent =
-            |node: &NodeIndex| now < self.nodes[*node].last_reply_at() + MAX_CLOCK_READING_AGE;
-        let times = self.members().filter(is_recent).map(|node| self.now_ms(node, now));
-        times.max().filter(|_| self.resumes()).map_or(0, |ms| ms.saturating_mul(1_000))
+        if !self.resumes() {
+            return 0;
+        }
+
+        let recent = self
+            .members()
+            .filter(|node| now < self.nodes[*node].last_reply_at() + MAX_CLOCK_READING_AGE);
+        let latest_ms = recent.map(|node| self.now_ms(node, now)).max().unwrap_or_default();
+        latest_ms.saturating_mul(1_000)
     }
 
     /// Returns how long to wait before reserving the token block that ends at `end`, or `None` if
@@ -149,32 +154,46 @@ impl MembershipView {
     /// of the clock.
     #[doc(hidden)]
     pub fn token_block_delay(&self, end: u64, now: Duration) -> Option<Duration> {
-        if !self.resumes() || mutant!("token-blocks-outrun-the-clock") {
+        if mutant!("token-blocks-outrun-the-clock") {
             return None;
         }
+        if !self.resumes() {
+            return None;
+        }
+
         let start_us = end.saturating_sub(BLOCK_SIZE);
         let lead = Duration::from_micros(start_us.checked_sub(self.resumption_time_us(now))?);
-        (lead <= MAX_BLOCK_DELAY).then_some(lead)
+        if lead <= MAX_BLOCK_DELAY { Some(lead) } else { None }
     }
 
     /// Returns whether a recovering node may vote now with the keys that it has.
     pub(super) fn may_resume(&self, node: NodeIndex) -> bool {
-        let (known, group) = (&self.nodes[node], &self.cluster.group);
+        if !self.resumes() || !self.is_policy_stored() {
+            return false;
+        }
+
+        let mut can_resync = self.can_resync(node);
+        if mutant!("resume-replaces-the-resync") {
+            can_resync = false;
+        }
+
         // A node that has just connected may turn out to be a source for a resync.
-        let is_read =
-            |other: NodeIndex| !self.nodes[other].is_reachable() || self.record(other).is_some();
-        let awaits_table = || {
-            let began_ms = self.record(node).map_or(0, |record| record.id.unix_ms());
-            group.name.is_empty()
-                && !group.first.is_empty()
-                && self.routes.is_empty()
-                && !self.others_have_no_table
-                && known.node_ms().abs_diff(began_ms) < TABLE_RESTORE_TIMEOUT_MS
-        };
-        self.resumes()
-            && (!self.can_resync(node) || mutant!("resume-replaces-the-resync"))
-            && self.is_policy_stored()
-            && self.members().all(|other| is_read(other) || self.is_blocked(other))
-            && !awaits_table()
+        let may_find_source = self.members().any(|other| {
+            self.nodes[other].is_reachable()
+                && self.record(other).is_none()
+                && !self.is_blocked(other)
+        });
+        !can_resync && !may_find_source && !self.awaits_routing_table(node)
+    }
+
+    /// Returns whether the other groups may yet show that the routing table must be restored.
+    fn awaits_routing_table(&self, node: NodeIndex) -> bool {
+        let group = &self.cluster.group;
+        let lacks_table =
+            group.name.is_empty() && !group.first.is_empty() && self.routes.is_empty();
+
+        let began_ms = self.record(node).map_or(0, |record| record.id.unix_ms());
+        let waited_ms = self.nodes[node].node_ms().abs_diff(began_ms);
+        lacks_table && !self.others_have_no_table && waited_ms < TABLE_RESTORE_TIMEOUT_MS
     }
 }

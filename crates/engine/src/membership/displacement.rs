@@ -1,16 +1,17 @@
-//! Keeps a server from displacing one that other proxies use, unless a resync is possible (protocol
-//! section 6).
+//! Keeps a server from displacing one that other proxies use, unless a resync is possible.
 //!
 //! A recovery announces a higher incarnation ID, which ends the votes of the node's current server.
-//! Without a resync, that can cost the other proxies their quorum. A server whose recovery must wait
-//! for this reason is *blocked*.
+//! Without a resync, that can cost the other proxies their quorum. A server whose recovery must
+//! wait for this reason is *blocked*.
+//!
+//! See `docs/design/protocol/identity.md`, "Servers in use".
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::MembershipView;
 use super::replaced_server::NOT_STARTED_MS;
 use super::servers_in_use::IN_USE_TTL;
-use super::{MembershipRecordState, MembershipView};
 use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::membership_record::{IncarnationId, MembershipRecord, RecoveryReason};
 use crate::node_identity::InUseEntry;
@@ -110,7 +111,8 @@ impl MembershipView {
         confirmed.max(self.recorded_by(survivors, node))
     }
 
-    /// Updates the node's latest incarnation ID and its rival, ignoring in-use entries below `least`.
+    /// Updates the node's latest incarnation ID and its rival, ignoring in-use entries below
+    /// `least`.
     ///
     /// Returns whether another server than the connected one is in use.
     fn review_server_in_use(&mut self, node: NodeIndex, least: IncarnationId) -> bool {
@@ -163,13 +165,21 @@ impl MembershipView {
 
     /// Returns the nodes that have kept their data, and that no other such node has superseded.
     fn survivors(&self) -> Vec<NodeIndex> {
-        let intact = self.records().filter(|(node, record)| {
-            record.joining.is_none() && !self.may_have_lost_data(*node, record)
-        });
-        let intact = Vec::from_iter(intact.map(|(node, record)| (node, record.id)));
-        let nodes = || intact.iter().map(|(node, _)| *node);
-        let current = intact.iter().filter(|(node, id)| *id >= self.recorded_by(nodes(), *node));
-        current.map(|(node, _)| *node).collect()
+        let intact: Vec<_> = self
+            .records()
+            .filter(|(node, record)| {
+                record.joining.is_none() && !self.may_have_lost_data(*node, record)
+            })
+            .collect();
+
+        let mut survivors = Vec::new();
+        for &(node, record) in &intact {
+            let witnesses = intact.iter().map(|(other, _)| *other);
+            if record.id >= self.recorded_by(witnesses, node) {
+                survivors.push(node);
+            }
+        }
+        survivors
     }
 
     /// Returns the highest incarnation ID that the records of `others` have for `node`.
@@ -195,18 +205,23 @@ impl MembershipView {
         node: NodeIndex,
         least: IncarnationId,
     ) -> Option<&(InUseEntry, Duration)> {
-        let (known, name) = (&self.nodes[node], &self.cluster.nodes[node]);
+        if mutant!("server-in-use-is-displaced") {
+            return None;
+        }
+
         let others = (0..self.nodes.len()).filter(|other| *other != node);
-        let entries = others.filter_map(|other| self.in_use_on(other, name));
+        let entries = others.filter_map(|other| self.in_use_on(other, &self.cluster.nodes[node]));
         let newest = entries.max_by_key(|(entry, expiry)| (entry.incarnation(), *expiry))?;
-        let id = newest.0.incarnation();
+        let (entry, _) = newest;
+        let id = entry.incarnation();
+
         // The proxy that wrote the entry may reach the same server at another address.
-        let is_same_address = self.identity.accepted_endpoint(node) == Some(&newest.0.endpoint)
+        let is_same_address = self.identity.accepted_endpoint(node) == Some(&entry.endpoint)
             || self.identity.last_voter(node) == Some(id);
-        let is_obsolete = is_same_address
-            && !matches!(known.connection().record_state, MembershipRecordState::Unread)
-            && !self.has_incarnation(node, id);
-        (id >= least && !is_obsolete && !mutant!("server-in-use-is-displaced")).then_some(newest)
+        let is_obsolete =
+            is_same_address && self.nodes[node].is_read() && !self.has_incarnation(node, id);
+
+        if id >= least && !is_obsolete { Some(newest) } else { None }
     }
 
     pub(super) fn can_resync(&self, node: NodeIndex) -> bool {
@@ -220,25 +235,31 @@ impl MembershipView {
     /// Returns whether the node's recovery must neither start nor advance.
     ///
     /// A blocked record outlasts a restart of the proxy. Silence does not end it: another node must
-    /// show that the entry has expired, or an operator must confirm that the other server is stopped.
+    /// show that the entry has expired, or an operator must confirm that the other server is
+    /// stopped.
     pub(super) fn is_blocked(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
-        let shows_expiry = |other: NodeIndex| {
-            let witness = &self.nodes[other];
-            witness.is_reachable()
-                && witness.last_reply_at() >= witness.connected_at() + IN_USE_TTL
-                && !self.has_blocked_record(other)
-        };
-        let is_released = || {
-            let mark = self.recovery_of(node).map(|joining| &joining.mark);
-            self.can_resync(node)
-                || self.members().any(shows_expiry)
-                || known.recovery.confirmed_id() == mark
-                || mutant!("silence-unblocks-a-server")
-        };
-        let is_read = !matches!(known.connection().record_state, MembershipRecordState::Unread);
-        (is_read && known.displacement.rival.is_some())
-            || (self.has_blocked_record(node) && !is_released())
+        let has_rival = known.is_read() && known.displacement.rival.is_some();
+        has_rival || (self.has_blocked_record(node) && !self.may_unblock(node))
+    }
+
+    fn may_unblock(&self, node: NodeIndex) -> bool {
+        if mutant!("silence-unblocks-a-server") {
+            return true;
+        }
+
+        let recovery_id = self.recovery_of(node).map(|joining| &joining.mark);
+        self.can_resync(node)
+            || self.members().any(|witness| self.shows_expiry(witness))
+            || self.nodes[node].recovery.confirmed_id() == recovery_id
+    }
+
+    /// Returns whether the lack of an in-use entry on `witness` shows that the entry has expired.
+    fn shows_expiry(&self, witness: NodeIndex) -> bool {
+        let known = &self.nodes[witness];
+        known.is_reachable()
+            && known.last_reply_at() >= known.connected_at() + IN_USE_TTL
+            && !self.has_blocked_record(witness)
     }
 
     /// Returns whether the node's recovery began while another server was in use.
@@ -254,25 +275,36 @@ impl MembershipView {
         random: impl FnOnce() -> u128,
     ) -> Option<MembershipRecord> {
         let rival = self.nodes[node].displacement.rival.as_ref()?;
-        if rival.latest_expiry < rival.first_expiry + OVERLAP_PROOF || self.has_blocked_record(node)
-        {
+        let is_running = rival.latest_expiry >= rival.first_expiry + OVERLAP_PROOF;
+        if !is_running || self.has_blocked_record(node) {
             return None;
         }
+
         let mut new = self.recovery_record(node, RecoveryReason::Restarted, random);
+        new.run_id = BLOCKED.into();
+        if let Some(joining) = &mut new.joining {
+            joining.since_ms = NOT_STARTED_MS;
+        }
+
+        // A new incarnation ID would end the votes of the server in use.
         let unused = std::mem::take(&mut new.id);
-        new.seats
-            .iter_mut()
-            .filter(|id| **id == unused)
-            .for_each(|id| *id = self.incarnations.latest(node));
-        new.joining.iter_mut().for_each(|joining| joining.since_ms = NOT_STARTED_MS);
-        Some(MembershipRecord { run_id: BLOCKED.into(), ..new })
+        for id in &mut new.seats {
+            if *id == unused {
+                *id = self.incarnations.latest(node);
+            }
+        }
+        Some(new)
     }
 
     /// Returns the reason why the node's server is blocked, or `None` if it is not.
     #[doc(hidden)]
     pub fn blocked_message(&self, node: NodeIndex) -> Option<String> {
+        if !self.is_blocked(node) {
+            return None;
+        }
+
         let name = &self.cluster.nodes[node];
-        self.is_blocked(node).then(|| match &self.nodes[node].displacement.rival {
+        Some(match &self.nodes[node].displacement.rival {
             Some(rival) => format!(
                 "the server at {} is still in use as node {name}, and too few nodes vote to \
                  replace it by a resync. Correct nodes.urls, replace one node at a time, or stop \

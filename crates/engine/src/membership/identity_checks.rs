@@ -180,6 +180,10 @@ impl MembershipView {
         reading: &IdentityReading,
         now: Duration,
     ) -> Result<(), IdentityError> {
+        if mutant!("first-start-ends-the-wait") {
+            return Ok(());
+        }
+
         let known = &self.nodes[node];
         let incarnation = reading.record.as_ref().map(|record| record.id);
         let has_lost_data =
@@ -189,7 +193,7 @@ impl MembershipView {
         let must_wait = matches!(self.policy.stored(), Some((_, DataLossPolicy::Wait)))
             && now < known.last_reply_at() + self.quarantine();
 
-        if has_lost_data && is_first_start && must_wait && !mutant!("first-start-ends-the-wait") {
+        if has_lost_data && is_first_start && must_wait {
             return Err(IdentityError::SkippedQuarantine);
         }
         Ok(())
@@ -240,9 +244,10 @@ impl MembershipView {
             || is_recovering;
         let is_due =
             new != reading.identity && has_content && self.may_write(now) && self.has_claimed(node);
+
         IdentityUpdate {
             expected: reading.text.clone(),
-            new: is_due.then_some(new),
+            new: if is_due { Some(new) } else { None },
             needs_record: self.cluster_id().is_none(),
             ..IdentityUpdate::default()
         }
@@ -268,9 +273,12 @@ impl MembershipView {
         let may_be_restored = self.data_loss_policy() == DataLossPolicy::Resume
             && !self.cluster.bootstrap
             && self.began.is_none_or(|began| now < began + RESTORE_TIMEOUT);
-        let is_first = self.lists.names().iter().min() == Some(&self.cluster.nodes[node]);
-        (is_first || mutant!("any-node-takes-a-new-id"))
-            && settled.count() == self.list_quorum().listed()
-            && !may_be_restored
+
+        let mut is_first = self.lists.names().iter().min() == Some(&self.cluster.nodes[node]);
+        if mutant!("any-node-takes-a-new-id") {
+            is_first = true;
+        }
+
+        is_first && settled.count() == self.list_quorum().listed() && !may_be_restored
     }
 }

@@ -1,8 +1,10 @@
-//! Tracks the key prefixes that the proxies of one group use (protocol section 6).
+//! Tracks the key prefixes that the proxies of one group use.
 //!
 //! Applications with different prefixes can share the nodes, and any proxy can recover a node.
 //! Each membership record therefore lists every prefix with the time of its last use, and a node
 //! votes only for the prefixes in its record.
+//!
+//! See `docs/design/protocol/recovery.md`, "Several key prefixes".
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,27 +43,19 @@ pub(super) struct KeyPrefixes(BTreeMap<Arc<str>, u64>);
 impl KeyPrefixes {
     /// Reads the prefixes from the text of a membership record. Ignores malformed entries.
     pub(super) fn parse(record: &str) -> Self {
-        let entry = |entry: &str| {
-            let (prefix, used) = entry.rsplit_once('@')?;
-            Some((
-                prefix.replace("%20", " ").replace("%2C", ",").replace("%25", "%").into(),
-                used.parse().ok()?,
-            ))
-        };
-        Self(split_field(record).1.split(',').filter_map(entry).collect())
+        let (_, value, _) = split_field(record);
+        Self(value.split(',').filter_map(parse_entry).collect())
     }
 
     /// Formats the set as the `prefixes=` field of a membership record, with a leading space.
     /// Returns an empty string for an empty set.
     pub(super) fn to_field(&self) -> String {
-        let entry = |(prefix, used): (&Arc<str>, &u64)| {
-            format!("{}@{used}", prefix.replace('%', "%25").replace(',', "%2C").replace(' ', "%20"))
-        };
         if self.0.is_empty() {
-            String::new()
-        } else {
-            FIELD.to_owned() + &Vec::from_iter(self.0.iter().map(entry)).join(",")
+            return String::new();
         }
+
+        let entries = self.0.iter().map(|(prefix, used)| format_entry(prefix, *used));
+        FIELD.to_owned() + &Vec::from_iter(entries).join(",")
     }
 
     /// Adds the entries of `other`, and keeps the later time of each.
@@ -80,6 +74,32 @@ impl KeyPrefixes {
     fn was_used_within(&self, prefix: &str, seconds: u64, now_ms: u64) -> bool {
         self.0.get(prefix).is_some_and(|used| (now_ms / 1_000).saturating_sub(*used) < seconds)
     }
+}
+
+/// The ages of a key prefix's entry, in seconds.
+struct EntryAges {
+    /// The age with which the entry is written.
+    initial: u64,
+    /// The age at which it is written again.
+    renewal: u64,
+    /// The age at which it stops giving a vote.
+    max_voting: u64,
+}
+
+fn parse_entry(entry: &str) -> Option<(Arc<str>, u64)> {
+    let (escaped, used) = entry.rsplit_once('@')?;
+    let prefix = escaped.replace("%20", " ").replace("%2C", ",").replace("%25", "%");
+    Some((prefix.into(), used.parse().ok()?))
+}
+
+fn format_entry(prefix: &str, used: u64) -> String {
+    let escaped = prefix.replace('%', "%25").replace(',', "%2C").replace(' ', "%20");
+    format!("{escaped}@{used}")
+}
+
+fn without_prefixes(record: &str) -> String {
+    let (before, _, after) = split_field(record);
+    [before, after].concat()
 }
 
 /// Splits a membership record into the text before the prefix field, the field's value, and the
@@ -101,20 +121,24 @@ impl MembershipView {
     /// Returns the key prefixes that the nodes' records list, in order.
     #[doc(hidden)]
     pub fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
-        let is_stored = |prefix: &&Arc<str>| {
+        let stored = self.prefixes.0.keys().filter(|prefix| {
             self.nodes.iter().any(|known| known.extras().prefixes.0.contains_key(*prefix))
-        };
-        self.prefixes.0.keys().filter(is_stored).cloned().collect()
+        });
+        stored.cloned().collect()
     }
 
     /// Returns the key prefixes that a recovery must scan: `own` and those of the other proxies.
     /// Omits a prefix that a shorter one already covers.
     #[doc(hidden)]
     pub fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
-        let others = self.prefixes.0.keys().filter(|_| !mutant!("recovery-covers-one-prefix"));
+        let mut prefixes: Vec<Arc<str>> = self.prefixes.0.keys().cloned().collect();
+        if mutant!("recovery-covers-one-prefix") {
+            prefixes.clear();
+        }
+        prefixes.push(own.clone());
+
         // A node that serves an empty prefix is never scanned, but waits for its leases to expire.
-        let mut prefixes: Vec<Arc<str>> =
-            others.chain([own]).filter(|prefix| !prefix.is_empty()).cloned().collect();
+        prefixes.retain(|prefix| !prefix.is_empty());
         prefixes.sort();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(&**shorter));
         prefixes
@@ -125,40 +149,44 @@ impl MembershipView {
     /// Copying locks must be enabled, and no prefix in use may be empty. With an empty prefix, a
     /// recovery could copy or extend the keys of other programs.
     pub(super) fn can_scan_locks(&self) -> bool {
-        self.cluster.teaches && !self.prefixes.0.contains_key("")
+        self.cluster.allows_resync() && !self.prefixes.0.contains_key("")
     }
 
     /// Returns this proxy's key prefix, for listing in the membership records.
     ///
     /// Returns `None` if the prefix is empty although copying locks to recovering nodes is enabled.
     fn own_prefix(&self) -> Option<&Arc<str>> {
-        Some(&self.cluster.group.key_prefix)
-            .filter(|prefix| !prefix.is_empty() || !self.cluster.teaches)
+        let prefix = &self.cluster.group.key_prefix;
+        if prefix.is_empty() && self.cluster.allows_resync() { None } else { Some(prefix) }
     }
 
     /// Refreshes the last-use time of this proxy's key prefix, and forgets the unused prefixes.
     pub(super) fn review_prefixes(&mut self) {
         let sampled = self.members().filter(|node| self.clocks.sampled(*node).is_some());
         let times_ms = sampled.map(|node| self.now_ms(node, self.last_reply()));
-        let (Some(earliest_ms), Some(latest_ms)) = (times_ms.clone().min(), times_ms.max()) else {
-            return;
-        };
+        let Some(earliest_ms) = times_ms.clone().min() else { return };
+        let Some(latest_ms) = times_ms.max() else { return };
+
         self.prefixes.0.retain(|_, used| (earliest_ms / 1_000).saturating_sub(*used) < MAX_AGE);
+
         let Some(own) = self.own_prefix() else { return };
-        let [first_age, renewal_age, _] = self.entry_ages(own);
-        if !self.prefixes.was_used_within(own, renewal_age, latest_ms) {
-            self.prefixes.0.insert(own.clone(), (latest_ms / 1_000).saturating_sub(first_age));
+        let ages = self.entry_ages(own);
+        if !self.prefixes.was_used_within(own, ages.renewal, latest_ms) {
+            self.prefixes.0.insert(own.clone(), (latest_ms / 1_000).saturating_sub(ages.initial));
         }
     }
 
-    /// Returns the ages in seconds at which the entry of `prefix` is written, is renewed, and stops
-    /// giving a vote.
-    fn entry_ages(&self, prefix: &str) -> [u64; 3] {
-        match prefix {
-            "" => [3, 2, 1].map(|margins| {
-                MAX_AGE.saturating_sub(self.quarantine().as_secs() + margins * EMPTY_PREFIX_MARGIN)
-            }),
-            _ => [0, RENEWAL_AGE, MAX_VOTING_AGE],
+    /// Returns the ages that apply to the entry of `prefix`. See [`EMPTY_PREFIX_MARGIN`].
+    fn entry_ages(&self, prefix: &str) -> EntryAges {
+        if !prefix.is_empty() {
+            return EntryAges { initial: 0, renewal: RENEWAL_AGE, max_voting: MAX_VOTING_AGE };
+        }
+
+        let last_safe_age = MAX_AGE.saturating_sub(self.quarantine().as_secs());
+        EntryAges {
+            initial: last_safe_age.saturating_sub(3 * EMPTY_PREFIX_MARGIN),
+            renewal: last_safe_age.saturating_sub(2 * EMPTY_PREFIX_MARGIN),
+            max_voting: last_safe_age.saturating_sub(EMPTY_PREFIX_MARGIN),
         }
     }
 
@@ -167,12 +195,11 @@ impl MembershipView {
     /// Also returns `true` if the record lists no prefixes, because older proxies drop the field
     /// when they write.
     pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
+        let Some(own) = self.own_prefix() else { return true };
         let known = &self.nodes[node];
-        known.extras().prefixes.0.is_empty()
-            || self.own_prefix().is_none_or(|own| {
-                let [.., max_voting_age] = self.entry_ages(own);
-                known.extras().prefixes.was_used_within(own, max_voting_age, known.node_ms())
-            })
+        let listed = &known.extras().prefixes;
+        listed.0.is_empty()
+            || listed.was_used_within(own, self.entry_ages(own).max_voting, known.node_ms())
     }
 
     /// Returns whether it is necessary to replace the node's record with the text `new`.
@@ -182,10 +209,10 @@ impl MembershipView {
     /// new proxies would keep overwriting each other there.
     pub(super) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
         let known = &self.nodes[node];
-        let [stored, new] = [&*known.connection().text, new]
-            .map(split_field)
-            .map(|(before, _, after)| [before, after].concat());
-        stored != new || (self.is_intact(node) && !known.extras().prefixes.covers(&self.prefixes))
+        if without_prefixes(&known.connection().text) != without_prefixes(new) {
+            return true;
+        }
+        self.is_intact(node) && !known.extras().prefixes.covers(&self.prefixes)
     }
 }
 

@@ -1,5 +1,4 @@
-//! Decides which nodes may vote, and how a node that might have lost data rejoins (protocol section
-//! 6).
+//! Decides which nodes may vote, and how a node that might have lost data rejoins.
 //!
 //! A node votes while its membership record matches its server process and no other node has
 //! recorded a later incarnation for it. Any other node might have lost locks, regardless of its
@@ -24,6 +23,8 @@
 //! - The *stored* node list and `max_ttl` are those in the records, not in the configuration.
 //! - A *pinned* setting is one that an operator has set with `nodes set` or `limits set`.
 //! - A new node list is *committed* once enough nodes of the previous list store it.
+//!
+//! See `docs/design/protocol/membership.md`, "Which votes count".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,11 +100,13 @@ pub use vote_status::VoteStatus;
 pub use crate::membership_record::{FencingCounterKind, RecoveryReason};
 pub use crate::vote_tally::MembershipProof;
 
-/// The initial and maximum delay before a Redis server may rejoin after another took its place.
+/// The initial delay before a Redis server may rejoin after another took its place.
 ///
 /// The server rejoins only if the node's hostname still resolves to that server.
-const SUPERSEDED_REJOIN_DELAY: (Duration, Duration) =
-    (Duration::from_secs(5), Duration::from_secs(300));
+const MIN_REJOIN_DELAY: Duration = Duration::from_secs(5);
+
+/// The limit for the doubling of [`MIN_REJOIN_DELAY`].
+const MAX_REJOIN_DELAY: Duration = Duration::from_secs(300);
 
 /// The cluster settings of a proxy. All proxies of a cluster must use compatible settings.
 #[derive(Clone, Debug)]
@@ -125,6 +128,12 @@ pub struct ClusterConfig {
     pub teaches: bool,
     /// The cluster's group name, initial routing table and key prefix.
     pub group: NodeGroupConfig,
+}
+
+impl ClusterConfig {
+    fn allows_resync(&self) -> bool {
+        self.teaches
+    }
 }
 
 /// A compare-and-swap of a node's membership record.
@@ -354,9 +363,11 @@ impl MembershipView {
     /// compatible.
     fn choose_and_learn(&mut self, node: Option<NodeIndex>, now: Duration) {
         let has_changed = self.choose_lists();
-        for node in (0..self.nodes.len()).filter(|other| has_changed || node == Some(*other)) {
-            if let Some(record) = self.record(node).cloned() {
-                self.learn_from_record(node, &record, now);
+        for other in 0..self.nodes.len() {
+            if (has_changed || node == Some(other))
+                && let Some(record) = self.record(other).cloned()
+            {
+                self.learn_from_record(other, &record, now);
             }
         }
     }
@@ -440,12 +451,12 @@ impl MembershipView {
             return None;
         }
 
-        Some(self.recorded_view(node)?.for_lists([current, previous]))
+        Some(self.recorded_incarnations(node)?.for_lists([current, previous]))
     }
 
     /// Returns the incarnation IDs in the membership record of `node`, or `None` if it has no
     /// record.
-    fn recorded_view(&mut self, node: NodeIndex) -> Option<KnownIncarnations> {
+    fn recorded_incarnations(&mut self, node: NodeIndex) -> Option<KnownIncarnations> {
         let record = self.nodes[node].record()?;
         Some(self.incarnations.number_record(record, &self.cluster.nodes))
     }
@@ -468,7 +479,7 @@ impl MembershipView {
         let extras = self.nodes[node].extras();
         self.record(node) == Some(record)
             && extras.pins == *self.settings.pins()
-            && extras.is_uncommitted == self.needs_mark(node, record)
+            && extras.is_uncommitted == self.needs_uncommitted_field(node, record)
     }
 
     /// Returns whether the proxy has learned of a cluster change that must be sent to all nodes,
@@ -477,24 +488,29 @@ impl MembershipView {
         std::mem::take(&mut self.needs_broadcast)
     }
 
-    fn longest_ms(&self) -> u64 {
+    fn quarantine_ms(&self) -> u64 {
         ceil_millis(self.quarantine())
     }
 
+    /// Estimates the node's clock at `now` from its last reply, in Unix milliseconds.
     fn now_ms(&self, node: NodeIndex, now: Duration) -> u64 {
         let known = &self.nodes[node];
-        known.node_ms()
-            + u64::try_from(now.saturating_sub(known.last_reply_at()).as_millis())
-                .unwrap_or_default()
+        let elapsed = now.saturating_sub(known.last_reply_at());
+        known.node_ms() + u64::try_from(elapsed.as_millis()).unwrap_or_default()
     }
+
     /// Returns whether the node has restarted, failed over, evicted keys or been renamed since
     /// `record` was written.
     fn may_have_lost_data(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
-        let known = &self.nodes[node];
-        record.run_id != known.process().run_id
-            || self.is_record_of_other_node(node, record)
-            || !(known.process().replication.includes(&record.replid)
-                || mutant!("replicas-are-trusted"))
+        let process = self.nodes[node].process();
+        if record.run_id != process.run_id || self.is_record_of_other_node(node, record) {
+            return true;
+        }
+
+        if mutant!("replicas-are-trusted") {
+            return false;
+        }
+        !process.replication.includes(&record.replid)
     }
 
     /// Returns whether `record` was written by a proxy that took the server for another node.
@@ -515,11 +531,9 @@ impl MembershipView {
     /// Returns whether any reachable node cannot vote or has an outdated membership record. Such
     /// nodes should be polled more often.
     pub fn has_unsettled_nodes(&self) -> bool {
-        self.nodes.iter().any(|known| {
-            known.is_reachable()
-                && !known.connection().is_settled
-                && !matches!(known.connection().record_state, MembershipRecordState::Unread)
-        })
+        self.nodes
+            .iter()
+            .any(|known| known.is_reachable() && !known.connection().is_settled && known.is_read())
     }
 
     /// Returns whether the node had replicas, or was one, at its last probe.

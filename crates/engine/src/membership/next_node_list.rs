@@ -1,8 +1,9 @@
-//! Decides when to add or remove the next node in order to reach the target node list (protocol
-//! section 6).
+//! Decides when to add or remove the next node in order to reach the target node list.
 //!
 //! The target is the list that an operator has pinned with `nodes set`. Without one, it is this
 //! proxy's configured list, once no running proxy is configured with the stored list.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Adding or removing a node".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,49 +61,76 @@ impl MembershipView {
         &self,
         stored: &[Arc<str>],
     ) -> Result<Vec<Arc<str>>, ListChangeBlocker> {
-        let target = match &self.settings.pins().nodes {
-            Some(pin) => &pin.value,
-            None if !self.wants_configured_list(stored) => return Err(ListChangeBlocker::NoTarget),
-            None if self.settings.unused().nodes || mutant!("stray-proxy-changes-the-list") => {
-                &self.cluster.nodes
-            }
-            None => return Err(ListChangeBlocker::InUse),
-        };
-        let next = reconfiguration::next_list(stored, target, |name| self.is_reachable(name))
-            .ok_or(ListChangeBlocker::NoTarget)?;
+        let target = self.target_list(stored)?;
+        let next = self.next_list(stored, target).ok_or(ListChangeBlocker::NoTarget)?;
         if self.routes.moving().is_some() {
             return Err(ListChangeBlocker::Migration);
         }
+
         // A proxy that uses the node would choose another step, and the two could split the nodes.
-        let is_running = |name: &str| self.is_reachable(name) || self.is_in_use(name);
-        if let Some(removed) = stored.iter().find(|name| !next.contains(name))
-            && reconfiguration::next_list(stored, target, is_running).as_ref() != Some(&next)
-        {
-            return Err(ListChangeBlocker::Node(removed.clone()));
+        if let Some(removed) = stored.iter().find(|name| !next.contains(name)) {
+            let next_for_others = reconfiguration::next_list(stored, target, |name| {
+                self.is_reachable(name) || self.is_in_use(name)
+            });
+            if next_for_others.as_ref() != Some(&next) {
+                return Err(ListChangeBlocker::Node(removed.clone()));
+            }
         }
-        let (mut voters, mut remaining_voters, mut left_ms) = (0, 0, 0);
-        for (name, node) in stored
-            .iter()
-            .filter(|name| self.is_reachable(name))
-            .filter_map(|name| Some((name, self.index_of(name)?)))
-        {
-            let known = &self.nodes[node];
-            let is_current = self.is_intact(node)
-                && !self.clocks.is_untrusted(node)
-                && known.extras().pins == *self.settings.pins()
-                && !known.extras().is_uncommitted;
-            match self.record(node).filter(|record| is_current && is_same(stored, &record.nodes)) {
-                Some(record) => {
-                    let age_ms = self.nodes[node].node_ms().saturating_sub(record.listed_ms);
-                    left_ms =
-                        left_ms.max(self.longest_ms().saturating_mul(2).saturating_sub(age_ms));
-                    (voters, remaining_voters) =
-                        (voters + 1, remaining_voters + usize::from(next.contains(name)));
+
+        self.check_list_change(stored, &next)?;
+        Ok(next)
+    }
+
+    /// Returns the node list that the group must reach from `stored`.
+    fn target_list(&self, stored: &[Arc<str>]) -> Result<&[Arc<str>], ListChangeBlocker> {
+        if let Some(pin) = &self.settings.pins().nodes {
+            return Ok(&pin.value);
+        }
+        if !self.wants_configured_list(stored) {
+            return Err(ListChangeBlocker::NoTarget);
+        }
+
+        if mutant!("stray-proxy-changes-the-list") {
+            return Ok(&self.cluster.nodes);
+        }
+        if !self.settings.unused().nodes {
+            return Err(ListChangeBlocker::InUse);
+        }
+        Ok(&self.cluster.nodes)
+    }
+
+    /// Returns `list` after one step towards `target`, or `None` if they are the same.
+    pub(super) fn next_list(
+        &self,
+        list: &[Arc<str>],
+        target: &[Arc<str>],
+    ) -> Option<Vec<Arc<str>>> {
+        reconfiguration::next_list(list, target, |name| self.is_reachable(name))
+    }
+
+    /// Checks that the nodes are ready to change from the list `stored` to `next`.
+    fn check_list_change(
+        &self,
+        stored: &[Arc<str>],
+        next: &[Arc<str>],
+    ) -> Result<(), ListChangeBlocker> {
+        let interval_ms = self.quarantine_ms().saturating_mul(2);
+        let mut left_ms = 0;
+        let mut voters = 0;
+        let mut remaining_voters = 0;
+        for name in stored.iter().filter(|name| self.is_reachable(name)) {
+            let remains = next.contains(name);
+            match self.settled_list_age_ms(name, stored) {
+                Some(age_ms) => {
+                    left_ms = left_ms.max(interval_ms.saturating_sub(age_ms));
+                    voters += 1;
+                    remaining_voters += usize::from(remains);
                 }
-                None if next.contains(name) => return Err(ListChangeBlocker::Node(name.clone())),
+                None if remains => return Err(ListChangeBlocker::Node(name.clone())),
                 None => {}
             }
         }
+
         if left_ms > 0 {
             return Err(ListChangeBlocker::Interval(Duration::from_millis(left_ms)));
         }
@@ -111,13 +139,26 @@ impl MembershipView {
         {
             return Err(ListChangeBlocker::Node(added.clone()));
         }
-        let is_quorum = |list: &[Arc<str>], count| {
-            Quorum::of(list.len()).is_some_and(|quorum| quorum.reached(count))
-        };
+
         // A second node is resynced from the first one alone.
         let can_serve =
-            is_quorum(stored, voters) && (stored.len() == 1 || is_quorum(&next, remaining_voters));
-        if can_serve { Ok(next) } else { Err(ListChangeBlocker::TooFewVoters) }
+            is_quorum(stored, voters) && (stored.len() == 1 || is_quorum(next, remaining_voters));
+        if can_serve { Ok(()) } else { Err(ListChangeBlocker::TooFewVoters) }
+    }
+
+    /// Returns how long the named node has had the list `stored`, or `None` if it is not up to
+    /// date.
+    fn settled_list_age_ms(&self, name: &str, stored: &[Arc<str>]) -> Option<u64> {
+        let node = self.index_of(name)?;
+        let known = &self.nodes[node];
+        let record = known.record()?;
+
+        let is_current = self.is_intact(node)
+            && !self.clocks.is_untrusted(node)
+            && known.extras().pins == *self.settings.pins()
+            && !known.extras().is_uncommitted
+            && is_same(stored, &record.nodes);
+        if is_current { Some(known.node_ms().saturating_sub(record.listed_ms)) } else { None }
     }
 
     /// Returns whether the named node is reachable and does not belong to another cluster. `stored`
@@ -126,4 +167,8 @@ impl MembershipView {
         self.index_of(name)
             .is_some_and(|node| self.nodes[node].is_reachable() && self.is_unclaimed(node, stored))
     }
+}
+
+fn is_quorum(list: &[Arc<str>], count: usize) -> bool {
+    Quorum::of(list.len()).is_some_and(|quorum| quorum.reached(count))
 }

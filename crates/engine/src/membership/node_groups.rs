@@ -1,11 +1,13 @@
-//! Tracks node groups and the routing table that assigns lock names to them (protocol section 12).
+//! Tracks node groups and the routing table that assigns lock names to them.
 //!
 //! Each node records its group and a routing table. Its vote for a lock counts only if that table
 //! assigns the lock to its group.
+//!
+//! See `docs/design/protocol/groups.md`, "Routing table".
 
 use std::sync::Arc;
 
-use super::{MembershipRecordChange, MembershipRecordState, MembershipView};
+use super::{MembershipRecordChange, MembershipView};
 use crate::membership_record::MembershipRecord;
 use crate::quorum::NodeIndex;
 use crate::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
@@ -35,21 +37,21 @@ impl ServedLockNames {
     /// A key that is migrating between groups is included only if `is_migration_copy` is set, which
     /// means that the operation is sent to both groups.
     pub fn includes(&self, key: &str, is_migration_copy: bool) -> bool {
+        if mutant!("any-table-is-accepted") {
+            return true;
+        }
+
         let name = key.strip_prefix(&*self.key_prefix).unwrap_or(key);
         match self.routes.place(name) {
-            _ if mutant!("any-table-is-accepted") => true,
             None => self.group.is_empty(),
             Some(PrefixPlacement::In(group)) => *group == self.group,
-            Some(place) => {
-                is_migration_copy
-                    && place.involves(if self.group.is_empty() {
-                        DEFAULT_GROUP
-                    } else {
-                        &self.group
-                    })
-            }
+            Some(place) => is_migration_copy && place.involves(name_or_default(&self.group)),
         }
     }
+}
+
+fn name_or_default(group: &str) -> &str {
+    if group.is_empty() { DEFAULT_GROUP } else { group }
 }
 
 impl MembershipView {
@@ -70,14 +72,13 @@ impl MembershipView {
     /// Returns the lock names that the node may vote on. Returns `None` if there is no restriction,
     /// or the node has no membership record.
     pub fn served_names(&self, node: NodeIndex) -> Option<ServedLockNames> {
-        let MembershipRecordState::Record(MembershipRecord { routes, .. }) =
-            &self.nodes[node].connection().record_state
-        else {
-            return None;
-        };
+        let routes = &self.record(node)?.routes;
         let NodeGroupConfig { name, key_prefix, .. } = &self.cluster.group;
-        let is_all = routes.is_empty() && name.is_empty();
-        (!is_all).then(|| ServedLockNames {
+        if routes.is_empty() && name.is_empty() {
+            return None;
+        }
+
+        Some(ServedLockNames {
             routes: routes.clone(),
             group: name.clone(),
             key_prefix: key_prefix.clone(),
@@ -86,14 +87,8 @@ impl MembershipView {
 
     /// Returns the number of reachable nodes that currently store this routing table.
     pub fn count_nodes_with_routes(&self, routes: &RoutingTable) -> usize {
-        let has = |record: &MembershipRecord, run_id: &str| {
-            *record.run_id == *run_id && *record.routes == *routes
-        };
-        let nodes =
-            self.members().map(|node| &self.nodes[node]).filter(|known| known.is_reachable());
-        nodes
-            .filter(|known| matches!(&known.connection().record_state, MembershipRecordState::Record(record) if has(record, &known.process().run_id)))
-            .count()
+        let records = self.members().filter_map(|node| self.nodes[node].live_record());
+        records.filter(|record| *record.routes == *routes).count()
     }
 
     /// Returns whether the whole group has lost its data: every node is reachable and recovering,
@@ -117,9 +112,10 @@ impl MembershipView {
     /// That applies to the default group of a cluster that has lost every routing table. The first
     /// node to rejoin then stores the configured table.
     pub(super) fn must_restore_table(&self) -> bool {
-        self.others_have_no_table
-            && self.has_lost_everything()
-            && !mutant!("lost-table-is-not-restored")
+        if mutant!("lost-table-is-not-restored") {
+            return false;
+        }
+        self.others_have_no_table && self.has_lost_everything()
     }
 
     /// Returns whether every lease in this group is known to have expired.
@@ -137,7 +133,7 @@ impl MembershipView {
     pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
         let has_lost_data_again =
             self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
-        self.recovery_age_ms(node).is_some_and(|ms| ms >= self.longest_ms())
+        self.recovery_age_ms(node).is_some_and(|ms| ms >= self.quarantine_ms())
             && !has_lost_data_again
             && !self.clocks.is_untrusted(node)
     }
@@ -145,13 +141,10 @@ impl MembershipView {
     /// Returns how long a reachable node has been recovering from data loss, as of its last reply.
     fn recovery_age_ms(&self, node: NodeIndex) -> Option<u64> {
         let known = &self.nodes[node];
-        let MembershipRecordState::Record(record) = &known.connection().record_state else {
+        let joining = self.recovery_of(node)?;
+        if joining.ahead_ms.is_some() || !known.is_reachable() {
             return None;
-        };
-        let joining = record
-            .joining
-            .as_ref()
-            .filter(|joining| joining.ahead_ms.is_none() && known.is_reachable())?;
+        }
         Some(known.node_ms().saturating_sub(joining.since_ms))
     }
 
@@ -168,23 +161,18 @@ impl MembershipView {
     ) -> Option<(NodeIndex, MembershipRecordChange)> {
         let node = self.index_of(self.lists.names().iter().min()?)?;
         let known = &self.nodes[node];
-        let MembershipRecordState::Record(record) = &known.connection().record_state else {
+        let record = known.record()?;
+        if !known.is_reachable() || self.vote(node).is_none() || *record.routes != *present {
             return None;
+        }
+
+        let new = MembershipRecord { routes: next.clone(), ..record.clone() };
+        let change = MembershipRecordChange {
+            expected: known.connection().text.clone(),
+            new: self.record_text(node, &new),
+            lift: None,
         };
-        let new =
-            self.record_text(node, &MembershipRecord { routes: next.clone(), ..record.clone() });
-        let can_decide =
-            known.is_reachable() && self.vote(node).is_some() && *record.routes == *present;
-        can_decide.then(|| {
-            (
-                node,
-                MembershipRecordChange {
-                    expected: known.connection().text.clone(),
-                    new,
-                    lift: None,
-                },
-            )
-        })
+        Some((node, change))
     }
 
     pub(super) fn is_of_our_group(&self, record: &MembershipRecord) -> bool {
@@ -196,15 +184,12 @@ impl MembershipView {
         self.is_of_our_group(record) && record.counter == self.cluster.counter
     }
 
-    pub(super) fn wrong_group_message(&self, group: &Arc<str>) -> String {
-        let display_name = |name: &Arc<str>| {
-            if name.is_empty() { DEFAULT_GROUP.to_owned() } else { name.to_string() }
-        };
+    pub(super) fn wrong_group_message(&self, group: &str) -> String {
         format!(
             "unfit: the node belongs to the group {}, but this proxy's configuration lists it in \
              the group {}",
-            display_name(group),
-            display_name(&self.cluster.group.name)
+            name_or_default(group),
+            name_or_default(&self.cluster.group.name)
         )
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps fencing tokens increasing when nodes are added or removed (protocol section 6).
+//! Keeps fencing tokens increasing when nodes are added or removed.
 //!
 //! This module also preserves the minimum interval between such changes.
 //!
@@ -6,6 +6,8 @@
 //! even-sized list is not a quorum, so a quorum of the *next* list could miss that token. Before a
 //! proxy replaces an even-sized list, it therefore reads the fencing counters of a quorum of that
 //! list, and writes the highest values back to those nodes. This is the *counter handoff*.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Adding or removing a node".
 
 use std::time::Duration;
 
@@ -48,40 +50,52 @@ impl MembershipView {
     /// list is then written to one node first, so that its compare-and-swap decides between
     /// competing changes.
     pub(super) fn may_replace_list(&self, node: NodeIndex, present: &MembershipRecord) -> bool {
-        let Some(quorum) =
-            Quorum::of(present.nodes.len()).filter(|_| self.list_awaiting_handoff().is_none())
-        else {
+        let Some(quorum) = Quorum::of(present.nodes.len()) else { return false };
+        if self.list_awaiting_handoff().is_some() {
             return false;
-        };
-        let matching = |wanted: NodeListMatch| {
-            let listed = self
-                .records()
-                .filter(|(other, _)| present.nodes.contains(&self.cluster.nodes[*other]));
-            listed
-                .filter(move |(other, record)| self.match_node_list(*other, record) == wanted)
-                .map(|(other, _)| other)
-        };
-        let changed = matching(NodeListMatch::Same).count();
+        }
+
         // A removed node's record has no incarnation ID of its own, so its votes from before and
         // after a resync would add up. It is written only when no such resync is possible any more.
         // With two nodes that does not matter, because the remaining one is in every quorum.
-        let is_due = |node: NodeIndex| {
-            self.list_quorum().includes(node)
-                || quorum.reached(changed + 1)
-                || present.nodes.len() == 2
-        };
-        if changed > 0 || !self.lists.is_proposal() {
-            return is_due(node) && (changed > 0 || self.is_stored_on_quorum(self.lists.names()));
+        let changed = self.nodes_matching(present, NodeListMatch::Same).count();
+        let may_write_removed = quorum.reached(changed + 1) || present.nodes.len() == 2;
+        let next = self.list_quorum();
+        if !next.includes(node) && !may_write_removed {
+            return false;
         }
-        let candidates = matching(NodeListMatch::Follows)
-            .filter(|other| self.nodes[*other].is_reachable() && is_due(*other));
+
+        if changed > 0 {
+            return true;
+        }
+        if !self.lists.is_proposal() {
+            return self.is_stored_on_quorum(self.lists.names());
+        }
+
+        let ready = self.nodes_matching(present, NodeListMatch::Follows);
+        let candidates = ready.iter().filter(|other| {
+            self.nodes[*other].is_reachable() && (next.includes(*other) || may_write_removed)
+        });
+        quorum.reached(ready.count()) && self.deciding_node(candidates) == Some(node)
+    }
+
+    /// Returns the nodes that `present` lists, and whose own list compares to ours as `wanted`.
+    fn nodes_matching(&self, present: &MembershipRecord, wanted: NodeListMatch) -> NodeSet {
+        self.records()
+            .filter(|(node, _)| present.nodes.contains(&self.cluster.nodes[*node]))
+            .filter(|(node, record)| self.match_node_list(*node, record) == wanted)
+            .fold(NodeSet::default(), |nodes, (node, _)| nodes.with(node))
+    }
+
+    /// Returns the candidate that must store a new node list first.
+    fn deciding_node(&self, candidates: impl Iterator<Item = NodeIndex>) -> Option<NodeIndex> {
         // Every step towards the pinned list keeps that list's nodes, so all start at the same one.
-        let order = |other: &NodeIndex| {
-            let name = &self.cluster.nodes[*other];
-            (self.settings.pins().nodes.as_ref().is_some_and(|pin| !pin.value.contains(name)), name)
-        };
-        quorum.reached(matching(NodeListMatch::Follows).count())
-            && candidates.min_by_key(order) == Some(node)
+        let pinned = self.settings.pins().nodes.as_ref();
+        candidates.min_by_key(|node| {
+            let name = &self.cluster.nodes[*node];
+            let is_leaving = pinned.is_some_and(|pin| !pin.value.contains(name));
+            (is_leaving, name)
+        })
     }
 
     /// Checks whether a change of the node list is waiting for the fencing counters to be copied to
@@ -89,27 +103,34 @@ impl MembershipView {
     ///
     /// If so, returns a membership record with the current node list.
     pub(super) fn list_awaiting_handoff(&self) -> Option<&MembershipRecord> {
-        let needs_handoff = |(node, record): &(NodeIndex, &MembershipRecord)| {
+        if mutant!("no-counter-handoff") {
+            return None;
+        }
+
+        let (_, stored) = self.records().find(|(node, record)| {
             record.nodes.len().is_multiple_of(2)
                 && record.listed_ms != 0
                 && record.nodes.contains(&self.cluster.nodes[*node])
                 && self.match_node_list(*node, record) == NodeListMatch::Follows
-        };
-        let (_, stored) = self.records().find(needs_handoff)?;
-        let changed = || {
-            self.records()
-                .map(|(_, record)| record)
-                .filter(|record| reconfiguration::is_same(self.lists.names(), &record.nodes))
-        };
+        })?;
+
         // The proxy that began the change has done the handoff.
-        let has_begun = changed()
-            .any(|record| reconfiguration::is_same(&record.before, &stored.nodes))
-            || self.is_stored_on_quorum(self.lists.names());
-        // An older handoff may predate two further changes that led back to the same list.
-        let is_done = self.lists.handed_off().is_some_and(|began| {
-            self.last_reply() < began + HANDOFF_LIFETIME + 2 * self.quarantine()
+        let names = self.lists.names();
+        let has_begun = self.records().any(|(_, record)| {
+            reconfiguration::is_same(names, &record.nodes)
+                && reconfiguration::is_same(&record.before, &stored.nodes)
         });
-        (!has_begun && !is_done && !mutant!("no-counter-handoff")).then_some(stored)
+        if has_begun || self.is_stored_on_quorum(names) {
+            return None;
+        }
+
+        // An older handoff may predate two further changes that led back to the same list.
+        if let Some(began) = self.lists.handed_off()
+            && self.last_reply() < began + HANDOFF_LIFETIME + 2 * self.quarantine()
+        {
+            return None;
+        }
+        Some(stored)
     }
 
     /// Starts copying the highest fencing counters to a quorum, before a node is added or removed.
@@ -120,53 +141,49 @@ impl MembershipView {
     /// their records serve as proof of membership.
     pub fn begin_handoff(&mut self) -> Option<FencingCounterHandoff> {
         let stored = self.list_awaiting_handoff()?;
-        let quorum = Quorum::over(
-            0,
-            stored.nodes.len(),
-            self.cluster.nodes.iter().map(|name| stored.nodes.contains(name)),
-        )?;
-        let is_intact = |(node, record): &(NodeIndex, &MembershipRecord)| {
-            self.nodes[*node].is_reachable()
-                && stored.nodes.contains(&self.cluster.nodes[*node])
-                && matches!(
-                    self.match_node_list(*node, record),
-                    NodeListMatch::Follows | NodeListMatch::Same
-                )
-                && self.is_intact(*node)
-        };
-        let intact: Vec<NodeIndex> =
-            self.records().filter(is_intact).map(|(node, _)| node).collect();
+        let is_member = self.cluster.nodes.iter().map(|name| stored.nodes.contains(name));
+        let quorum = Quorum::over(0, stored.nodes.len(), is_member)?;
+
+        let intact: Vec<NodeIndex> = self
+            .records()
+            .filter(|(node, record)| {
+                self.nodes[*node].is_reachable()
+                    && quorum.includes(*node)
+                    && self.has_writable_list(*node, record)
+                    && self.is_intact(*node)
+            })
+            .map(|(node, _)| node)
+            .collect();
+
         let mut incarnations = VoteTally::new(Quorum::of(self.nodes.len())?, ());
         for node in intact {
-            incarnations.record(
-                node,
-                (),
-                self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 }),
-            );
+            incarnations.record(node, (), self.proof_from_record(node));
         }
+
         let nodes = incarnations.voters(|()| true);
-        quorum.reached(nodes.count()).then(|| FencingCounterHandoff {
-            nodes,
-            incarnations,
-            began: self.last_reply(),
-            quorum,
-        })
+        if !quorum.reached(nodes.count()) {
+            return None;
+        }
+        Some(FencingCounterHandoff { nodes, incarnations, began: self.last_reply(), quorum })
+    }
+
+    fn proof_from_record(&mut self, node: NodeIndex) -> Option<MembershipProof> {
+        Some(MembershipProof { names: self.recorded_incarnations(node)?, block_end: 0 })
     }
 
     /// Records that the fencing counters have been copied to a quorum, so the node list may change.
     ///
     /// Has no effect if a participating node has lost its data meanwhile.
     pub fn complete_handoff(&mut self, handoff: &FencingCounterHandoff) {
-        let Some(now) = self.begin_handoff() else { return };
-        let is_unchanged = |node: NodeIndex| {
-            let vote =
-                self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 });
-            now.nodes.has(node)
-                && vote.is_some_and(|vote| handoff.incarnations.is_same_incarnation(node, &vote))
-        };
-        if handoff.nodes.iter().all(is_unchanged) {
-            self.lists.on_handoff(handoff.began);
+        let Some(current) = self.begin_handoff() else { return };
+        for node in handoff.nodes.iter() {
+            let Some(proof) = self.proof_from_record(node) else { return };
+            if !current.nodes.has(node) || !handoff.incarnations.is_same_incarnation(node, &proof) {
+                return;
+            }
         }
+
+        self.lists.on_handoff(handoff.began);
     }
 
     /// Returns when the cluster's node list last changed, according to the nodes other than `node`.
@@ -183,12 +200,13 @@ impl MembershipView {
                 && record.listed_ms != 0
                 && reconfiguration::is_same(self.lists.names(), &record.nodes)
         });
-        let on_own_clock = |(other, record): (NodeIndex, &MembershipRecord)| {
+
+        let on_own_clock = changes.map(|(other, record)| {
             record
                 .listed_ms
                 .saturating_add(self.now_ms(node, now))
                 .saturating_sub(self.now_ms(other, now))
-        };
-        changes.map(on_own_clock).max().unwrap_or_default()
+        });
+        on_own_clock.max().unwrap_or_default()
     }
 }

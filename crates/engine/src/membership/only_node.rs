@@ -1,7 +1,9 @@
-//! Lets a cluster's only node move to a new address (protocol section 6).
+//! Lets a cluster's only node move to a new address.
 //!
 //! A node that is missing from `nodes.names` is *unnamed*, and its address serves as its name. At a
 //! new address, its server would therefore look like another node.
+//!
+//! See `docs/design/protocol/identity.md`, "The only node".
 
 use std::sync::Arc;
 
@@ -46,7 +48,8 @@ impl MembershipView {
     /// Returns whether a reload under `resume` leads from the only node's unusable server to one
     /// with the same cluster ID, such as its promoted replica.
     pub(super) fn follows_only_node(&self, previous: &Self) -> bool {
-        let ([new], [old]) = (&self.nodes[..], &previous.nodes[..]) else { return false };
+        let [new] = &self.nodes[..] else { return false };
+        let [old] = &previous.nodes[..] else { return false };
         self.resumes() && new.is_reachable() && !old.is_reachable() && self.is_cluster_id_stored()
     }
 

@@ -290,7 +290,7 @@ impl MembershipView {
         }
 
         // Quarantine: every lease that the node might have lost must expire.
-        if passed_ms >= self.longest_ms() && self.has_read_quorum() {
+        if passed_ms >= self.quarantine_ms() && self.has_read_quorum() {
             return Some(RestoreCounters);
         }
         None

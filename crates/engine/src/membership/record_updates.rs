@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::phase::Transition;
-use super::{MembershipRecordChange, MembershipView, SUPERSEDED_REJOIN_DELAY};
+use super::{MAX_REJOIN_DELAY, MIN_REJOIN_DELAY, MembershipRecordChange, MembershipView};
 use crate::cluster_clocks::{ALL_NODES_TIMEOUT, ClockStep};
 use crate::membership_record::{IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason};
 use crate::node_incarnation::NodeSet;
@@ -47,7 +47,7 @@ impl MembershipView {
             names,
             record,
             age_ms,
-            self.longest_ms(),
+            self.quarantine_ms(),
             known.had_our_list(),
         )
     }
@@ -72,22 +72,22 @@ impl MembershipView {
         now: Duration,
         random: impl FnOnce() -> u128,
     ) -> Option<MembershipRecordChange> {
-        let known = &self.nodes[node];
         if !self.is_unsettled(node) {
             return None;
         }
-        if self.clocks.has_unconfirmed_step(node)
-            || known.process().replication.awaits_probe()
-            || !self.may_write(now)
-        {
+
+        let known = &self.nodes[node];
+        let awaits_check =
+            self.clocks.has_unconfirmed_step(node) || known.process().replication.awaits_probe();
+        if awaits_check || !self.may_write(now) {
             return None;
         }
+
         let new = self.record_text(node, &self.desired_record(node, now, random)?);
-        self.needs_write(node, &new).then(|| MembershipRecordChange {
-            expected: known.connection().text.clone(),
-            new,
-            lift: None,
-        })
+        if !self.needs_write(node, &new) {
+            return None;
+        }
+        Some(MembershipRecordChange { expected: known.connection().text.clone(), new, lift: None })
     }
 
     /// Notes that this proxy has sent an update of the node's membership record.
@@ -100,20 +100,21 @@ impl MembershipView {
     /// A proxy must not write if its configuration conflicts with the stored node list. To find
     /// out, it first reads the records of all reachable nodes.
     pub(super) fn may_write(&self, now: Duration) -> bool {
-        let records = self.members().filter_map(|node| Some((node, self.record(node)?)));
-        let lists = records.filter(|(node, record)| !self.must_join(*node, record)).map(
-            |(node, record)| {
-                !matches!(
-                    self.match_node_list(node, record),
-                    NodeListMatch::Not(_) | NodeListMatch::Before
-                )
-            },
-        );
-        let (fit, all) = lists.fold((0, 0), |(fit, all), fits| (fit + usize::from(fits), all + 1));
-        self.has_read_all(now)
-            && self.has_enough_addresses()
-            && !self.has_policy_conflict()
-            && (fit == all || self.list_quorum().reached(fit))
+        if !self.has_read_all(now) || !self.has_enough_addresses() || self.has_policy_conflict() {
+            return false;
+        }
+
+        let mut joined = 0;
+        let mut writable = 0;
+        for node in self.members() {
+            if let Some(record) = self.record(node)
+                && !self.must_join(node, record)
+            {
+                joined += 1;
+                writable += usize::from(self.has_writable_list(node, record));
+            }
+        }
+        writable == joined || self.list_quorum().reached(writable)
     }
 
     /// Returns whether every configured node's membership record has been read, or the wait for the
@@ -200,17 +201,18 @@ impl MembershipView {
     }
 
     fn takeover_delay_ms(&self, node: NodeIndex, can_progress: bool) -> u64 {
-        let Range { start, end } = TAKEOVER_DELAY_MS;
-        match can_progress {
-            true => start + self.jitter_of(node) % (end - start),
-            false => STALLED_TAKEOVER_DELAY_MS,
+        if !can_progress {
+            return STALLED_TAKEOVER_DELAY_MS;
         }
+
+        let Range { start, end } = TAKEOVER_DELAY_MS;
+        start + self.jitter_of(node) % (end - start)
     }
 
     pub(super) fn rejoin_delay(&self, node: NodeIndex) -> Duration {
-        let (first, last) = SUPERSEDED_REJOIN_DELAY;
-        let jitter = first.mul_f64((self.jitter_of(node) % 1_000) as f64 / 1_000.0);
-        ((first + jitter) * 2_u32.saturating_pow(self.nodes[node].rejoin_count().min(8))).min(last)
+        let jitter = MIN_REJOIN_DELAY.mul_f64((self.jitter_of(node) % 1_000) as f64 / 1_000.0);
+        let backoff = 2_u32.saturating_pow(self.nodes[node].rejoin_count().min(8));
+        ((MIN_REJOIN_DELAY + jitter) * backoff).min(MAX_REJOIN_DELAY)
     }
 
     /// Returns a copy of a node's membership record, updated with this proxy's latest knowledge of
@@ -223,52 +225,42 @@ impl MembershipView {
         record: &MembershipRecord,
     ) -> MembershipRecord {
         let known = &self.nodes[node];
-        let mut new = match &known.process().last_full_record {
-            Some(full) if record.id == IncarnationId::NONE && record.joining.is_none() => {
-                // The proxy that dropped the fields may also have changed the node list. The IDs
-                // then have other positions, and the remembered previous list has retired.
-                let is_same_list = reconfiguration::is_same(&full.nodes, &record.nodes);
-                MembershipRecord {
-                    id: full.id,
-                    seats: record
-                        .nodes
-                        .iter()
-                        .map(|name| full.incarnation_of(name).unwrap_or_default())
-                        .collect(),
-                    replid: full.replid.clone(),
-                    before: if is_same_list { full.before.clone() } else { Vec::new() },
-                    ..record.clone()
-                }
-            }
-            _ => record.clone(),
-        };
+        let mut new = record.clone();
+        if record.id == IncarnationId::NONE
+            && record.joining.is_none()
+            && let Some(full) = &known.process().last_full_record
+        {
+            restore_dropped_fields(&mut new, full);
+        }
+
         if self.match_node_list(node, record) == NodeListMatch::Follows
             && self.may_replace_list(node, record)
         {
-            // Add a second for the time that may have passed since the node's clock was read.
-            (new.before, new.listed_ms) = (record.nodes.clone(), known.node_ms() + 1_000);
+            new.before.clone_from(&record.nodes);
             new.nodes = self.lists.names().to_vec();
-            new.seats = new
-                .nodes
-                .iter()
-                .map(|name| record.incarnation_of(name).unwrap_or_default())
-                .collect();
+            new.seats = incarnations_of(record, &new.nodes);
+            // Add a second for the time that may have passed since the node's clock was read.
+            new.listed_ms = known.node_ms() + 1_000;
         }
-        self.cluster
-            .nodes
-            .iter()
-            .zip(self.incarnations.all_latest())
-            .for_each(|(name, id)| new.update_incarnation(name, *id));
+
+        for (name, id) in self.cluster.nodes.iter().zip(self.incarnations.all_latest()) {
+            new.update_incarnation(name, *id);
+        }
         if self.routes.is_later_than(&new.routes) {
             new.routes.clone_from(&self.routes);
         }
-        if known.process().replication.includes(&record.replid) {
-            new.replid = known.process().replication.current().replid.clone();
+
+        // After a failover, the old replication ID must stay, because it shows the data loss.
+        let replication = &known.process().replication;
+        if replication.includes(&record.replid) {
+            new.replid = replication.current().replid.clone();
         }
+
         new.max_ttl_ms = self.due_max_ttl_ms(record);
         new
     }
 
+    /// Returns the record that starts a recovery under a new incarnation ID.
     pub(super) fn recovery_record(
         &self,
         node: NodeIndex,
@@ -276,34 +268,27 @@ impl MembershipView {
         random: impl FnOnce() -> u128,
     ) -> MembershipRecord {
         let known = &self.nodes[node];
-        let id = IncarnationId::after(
-            self.incarnations.latest(node),
-            known.node_ms() * 1_000,
-            random() as u32,
-        );
-        let (since_ms, seen_ms) = (self.first_quarantine_start_ms(node, id), known.node_ms());
+        let latest = self.incarnations.latest(node);
+        let id = IncarnationId::after(latest, known.node_ms() * 1_000, random() as u32);
         let joining = Some(RecordedRecovery {
             mark: id.to_string().into(),
             because,
-            since_ms,
-            seen_ms,
+            since_ms: self.first_quarantine_start_ms(node, id),
+            seen_ms: known.node_ms(),
             ahead_ms: None,
         });
-        let latest_id = |name: &Arc<str>| match self.index_of(name) {
-            Some(index) => {
-                if index == node {
-                    id
-                } else {
-                    self.incarnations.latest(index)
-                }
-            }
+
+        let incarnations = self.lists.names().iter().map(|name| match self.index_of(name) {
+            Some(other) if other == node => id,
+            Some(other) => self.incarnations.latest(other),
+            // This proxy has no address for the node, so only the records have its ID.
             None => self
                 .records()
                 .filter_map(|(_, record)| record.incarnation_of(name))
                 .max()
                 .unwrap_or_default(),
-        };
-        let seats = self.lists.names().iter().map(latest_id).collect();
+        });
+
         MembershipRecord {
             run_id: known.process().run_id.clone(),
             joining,
@@ -311,7 +296,7 @@ impl MembershipView {
             counter: self.cluster.counter,
             listed_ms: self.latest_list_change_ms(node),
             id,
-            seats,
+            seats: incarnations.collect(),
             replid: known.process().replication.current().replid.clone(),
             // A recovered node never votes for the previous list, which may have retired already.
             before: Vec::new(),
@@ -330,35 +315,34 @@ impl MembershipView {
         step: ClockStep,
         random: impl FnOnce() -> u128,
     ) -> MembershipRecord {
-        let (known, step_ms) = (&self.nodes[node], step.by_us.div_ceil(1_000));
-        if let Some(RecordedRecovery {
-            because: because @ (RecoveryReason::Missing | RecoveryReason::Restarted),
-            since_ms,
-            ..
-        }) = &record.joining
+        let step_ms = step.by_us.div_ceil(1_000);
+        if let Some(running) = &record.joining
+            && running.because != RecoveryReason::Clock
         {
             // The node is already recovering. Restart the resync, and shift the start of its
             // quarantine by the step.
-            let mut new = self.recovery_record(node, *because, random);
-            if let Some(joining) =
-                new.joining.as_mut().filter(|joining| !joining.awaits_old_server())
+            let mut new = self.recovery_record(node, running.because, random);
+            if let Some(joining) = &mut new.joining
+                && !joining.awaits_old_server()
             {
-                joining.since_ms = since_ms.saturating_add(step_ms).min(self.latest_start_ms(node));
+                joining.since_ms =
+                    running.since_ms.saturating_add(step_ms).min(self.latest_start_ms(node));
             }
             return new;
         }
-        let earlier_ms =
-            record.joining.as_ref().and_then(|joining| joining.ahead_ms).unwrap_or_default();
-        let ms = step_ms.saturating_add(earlier_ms);
-        let quarantine_ms = self.longest_ms();
+
+        let earlier_ms = record.joining.as_ref().and_then(|joining| joining.ahead_ms);
+        let total_ms = step_ms.saturating_add(earlier_ms.unwrap_or_default());
         let ahead_ms = if self.can_scan_locks() {
-            ms.saturating_add(self.cluster.drift.drift_ms(ms)).min(quarantine_ms)
+            total_ms.saturating_add(self.cluster.drift.drift_ms(total_ms)).min(self.quarantine_ms())
         } else {
-            quarantine_ms
+            // The locks cannot be extended, so every lease must expire.
+            self.quarantine_ms()
         };
-        let (mark, now_ms) = (format!("{:032x}", random()).into(), known.node_ms());
+
+        let now_ms = self.nodes[node].node_ms();
         let joining = RecordedRecovery {
-            mark,
+            mark: format!("{:032x}", random()).into(),
             because: RecoveryReason::Clock,
             since_ms: now_ms,
             seen_ms: now_ms,
@@ -366,4 +350,21 @@ impl MembershipView {
         };
         MembershipRecord { joining: Some(joining), ..self.updated_record(node, record) }
     }
+}
+
+/// Returns the incarnation IDs that `record` has for `names`, in that order.
+fn incarnations_of(record: &MembershipRecord, names: &[Arc<str>]) -> Vec<IncarnationId> {
+    names.iter().map(|name| record.incarnation_of(name).unwrap_or_default()).collect()
+}
+
+/// Copies the fields that a proxy of format 1 has dropped from the earlier record `full`.
+fn restore_dropped_fields(record: &mut MembershipRecord, full: &MembershipRecord) {
+    record.id = full.id;
+    record.replid = full.replid.clone();
+
+    // That proxy may also have changed the node list. The IDs then have other positions, and the
+    // remembered previous list has retired.
+    record.seats = incarnations_of(full, &record.nodes);
+    let is_same_list = reconfiguration::is_same(&full.nodes, &record.nodes);
+    record.before = if is_same_list { full.before.clone() } else { Vec::new() };
 }

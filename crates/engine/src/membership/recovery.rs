@@ -3,10 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{
-    MembershipProof, MembershipView, RecoveringNode, RecoveryAction, SUPERSEDED_REJOIN_DELAY,
-};
-use crate::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
+use super::{MIN_REJOIN_DELAY, MembershipProof, MembershipView, RecoveringNode, RecoveryAction};
+use crate::membership_record::{RecordedRecovery, RecoveryReason};
 use crate::node_identity::DataLossPolicy;
 use crate::node_incarnation::{NodeSet, largest_agreeing_set};
 use crate::quorum::{NodeIndex, Quorum};
@@ -52,13 +50,13 @@ impl MembershipView {
         &self,
         node: NodeIndex,
         joining: &RecordedRecovery,
-        care: RecoveryAction,
+        action: RecoveryAction,
     ) -> RecoveringNode {
         RecoveringNode {
             node,
             mark: joining.mark.clone(),
             number: self.incarnations.latest_numbers().get(node),
-            care,
+            care: action,
         }
     }
 
@@ -133,22 +131,26 @@ impl MembershipView {
     /// That normally takes a quorum. If the list has grown from one node to two, the first node is
     /// enough, because it is in every quorum of both lists.
     pub(super) fn are_enough_sources(&self, sources: NodeSet) -> bool {
-        let was_only_node = |node: NodeIndex| {
-            self.record(node).is_some_and(|record| {
-                record.before == self.cluster.nodes[node..=node] || mutant!("half-of-two-is-enough")
-            })
-        };
-        self.list_quorum().reached(sources.count())
-            || (self.list_quorum().listed() == 2 && sources.iter().any(was_only_node))
+        let quorum = self.list_quorum();
+        quorum.reached(sources.count())
+            || (quorum.listed() == 2 && sources.iter().any(|node| self.was_only_node(node)))
+    }
+
+    fn was_only_node(&self, node: NodeIndex) -> bool {
+        let Some(record) = self.record(node) else { return false };
+        if mutant!("half-of-two-is-enough") {
+            return true;
+        }
+        record.before == self.cluster.nodes[node..=node]
     }
 
     /// Returns the current quorum if `sources` are still enough to restore a node's locks.
     ///
     /// Returns `None` otherwise, for example after a change of the node list.
     pub fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
-        Some(self.list_quorum()).filter(|quorum| {
-            sources.iter().all(|node| quorum.includes(node)) && self.are_enough_sources(sources)
-        })
+        let quorum = self.list_quorum();
+        let are_listed = sources.iter().all(|node| quorum.includes(node));
+        if are_listed && self.are_enough_sources(sources) { Some(quorum) } else { None }
     }
 
     /// Returns whether a recovering node might have lost leases that are still valid.
@@ -162,7 +164,7 @@ impl MembershipView {
         }
 
         self.clocks.is_untrusted(node)
-            || self.now_ms(node, now).saturating_sub(joining.since_ms) < self.longest_ms()
+            || self.now_ms(node, now).saturating_sub(joining.since_ms) < self.quarantine_ms()
     }
 
     /// Returns whether a quorum of the nodes has replied to this proxy.
@@ -188,25 +190,25 @@ impl MembershipView {
     /// newer Redis server has replaced the connected one.
     pub fn must_reconnect(&self, node: NodeIndex, now: Duration) -> bool {
         let known = &self.nodes[node];
-        let is_due = now.saturating_sub(known.connected_at()) >= SUPERSEDED_REJOIN_DELAY.0;
+        let is_due = now.saturating_sub(known.connected_at()) >= MIN_REJOIN_DELAY;
         match known.process().superseded_since {
             Some(since) => known.connected_at() < since || is_due,
             None => is_due && self.has_blocked_record(node),
         }
     }
 
-    /// Returns whether the node must receive no renewals, because it is in a quarantine after a data
-    /// loss. They could keep an ended lease from a snapshot alive until the node votes again.
+    /// Returns whether the node must receive no renewals, because it is in a quarantine after a
+    /// data loss. They could keep an ended lease from a snapshot alive until the node votes again.
     #[doc(hidden)]
     pub fn withholds_renewals(&self, node: NodeIndex) -> bool {
-        let has_lost_data = |record: &MembershipRecord| {
-            self.may_have_lost_data(node, record)
-                || record.joining.as_ref().is_some_and(|it| it.because != RecoveryReason::Clock)
-        };
-        self.record(node).is_some_and(has_lost_data)
-            && !self.has_other_voters(node)
-            && !self.resumes()
-            && !mutant!("quarantine-renews-stale-keys")
+        if mutant!("quarantine-renews-stale-keys") {
+            return false;
+        }
+
+        let Some(record) = self.record(node) else { return false };
+        let has_lost_data = self.may_have_lost_data(node, record)
+            || record.joining.as_ref().is_some_and(|it| it.because != RecoveryReason::Clock);
+        has_lost_data && !self.has_other_voters(node) && !self.resumes()
     }
 
     /// Records whether the fencing token counter is unused, to help verify that the cluster is new.
@@ -245,9 +247,10 @@ impl MembershipView {
 
     /// Returns whether `nodes.bootstrap` is left over from the first start of a used cluster.
     fn is_bootstrap_left_over(&self) -> bool {
-        self.shows_earlier_use()
-            && !self.options.is_bootstrap_command
-            && !mutant!("leftover-flag-ends-a-quarantine")
+        if mutant!("leftover-flag-ends-a-quarantine") {
+            return false;
+        }
+        self.shows_earlier_use() && !self.options.is_bootstrap_command
     }
 
     /// Decides a pending bootstrap, if enough is known by now.

@@ -1,9 +1,11 @@
-//! Decides whether a new replication ID means that a node has lost data (protocol section 6).
+//! Decides whether a new replication ID means that a node has lost data.
 //!
 //! Redis changes `master_replid` on promotion, but also when the first replica connects and when it
 //! frees its replication backlog. Only a promotion sets `master_replid2`, and Redis clears that
 //! field after `repl-backlog-ttl`. A change is therefore harmless only if the proxy has seen the
 //! previous ID within that time.
+//!
+//! See `docs/design/protocol/membership.md`, "Failover".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,11 +55,13 @@ impl ReplicationHistory {
     ) {
         if replication.replid != self.current.replid {
             let is_recent = self.probed.is_some_and(|probed| now.saturating_sub(probed) <= max_gap);
-            self.continues =
-                (is_recent && !replication.was_replica).then(|| self.current.replid.clone());
+            let has_kept_data = is_recent && !replication.was_replica;
+            self.continues = if has_kept_data { Some(self.current.replid.clone()) } else { None };
         }
-        (self.current, self.probed, self.awaits_probe) =
-            (replication, self.probed.max(Some(now)), false);
+
+        self.current = replication;
+        self.probed = self.probed.max(Some(now));
+        self.awaits_probe = false;
     }
 
     pub(super) fn require_probe(&mut self) {

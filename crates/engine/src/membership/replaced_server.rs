@@ -1,10 +1,11 @@
-//! Delays the recovery of a node after a failover, while the old primary might still be running
-//! (protocol section 6).
+//! Delays the recovery of a node after a failover, while the old primary might still be running.
 //!
 //! A node that lost data is quarantined: it cannot vote until its leases have expired. But the old
 //! primary can keep renewing leases for the proxies that still reach it. The quarantine of the new
 //! server therefore starts only when the old one cannot be in a quorum. The delay is stored as a
 //! start time (`since_ms`) in the future, which older proxies also wait for.
+//!
+//! See `docs/design/protocol/recovery.md`, "Old servers".
 
 use std::time::Duration;
 
@@ -50,10 +51,11 @@ impl MembershipView {
         self.failover_margin = margin;
     }
 
-    /// Records that the node is the primary of a Sentinel service (protocol section 13).
+    /// Records that the node is the primary of a Sentinel service.
     ///
     /// Proxies leave the old primary of such a node within `nodes.failover_margin`, so its
     /// quarantine always starts after exactly that delay.
+    /// See `docs/design/protocol/topologies.md`, "Sentinel nodes".
     #[doc(hidden)]
     pub fn on_discovered(&mut self, node: NodeIndex) {
         self.nodes[node].kind = NodeKind::Sentinel;
@@ -91,29 +93,34 @@ impl MembershipView {
     /// The result is in Unix milliseconds on the node's clock. `id` is the node's new incarnation
     /// ID. If the node's previous recovery is unfinished, its delay carries over to the new one.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
-        let kind = self.nodes[node].kind;
-        if kind == NodeKind::Sentinel
-            || (kind == NodeKind::Slot && mutant!("slot-primary-is-not-excluded"))
-        {
+        let known = &self.nodes[node];
+        // Proxies leave the old primary of a Sentinel service within the failover margin.
+        if known.kind == NodeKind::Sentinel {
             return self.latest_start_ms(node);
         }
-        let earlier = self.recovery_of(node);
-        let confirmed = self.nodes[node].recovery.confirmed_id();
-        if self.has_blocked_record(node) && earlier.map(|joining| &joining.mark) == confirmed {
-            return self.nodes[node].node_ms();
+        if mutant!("slot-primary-is-not-excluded") && known.kind == NodeKind::Slot {
+            return self.latest_start_ms(node);
         }
-        if self.may_replace_running_server(node)
+
+        let earlier = self.recovery_of(node);
+        let is_confirmed_stopped =
+            earlier.map(|joining| &joining.mark) == known.recovery.confirmed_id();
+        if self.has_blocked_record(node) && is_confirmed_stopped {
+            return known.node_ms();
+        }
+
+        let old_server_may_run = self.may_replace_running_server(node)
             || self.must_restart_recovery(node)
-            || earlier.is_some_and(RecordedRecovery::awaits_old_server)
-        {
+            || earlier.is_some_and(RecordedRecovery::awaits_old_server);
+        if old_server_may_run {
             return self.start_after_exclusion_ms(node, id);
         }
-        if kind == NodeKind::Slot {
+        if known.kind == NodeKind::Slot {
             return self.latest_start_ms(node);
         }
-        earlier
-            .map_or(0, |joining| joining.since_ms)
-            .clamp(self.nodes[node].node_ms(), self.latest_start_ms(node))
+
+        let earlier_start_ms = earlier.map_or(0, |joining| joining.since_ms);
+        earlier_start_ms.clamp(known.node_ms(), self.latest_start_ms(node))
     }
 
     /// Recomputes when a recovering node starts waiting for its lost leases to expire.
@@ -140,15 +147,20 @@ impl MembershipView {
     ///
     /// This is the latest time at which a quarantine may be scheduled to start.
     pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
-        let margin_ms =
-            if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
-        self.nodes[node].node_ms().saturating_add(margin_ms)
+        let now_ms = self.nodes[node].node_ms();
+        if mutant!("no-failover-margin") {
+            return now_ms;
+        }
+        now_ms.saturating_add(ceil_millis(self.failover_margin))
     }
 
     fn start_after_exclusion_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
+        if mutant!("old-primary-is-not-excluded") {
+            return self.latest_start_ms(node);
+        }
+
         let mut lists = [Some(self.list_quorum()), self.previous_quorum()].into_iter().flatten();
-        let is_excluded = lists.all(|list| self.excludes_old_server(list, node, id))
-            || mutant!("old-primary-is-not-excluded");
+        let is_excluded = lists.all(|list| self.excludes_old_server(list, node, id));
         if is_excluded { self.latest_start_ms(node) } else { NOT_STARTED_MS }
     }
 
@@ -158,15 +170,16 @@ impl MembershipView {
     /// also assumed for a new replication ID in the same process, which might have been demoted and
     /// promoted again.
     fn may_replace_running_server(&self, node: NodeIndex) -> bool {
-        let (known, record) = (&self.nodes[node], self.record(node));
-        let current = known.process().replication.current();
+        let process = self.nodes[node].process();
+        let record = self.record(node);
+        let current = process.replication.current();
+
         let was_promoted =
             current.was_replica && record.is_none_or(|record| record.replid != current.replid);
         let may_have_failed_back = record.is_some_and(|record| {
-            record.run_id == known.process().run_id
-                && !known.process().replication.includes(&record.replid)
+            record.run_id == process.run_id && !process.replication.includes(&record.replid)
         });
-        was_promoted || may_have_failed_back || known.process().superseded_since.is_some()
+        was_promoted || may_have_failed_back || process.superseded_since.is_some()
     }
 
     /// Returns whether the old server of `node` is shut out of every quorum of `list`.
@@ -177,22 +190,36 @@ impl MembershipView {
     /// such nodes are a quorum, as in a single-node list, only the failover margin protects the
     /// locks. A slot that shares its primary counts, because it has no vote to give the old server.
     fn excludes_old_server(&self, list: Quorum, node: NodeIndex, id: IncarnationId) -> bool {
-        let is_shared = |other: &NodeIndex| self.nodes[*other].kind == NodeKind::SharedSlot;
-        let is_usable = |other: &NodeIndex| !is_shared(other) && !self.is_blocked(*other);
-        let has_failed_over = |other: &NodeIndex| {
-            *other == node || (self.is_quarantine_delayed(*other) && is_usable(other))
-        };
-        let stores_id = |other: &NodeIndex| {
-            let stored =
-                self.record(*other).filter(|record| record.id >= self.incarnations.latest(*other));
-            let stored = stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node]));
-            is_shared(other)
-                || (self.nodes[*other].is_reachable() && is_usable(other) && stored == Some(id))
-        };
-        !list.includes(node)
-            || list.reached(list.members().filter(has_failed_over).count())
-            || list.impossible(
-                list.members().filter(|other| !has_failed_over(other) && stores_id(other)).count(),
-            )
+        if !list.includes(node) {
+            return true;
+        }
+
+        // The count starts with `node` itself.
+        let mut failed_over = 1;
+        let mut excluding = 0;
+        for other in list.members().filter(|other| *other != node) {
+            if self.nodes[other].kind == NodeKind::SharedSlot {
+                excluding += 1;
+                continue;
+            }
+            if self.is_blocked(other) {
+                continue;
+            }
+
+            if self.is_quarantine_delayed(other) {
+                failed_over += 1;
+            } else if self.stores_incarnation(other, node, id) {
+                excluding += 1;
+            }
+        }
+        list.reached(failed_over) || list.impossible(excluding)
+    }
+
+    /// Returns whether `witness` is reachable, is not superseded, and stores `id` for `node`.
+    fn stores_incarnation(&self, witness: NodeIndex, node: NodeIndex, id: IncarnationId) -> bool {
+        let Some(record) = self.record(witness) else { return false };
+        self.nodes[witness].is_reachable()
+            && record.id >= self.incarnations.latest(witness)
+            && record.incarnation_of(&self.cluster.nodes[node]) == Some(id)
     }
 }

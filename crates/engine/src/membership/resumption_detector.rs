@@ -27,7 +27,7 @@ impl ResumptionDetector {
         }
 
         let quorum = view.list_quorum();
-        if !quorum.reached(view.voters_in(quorum).count()) {
+        if !view.has_voting_quorum(quorum) {
             return NodeSet::default();
         }
 

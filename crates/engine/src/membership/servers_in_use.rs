@@ -1,7 +1,9 @@
-//! Tracks which servers the proxies with a quorum are using (protocol section 6).
+//! Tracks which servers the proxies with a quorum are using.
 //!
 //! Each such proxy keeps an expiring *in-use entry* for each of its voting servers, and for its
 //! counter server, on every node.
+//!
+//! See `docs/design/protocol/identity.md`, "Servers in use".
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +17,8 @@ use crate::quorum::NodeIndex;
 /// The shortest lifetime of a node's in-use entry.
 pub(super) const IN_USE_TTL: Duration = Duration::from_secs(10);
 
-/// The shortest lifetime of the counter server's in-use entry. It ends within the time that a reload
-/// waits for its new connections.
+/// The shortest lifetime of the counter server's in-use entry. It ends within the time that a
+/// reload waits for its new connections.
 const COUNTER_IN_USE_TTL: Duration = Duration::from_secs(3);
 
 /// The in-use entries that one node stores.
@@ -38,8 +40,8 @@ impl InUseEntries {
 impl MembershipView {
     /// Returns the entry for `name` on `node`, with its expiry.
     ///
-    /// On a reachable node, only a later read ends an entry. A proxy that was paused would otherwise
-    /// take every server for unused.
+    /// On a reachable node, only a later read ends an entry. A proxy that was paused would
+    /// otherwise take every server for unused.
     pub(super) fn in_use_on(&self, node: NodeIndex, name: &str) -> Option<&(InUseEntry, Duration)> {
         let known = &self.nodes[node];
         let entry = known.in_use.entries.get(name);
@@ -56,9 +58,10 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn own_in_use_entries(&self, probe_interval: Duration) -> Vec<InUseEntry> {
         let quorum = self.quorum();
-        if !quorum.reached(self.voters_in(quorum).count()) {
+        if !self.has_voting_quorum(quorum) {
             return Vec::new();
         }
+
         let voters = self.voters_in(quorum).filter_map(|node| {
             Some(InUseEntry {
                 node: self.cluster.nodes[node].clone(),
@@ -83,13 +86,13 @@ impl MembershipView {
         self.counter_in_use = server;
     }
 
-    /// Returns the address of a counter server that has the latest token block and is in use, unless
-    /// that server has the given address or `run_id`.
+    /// Returns the address of a counter server that has the latest token block and is in use,
+    /// unless that server has the given address or `run_id`.
     #[doc(hidden)]
     pub fn other_counter_in_use(&self, address: &str, run_id: &str) -> Option<Arc<str>> {
         let owner = TokenBlockEnd::parse(&self.latest_block.text)?.owner;
         let mut entries = self.members().filter_map(|node| Some(&self.in_use_on(node, "")?.0));
         let entry = entries.find(|entry| *entry.instance == *owner && *owner != *run_id)?;
-        Some(entry.endpoint.clone()).filter(|endpoint| **endpoint != *address)
+        if *entry.endpoint == *address { None } else { Some(entry.endpoint.clone()) }
     }
 }

@@ -1,5 +1,7 @@
 //! Validates an operator's changes to the stored settings, and reports how those settings differ
-//! from this proxy's configuration (protocol section 6).
+//! from this proxy's configuration.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Stored settings".
 
 use std::fmt;
 use std::sync::Arc;
@@ -116,6 +118,7 @@ impl fmt::Display for SettingsError {
                  every proxy's configuration file, and wait a few seconds for the reload",
                 configured.join(", ")
             ),
+
             Self::Unreachable(name) => {
                 write!(
                     f,
@@ -164,7 +167,8 @@ impl MembershipView {
     ///
     /// The proxy announces them, so that proxies with a different configuration do not change them.
     pub fn settings_in_use(&self) -> SettingFlags {
-        let (is_known, wanted) = (self.stored_list().is_some(), self.wanted_changes());
+        let is_known = self.stored_list().is_some();
+        let wanted = self.wanted_changes();
         SettingFlags {
             nodes: is_known && !wanted.nodes && self.settings.pins().nodes.is_none(),
             max_ttl: is_known && !wanted.max_ttl && self.settings.pins().max_ttl_ms.is_none(),
@@ -187,34 +191,35 @@ impl MembershipView {
             if target[..index].contains(name) {
                 return Err(SettingsError::Duplicate(name.clone()));
             }
-            self.index_of(name).ok_or_else(|| {
-                SettingsError::NotConfigured(name.clone(), self.cluster.nodes.clone())
-            })?;
+            if self.index_of(name).is_none() {
+                return Err(SettingsError::NotConfigured(name.clone(), self.cluster.nodes.clone()));
+            }
         }
+
         self.check_can_change()?;
         let stored = self.stored_list().ok_or(SettingsError::NoQuorum)?;
-        if let Some(name) =
-            target.iter().find(|name| !stored.contains(name) && !self.can_be_added(name, stored))
-        {
-            let error = if self.is_reachable(name) {
-                SettingsError::Claimed
-            } else {
-                SettingsError::Unreachable
-            };
-            return Err(error(name.clone()));
+        for added in target.iter().filter(|name| !stored.contains(name)) {
+            if !self.is_reachable(added) {
+                return Err(SettingsError::Unreachable(added.clone()));
+            }
+            if !self.can_be_added(added, stored) {
+                return Err(SettingsError::Claimed(added.clone()));
+            }
         }
-        let next = |list: &[Arc<str>]| {
-            reconfiguration::next_list(list, target, |name| self.is_reachable(name))
-        };
-        Ok(std::iter::successors(next(stored), |list| next(list)).collect())
+
+        let first = self.next_list(stored, target);
+        Ok(std::iter::successors(first, |list| self.next_list(list, target)).collect())
     }
 
     /// Checks that the stored settings may be changed now.
     pub fn check_can_change(&self) -> Result<(), SettingsError> {
-        if !self.quorum().reached(self.voters_in(self.quorum()).count()) {
+        if !self.has_voting_quorum(self.quorum()) {
             return Err(SettingsError::NoQuorum);
         }
-        self.routes.moving().map_or(Ok(()), |_| Err(SettingsError::Migration))
+        if self.routes.moving().is_some() {
+            return Err(SettingsError::Migration);
+        }
+        Ok(())
     }
 
     /// Sets `target` as the node list that the group must reach, overriding the configuration of
@@ -268,15 +273,11 @@ impl MembershipView {
     }
 
     fn list_change_wait(&self, stored: &[Arc<str>]) -> Option<SettingChangeBlocker> {
-        let is_joining = |name: &&Arc<str>| {
-            let node = self.index_of(name).filter(|node| self.nodes[*node].is_reachable());
-            node.is_some_and(|node| !self.votes_in(node, self.list_quorum()))
-        };
         Some(match self.due_list_change(stored) {
             Ok(_) => SettingChangeBlocker::Nodes,
-            Err(ListChangeBlocker::NoTarget) => SettingChangeBlocker::Node(
-                stored.iter().find(is_joining).filter(|_| self.lists.previous().is_some())?.clone(),
-            ),
+            Err(ListChangeBlocker::NoTarget) => {
+                SettingChangeBlocker::Node(self.joining_node(stored)?.clone())
+            }
             Err(ListChangeBlocker::InUse) => SettingChangeBlocker::OtherProxies,
             Err(ListChangeBlocker::Migration) => SettingChangeBlocker::Migration,
             Err(ListChangeBlocker::Interval(left)) => SettingChangeBlocker::Leases(left),
@@ -285,26 +286,35 @@ impl MembershipView {
         })
     }
 
+    /// Returns a reachable node that has yet to vote for the new list of a running change.
+    fn joining_node<'a>(&self, stored: &'a [Arc<str>]) -> Option<&'a Arc<str>> {
+        self.lists.previous()?;
+        stored.iter().find(|name| {
+            self.index_of(name).is_some_and(|node| {
+                self.nodes[node].is_reachable() && !self.votes_in(node, self.list_quorum())
+            })
+        })
+    }
+
     fn max_ttl_wait(&self) -> Option<SettingChangeBlocker> {
+        let settings = &self.settings;
         let down = self.lists.names().iter().find(|name| !self.is_reachable(name));
         let for_nodes =
-            || down.cloned().map_or(SettingChangeBlocker::Nodes, SettingChangeBlocker::Node);
-        match self.settings.pins().ttl_limit_ms() {
-            None if self.settings.wants_configured_max_ttl() => {
-                Some(if self.settings.unused().max_ttl {
-                    for_nodes()
-                } else {
-                    SettingChangeBlocker::OtherProxies
-                })
+            down.cloned().map_or(SettingChangeBlocker::Nodes, SettingChangeBlocker::Node);
+
+        match settings.pins().ttl_limit_ms() {
+            None if !settings.wants_configured_max_ttl() => None,
+            None if settings.unused().max_ttl => Some(for_nodes),
+            None => Some(SettingChangeBlocker::OtherProxies),
+
+            Some(limit_ms) if limit_ms < settings.stored_max_ttl_ms() => {
+                match settings.lowering_left(self.last_reply()) {
+                    Some(left) if !left.is_zero() => Some(SettingChangeBlocker::Leases(left)),
+                    _ => Some(for_nodes),
+                }
             }
-            None => None,
-            Some(limit_ms) if limit_ms < self.settings.stored_max_ttl_ms() => Some(
-                self.settings
-                    .lowering_left(self.last_reply())
-                    .filter(|left| !left.is_zero())
-                    .map_or_else(for_nodes, SettingChangeBlocker::Leases),
-            ),
-            Some(limit_ms) => (self.settings.grant_limit_ms() < limit_ms).then(for_nodes),
+            Some(limit_ms) if limit_ms > settings.grant_limit_ms() => Some(for_nodes),
+            Some(_) => None,
         }
     }
 }

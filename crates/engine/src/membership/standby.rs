@@ -1,9 +1,11 @@
 //! Maintains the membership records of standby nodes: nodes that are configured but are not in the
-//! stored node list (protocol section 6).
+//! stored node list.
 //!
 //! Such a node gets a *standby record*, which contains the stored list and does not let it vote.
 //! Otherwise a proxy that reaches only standby nodes would take them for a majority that has lost
 //! its data, and start a second cluster on them after the quarantine.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Stored settings".
 
 use std::sync::Arc;
 
@@ -34,10 +36,7 @@ impl MembershipView {
                     .nodes
                     .iter()
                     .any(|name| *name != self.cluster.nodes[node] && list.contains(name));
-                *record.run_id == *STANDBY
-                    || (shares_a_node
-                        && self.is_of_our_group(record)
-                        && record.counter == self.cluster.counter)
+                *record.run_id == *STANDBY || (shares_a_node && self.is_compatible(record))
             }
         }
     }
@@ -57,53 +56,74 @@ impl MembershipView {
     /// That applies if the node was on standby, was removed earlier, has missed more than one
     /// change of the list, or is recovering under another list.
     pub(super) fn must_join(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        if *record.run_id == *STANDBY {
+            return true;
+        }
+
         let names = self.lists.names();
         let was_removed =
-            || !record.nodes.contains(&self.cluster.nodes[node]) && self.is_unclaimed(node, names);
-        let has_missed_changes = || {
-            reconfiguration::difference(names, &record.nodes).len() > 1
-                && self.is_outdated(node, record)
-        };
-        // A proxy that could reach no intact node has started this recovery with its configured
-        // list.
-        let has_wrong_recovery = || {
-            record.joining.is_some()
-                && self.match_node_list(node, record) == NodeListMatch::Follows
-                && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
-                && self
-                    .records()
-                    .any(|(_, other)| other.joining.is_none() && is_same(names, &other.nodes))
-        };
-        *record.run_id == *STANDBY || was_removed() || has_missed_changes() || has_wrong_recovery()
+            !record.nodes.contains(&self.cluster.nodes[node]) && self.is_unclaimed(node, names);
+        let has_missed_changes = reconfiguration::difference(names, &record.nodes).len() > 1
+            && self.is_outdated(node, record);
+        was_removed || has_missed_changes || self.recovers_under_other_list(node, record)
+    }
+
+    /// Returns whether a proxy that could reach no intact node has started the node's recovery
+    /// with its configured list.
+    fn recovers_under_other_list(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        let names = self.lists.names();
+        record.joining.is_some()
+            && self.match_node_list(node, record) == NodeListMatch::Follows
+            && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
+            && self
+                .records()
+                .any(|(_, other)| other.joining.is_none() && is_same(names, &other.nodes))
     }
 
     /// Returns the membership record to write to a node that is not in the node list, or `None` if
     /// no write is due.
     pub(super) fn non_member_record(&self, node: NodeIndex) -> Option<MembershipRecord> {
-        let names = self.lists.names();
-        let Some(record) = self.record(node).filter(|record| *record.run_id != *STANDBY) else {
-            let is_due = self.is_unclaimed(node, names)
-                && self.is_stored_on_quorum(names)
-                && !mutant!("no-standby-records");
-            // Leave the standby record of another cluster alone, or the two would take turns.
-            let is_ours = self
-                .record(node)
-                .is_none_or(|record| record.nodes.iter().any(|name| names.contains(name)));
-            return (is_due && is_ours).then(|| self.standby_record(node));
-        };
-        match self.lists.previous() {
-            Some(previous) => {
-                let is_due = is_same(&previous.names, &record.nodes)
-                    && self.is_intact(node)
-                    && self.match_node_list(node, record) == NodeListMatch::Follows
-                    && self.may_replace_list(node, record);
-                is_due.then(|| self.updated_record(node, record))
-            }
-            None => {
-                let is_retired = is_same(names, &record.nodes) && self.lists.is_committed();
-                (is_retired || self.is_outdated(node, record)).then(|| self.standby_record(node))
-            }
+        match self.record(node) {
+            Some(record) if *record.run_id != *STANDBY => self.removed_node_record(node, record),
+            _ if self.may_claim_as_standby(node) => Some(self.standby_record(node)),
+            _ => None,
         }
+    }
+
+    /// Returns whether a node without a member's record may get this cluster's standby record.
+    fn may_claim_as_standby(&self, node: NodeIndex) -> bool {
+        if mutant!("no-standby-records") {
+            return false;
+        }
+
+        // Leave the standby record of another cluster alone, or the two would take turns.
+        let names = self.lists.names();
+        let is_ours = self
+            .record(node)
+            .is_none_or(|record| record.nodes.iter().any(|name| names.contains(name)));
+        is_ours && self.is_unclaimed(node, names) && self.is_stored_on_quorum(names)
+    }
+
+    /// Returns the due update for an unlisted node that still has a member's `record`.
+    fn removed_node_record(
+        &self,
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> Option<MembershipRecord> {
+        // The node keeps its vote for the previous list while that list can get a quorum.
+        if let Some(previous) = self.lists.previous() {
+            let is_due = is_same(&previous.names, &record.nodes)
+                && self.is_intact(node)
+                && self.match_node_list(node, record) == NodeListMatch::Follows
+                && self.may_replace_list(node, record);
+            return if is_due { Some(self.updated_record(node, record)) } else { None };
+        }
+
+        let is_retired = is_same(self.lists.names(), &record.nodes) && self.lists.is_committed();
+        if is_retired || self.is_outdated(node, record) {
+            return Some(self.standby_record(node));
+        }
+        None
     }
 
     fn standby_record(&self, node: NodeIndex) -> MembershipRecord {

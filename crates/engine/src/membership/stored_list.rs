@@ -1,4 +1,4 @@
-//! Chooses the node list over which this proxy counts quorums (protocol section 6).
+//! Chooses the node list over which this proxy counts quorums.
 //!
 //! The nodes store the list, and the configuration only supplies addresses. While the list changes,
 //! the proxy evaluates every node for both the current and the previous list, and each operation
@@ -7,6 +7,8 @@
 //!
 //! A new list is *committed* once enough nodes of the previous list store it. Only then can it
 //! grant locks.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Adding or removing a node".
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,22 @@ fn is_recovering(record: &MembershipRecord) -> bool {
     record.joining.is_some() && record.before.is_empty()
 }
 
+/// Returns the number of listed nodes that this proxy is not configured with.
+fn missing_addresses(list: Quorum) -> usize {
+    list.listed() - list.members().count()
+}
+
+/// The evidence that a node list is the latest one. Earlier fields take precedence.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListRank {
+    has_quorum: bool,
+    is_committed: bool,
+    has_joined_node: bool,
+    recency: i128,
+    copies: usize,
+    is_current: bool,
+}
+
 impl MembershipView {
     /// Returns the quorum that new operations must reach.
     ///
@@ -41,13 +59,18 @@ impl MembershipView {
     /// voters, for example while an added node is resynced. A proxy that lacks the added node's
     /// address also keeps using the previous list, because it then tolerates one more node failure.
     pub fn quorum(&self) -> Quorum {
-        let has_voters = |quorum: Quorum| quorum.reached(self.voters_in(quorum).count());
-        let missing = |quorum: Quorum| quorum.listed() - quorum.members().count();
         let current = self.list_quorum();
-        let is_better = |previous: &Quorum| {
-            has_voters(*previous) && (!has_voters(current) || missing(current) > missing(*previous))
-        };
-        self.previous_quorum().filter(is_better).unwrap_or(current)
+        let Some(previous) = self.previous_quorum() else { return current };
+
+        let prefers_previous = self.has_voting_quorum(previous)
+            && (!self.has_voting_quorum(current)
+                || missing_addresses(current) > missing_addresses(previous));
+        if prefers_previous { previous } else { current }
+    }
+
+    /// Returns whether enough reachable nodes vote to reach `quorum`.
+    pub(super) fn has_voting_quorum(&self, quorum: Quorum) -> bool {
+        quorum.reached(self.voters_in(quorum).count())
     }
 
     /// Returns the quorum of the previous node list, or `None` once that list cannot grant locks.
@@ -84,9 +107,7 @@ impl MembershipView {
     /// including those of standby nodes.
     fn compatible_records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
         let records = (0..self.nodes.len()).filter_map(|node| Some((node, self.record(node)?)));
-        records.filter(|(_, record)| {
-            self.is_of_our_group(record) && record.counter == self.cluster.counter
-        })
+        records.filter(|(_, record)| self.is_compatible(record))
     }
 
     /// Returns the membership records that match this proxy's group and source of fencing tokens,
@@ -121,14 +142,14 @@ impl MembershipView {
     ///
     /// Only nodes that are reachable and not recovering count.
     pub(super) fn is_stored_on_quorum(&self, names: &[Arc<str>]) -> bool {
-        let has_joined = |(node, record): &(NodeIndex, &MembershipRecord)| {
+        let Some(quorum) = Quorum::of(names.len()) else { return false };
+        let joined = self.records().filter(|(node, record)| {
             self.nodes[*node].is_reachable()
                 && record.joining.is_none()
                 && names.contains(&self.cluster.nodes[*node])
                 && is_same(names, &record.nodes)
-        };
-        Quorum::of(names.len())
-            .is_some_and(|quorum| quorum.reached(self.records().filter(has_joined).count()))
+        });
+        quorum.reached(joined.count())
     }
 
     /// Returns the latest node list according to the records, or `None` if no node has one.
@@ -136,31 +157,32 @@ impl MembershipView {
     /// A list that a quorum stores is the latest one, unless one of its nodes shows that the next
     /// change has begun. Without such a list, the most recent change decides.
     pub(super) fn stored_list(&self) -> Option<&[Arc<str>]> {
-        let rank = |names: &&[Arc<str>]| {
-            let same =
-                self.compatible_records().filter(|(_, record)| is_same(names, &record.nodes));
-            let (has_quorum, count) = (self.is_stored_on_quorum(names), same.clone().count());
-            let has_joined = same.clone().any(|(_, record)| record.joining.is_none());
-            // Two lists can both have a quorum only if the configuration mixes two clusters.
-            let recency = if has_quorum { 0 } else { -self.youngest_age_ms(names) };
-            (
-                has_quorum,
-                has_quorum && self.shows_commit(names),
-                has_joined,
-                recency,
-                count,
-                is_same(names, self.lists.names()),
-            )
-        };
-        let best =
-            self.compatible_records().map(|(_, record)| &record.nodes[..]).max_by_key(rank)?;
+        let lists = self.compatible_records().map(|(_, record)| &record.nodes[..]);
+        let best = lists.max_by_key(|names| self.rank_list(names))?;
+
         let age_ms = self.youngest_age_ms(best);
-        let successors = self.records().filter(|(node, record)| {
+        let changed = self.records().filter(|(node, record)| {
             best.contains(&self.cluster.nodes[*node])
                 && is_same(best, &record.before)
                 && self.list_age_ms(*node, record) < age_ms
         });
-        Some(successors.map(|(_, record)| &record.nodes[..]).max_by_key(rank).unwrap_or(best))
+        let successors = changed.map(|(_, record)| &record.nodes[..]);
+        Some(successors.max_by_key(|names| self.rank_list(names)).unwrap_or(best))
+    }
+
+    fn rank_list(&self, names: &[Arc<str>]) -> ListRank {
+        let same = self.compatible_records().filter(|(_, record)| is_same(names, &record.nodes));
+        let has_quorum = self.is_stored_on_quorum(names);
+
+        ListRank {
+            has_quorum,
+            is_committed: has_quorum && self.shows_commit(names),
+            has_joined_node: same.clone().any(|(_, record)| record.joining.is_none()),
+            // Two lists can both have a quorum only if the configuration mixes two clusters.
+            recency: if has_quorum { 0 } else { -self.youngest_age_ms(names) },
+            copies: same.count(),
+            is_current: is_same(names, self.lists.names()),
+        }
     }
 
     /// Returns the node list that preceded `names`, or `None` if no membership record names one.
@@ -220,59 +242,77 @@ impl MembershipView {
     /// Returns whether the node list `list` can still get a quorum, according to the membership
     /// records.
     fn accepts_votes(&self, list: &NodeList) -> bool {
-        let accepts = |(node, record): &(NodeIndex, &MembershipRecord)| {
-            list.quorum.includes(*node)
-                && matches!(
-                    self.match_list(&list.names, *node, record),
-                    NodeListMatch::Same | NodeListMatch::Before
-                )
-        };
-        list.quorum.reached(self.records().filter(accepts).count())
+        let accepting = self
+            .records()
+            .filter(|(node, _)| list.quorum.includes(*node))
+            .map(|(node, record)| self.match_list(&list.names, node, record))
+            .filter(|matched| matches!(matched, NodeListMatch::Same | NodeListMatch::Before));
+        list.quorum.reached(accepting.count())
     }
 
     /// Returns whether enough nodes of the previous node list store the new one for the change to
     /// take effect.
     fn has_commit_quorum(&self) -> bool {
         let names = self.lists.names();
-        let changed = self.records().filter(|(_, record)| is_same(names, &record.nodes));
         // A node that joined after the change has no previous list.
         let Some(before) = self.list_before(names) else { return false };
-        let has_rival = self.records().any(|(node, record)| {
-            record.nodes.contains(&self.cluster.nodes[node])
-                && is_same(before, &record.before)
-                && !is_same(names, &record.nodes)
-                && before.contains(&self.cluster.nodes[node])
-        });
+
         // The other half of the previous list may store a competing change. Only the half with the
         // first node by name can therefore be the first to commit.
+        let first = before.iter().min().and_then(|name| self.record(self.index_of(name)?));
         let has_first_node =
-            before.iter().min().and_then(|first| self.record(self.index_of(first)?));
-        let has_first_node = has_first_node
-            .is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
+            first.is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
         let is_decided = has_first_node || self.shows_commit(names);
-        let half_counts =
-            has_first_node || ((is_decided || mutant!("either-half-commits")) && !has_rival);
-        // A recovering node may have been in that half, so it counts only when its quarantine has
-        // outlasted the other list's leases. An unreachable node may have joined that half since it
-        // was read.
-        let counts = |node: NodeIndex, record: &MembershipRecord| {
-            let is_quarantined = is_recovering(record)
-                && (!self.has_served_quarantine(node) || mutant!("commit-awaits-recovery"));
-            is_decided
-                || (self.nodes[node].is_reachable() && !is_quarantined)
-                || mutant!("recovering-node-commits")
-        };
-        let on_previous = changed.filter(|(node, record)| {
-            before.contains(&self.cluster.nodes[*node]) && counts(*node, record)
-        });
-        let ages: Vec<u64> = on_previous
-            .map(|(node, record)| self.nodes[node].node_ms().saturating_sub(record.listed_ms))
-            .collect();
-        reconfiguration::is_committed(
-            before,
-            &ages,
-            if half_counts { self.longest_ms() } else { u64::MAX },
-        )
+
+        let has_rival = self.has_competing_change(before);
+        let mut is_half_enough = has_first_node || (is_decided && !has_rival);
+        if mutant!("either-half-commits") {
+            is_half_enough |= !has_rival;
+        }
+
+        let mut ages_ms = Vec::new();
+        for (node, record) in self.records() {
+            let has_changed =
+                before.contains(&self.cluster.nodes[node]) && is_same(names, &record.nodes);
+            if has_changed && (is_decided || self.may_decide_change(node, record)) {
+                ages_ms.push(self.nodes[node].node_ms().saturating_sub(record.listed_ms));
+            }
+        }
+
+        let half_wait_ms = if is_half_enough { self.quarantine_ms() } else { u64::MAX };
+        reconfiguration::is_committed(before, &ages_ms, half_wait_ms)
+    }
+
+    /// Returns whether a node of the list `before` has moved on to another list than ours.
+    fn has_competing_change(&self, before: &[Arc<str>]) -> bool {
+        self.records().any(|(node, record)| {
+            let name = &self.cluster.nodes[node];
+            before.contains(name)
+                && record.nodes.contains(name)
+                && is_same(before, &record.before)
+                && !is_same(self.lists.names(), &record.nodes)
+        })
+    }
+
+    /// Returns whether the node counts towards a commit while a competing change is possible.
+    fn may_decide_change(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
+        if mutant!("recovering-node-commits") {
+            return true;
+        }
+
+        // An unreachable node may have joined the competing list since it was read.
+        if !self.nodes[node].is_reachable() {
+            return false;
+        }
+        if !is_recovering(record) {
+            return true;
+        }
+
+        if mutant!("commit-awaits-recovery") {
+            return false;
+        }
+        // The node may have been in the competing list, so it must outlast that list's leases.
+        self.has_served_quarantine(node)
     }
 
     /// Returns whether any membership record proves that the node list `names` has taken effect.
@@ -292,9 +332,10 @@ impl MembershipView {
     ///
     /// The field shows that a change from an even-sized node list has not taken effect yet. The
     /// other half of that list might store a competing change.
-    pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
+    pub(super) fn needs_uncommitted_field(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
         let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
         let is_committed = self.lists.is_committed() && is_same(self.lists.names(), &new.nodes);
+
         // The record of a recovered node has no previous list.
         let before = if new.before.is_empty() {
             self.list_before(&new.nodes)
@@ -304,26 +345,30 @@ impl MembershipView {
         // Only an even-sized list has two halves.
         let can_split =
             before.is_some_and(|before| before.len().is_multiple_of(2)) && *new.run_id != *STANDBY;
+
         can_split && !is_committed && (is_changed || self.nodes[node].extras().is_uncommitted)
     }
 
     /// Serializes `new` as the membership record of `node`, adding the key prefixes and the
     /// settings that an operator has set.
     pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
-        let mark = if self.needs_mark(node, new) { UNCOMMITTED_FIELD } else { "" };
-        self.settings
-            .pins()
-            .write_into(new)
-            .replacen(" nodes=", &format!("{mark}{} nodes=", self.prefixes.to_field()), 1)
-            .into()
+        let uncommitted =
+            if self.needs_uncommitted_field(node, new) { UNCOMMITTED_FIELD } else { "" };
+        let fields = format!("{uncommitted}{} nodes=", self.prefixes.to_field());
+        self.settings.pins().write_into(new).replacen(" nodes=", &fields, 1).into()
     }
 
     /// Returns whether the current node list may grant locks: it is the cluster's first list, or
     /// the change to it has taken effect.
     pub(super) fn is_list_committed(&self) -> bool {
-        let is_first_list =
-            || !self.lists.is_proposal() && self.list_before(self.lists.names()).is_none();
-        self.lists.is_committed() || is_first_list() || mutant!("any-list-is-accepted")
+        if mutant!("any-list-is-accepted") {
+            return true;
+        }
+        self.lists.is_committed() || self.is_first_list()
+    }
+
+    fn is_first_list(&self) -> bool {
+        !self.lists.is_proposal() && self.list_before(self.lists.names()).is_none()
     }
 
     /// Returns whether this proxy has enough node addresses to reach a quorum, in the current node

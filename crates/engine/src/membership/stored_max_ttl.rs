@@ -1,9 +1,11 @@
-//! Raises and lowers the `max_ttl` that the nodes store (protocol section 6).
+//! Raises and lowers the `max_ttl` that the nodes store.
 //!
 //! A node that lost data waits for `max_ttl` before it votes again, so no valid lease is allowed to
 //! be longer. A higher value is therefore stored on every node before it is used. A lower value
 //! first only caps new grants, as the *grant limit*. It replaces the stored value when all longer
 //! leases have expired.
+//!
+//! See `docs/design/protocol/reconfiguration.md`, "Changing the maximum TTL".
 
 use super::MembershipView;
 use crate::membership_record::MembershipRecord;

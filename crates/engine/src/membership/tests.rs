@@ -342,7 +342,7 @@ fn a_superseded_server_loses_its_vote_and_is_resolved_again() {
     first.settle();
     assert!(!first.members.must_reconnect(0, first.now));
     assert!(first.record(0).joining.is_none(), "the old server does not rejoin before the delay");
-    first.advance(SUPERSEDED_REJOIN_DELAY.0);
+    first.advance(MIN_REJOIN_DELAY);
     first.settle();
     assert!(
         first.record(0).joining.is_some_and(|joining| joining.because == RecoveryReason::Restarted),
@@ -363,7 +363,7 @@ fn heartbeats_do_not_delay_the_rejoin_of_a_server_that_is_superseded_during_its_
     world.texts[1] = witness.to_string();
     world.settle();
     assert_eq!(world.members.vote_status(0, world.now), VoteStatus::OutNamed);
-    for _ in 0..SUPERSEDED_REJOIN_DELAY.0.as_secs() {
+    for _ in 0..MIN_REJOIN_DELAY.as_secs() {
         world.advance(Duration::from_secs(1));
         world.settle();
     }

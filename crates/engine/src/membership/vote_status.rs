@@ -4,8 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::VoteStatus::{OutNamed as Superseded, Seating as Recovering};
+use super::MembershipView;
 use super::phase::{Phase, UnfitReason};
-use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::{RecoveryReason, STANDBY};
 use crate::quorum::NodeIndex;
 use crate::reconfiguration;
@@ -126,8 +127,9 @@ impl fmt::Display for VoteStatus {
             Self::Unread => f.write_str(
                 "the node cannot vote until the proxy has verified its membership record",
             ),
-            Self::Seating { because, read: 0 } => write!(f, "recovering: {because}"),
-            Self::Seating { because, read } => {
+
+            Recovering { because, read: 0 } => write!(f, "recovering: {because}"),
+            Recovering { because, read } => {
                 write!(f, "recovering ({read} locks read): {because}")
             }
             Self::New { left } => {
@@ -156,7 +158,8 @@ impl fmt::Display for VoteStatus {
                     _ => f.write_str("; the on_data_loss in effect is `wait`"),
                 }
             }
-            Self::OutNamed => f.write_str(
+
+            Superseded => f.write_str(
                 "superseded: the other nodes have recorded a newer server for this node. If this \
                  persists, the proxies reach different servers: compare nodes.urls and nodes.names \
                  in their files, and the addresses to which the hostname resolves",
@@ -165,6 +168,7 @@ impl fmt::Display for VoteStatus {
                 "the node's clock appears to have stepped forward; the proxy is reading the other \
                  nodes' clocks to rule out a suspend of the proxy's host",
             ),
+
             Self::Raising => f.write_str(
                 "the requested TTL exceeds the max_ttl recorded on the nodes; raising it requires \
                  all nodes to be reachable at the same time",
@@ -196,7 +200,8 @@ impl MembershipView {
         }
     }
 
-    /// Returns whether the proxy has read the node's identity, and has found no sign of earlier use.
+    /// Returns whether the proxy has read the node's identity, and has found no sign of earlier
+    /// use.
     fn may_be_unused(&self, node: NodeIndex) -> bool {
         self.identity.reading(node).is_some()
             && self.policy.stored().is_none()
@@ -204,48 +209,62 @@ impl MembershipView {
     }
 
     fn status_by_clock(&self, node: NodeIndex, now: Duration) -> VoteStatus {
-        let known = &self.nodes[node];
-        if self.votes_in(node, self.quorum()) && !mutant!("quarantine-ignored") {
+        let mut votes = self.votes_in(node, self.quorum());
+        if mutant!("quarantine-ignored") {
+            votes = false;
+        }
+        if votes {
             return VoteStatus::Votes;
         }
         if !self.list_quorum().includes(node) {
             return self.status_by_record(node);
         }
+
         if self.clocks.has_unconfirmed_step(node) {
             return VoteStatus::Suspect;
         }
         if self.clocks.step(node).is_some() {
             return VoteStatus::Quarantined { because: RecoveryReason::Clock, left: None };
         }
-        let status = self.status_by_record(node);
-        if let VoteStatus::Quarantined { because, .. } = status {
-            if let Some(why) = self.blocked_message(node) {
-                return VoteStatus::Foreign(format!("unfit: {why}").into());
-            }
-            if (self.resumes() || self.can_resync(node)) && because != RecoveryReason::Clock {
-                return VoteStatus::Seating { because, read: known.recovery.locks_read() };
-            }
+
+        match self.status_by_record(node) {
+            VoteStatus::Quarantined { because, .. } => self.recovery_status(node, because, now),
+            status => status,
         }
-        let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) =
-            (&status, &known.connection().record_state)
-        else {
-            return status;
-        };
-        let Some(joining) =
-            record.joining.as_ref().filter(|_| record.run_id == known.process().run_id)
-        else {
-            return status;
+    }
+
+    /// Returns the status of a node that is recovering, or must start to.
+    fn recovery_status(
+        &self,
+        node: NodeIndex,
+        because: RecoveryReason,
+        now: Duration,
+    ) -> VoteStatus {
+        if let Some(why) = self.blocked_message(node) {
+            return VoteStatus::Foreign(format!("unfit: {why}").into());
+        }
+
+        let known = &self.nodes[node];
+        let read = known.recovery.locks_read();
+        if (self.resumes() || self.can_resync(node)) && because != RecoveryReason::Clock {
+            return Recovering { because, read };
+        }
+
+        let record = known.record().filter(|record| record.run_id == known.process().run_id);
+        let Some(joining) = record.and_then(|record| record.joining.as_ref()) else {
+            return VoteStatus::Quarantined { because, left: None };
         };
         if joining.ahead_ms.is_none() && self.can_resync(node) {
-            return VoteStatus::Seating { because: *because, read: known.recovery.locks_read() };
+            return Recovering { because, read };
         }
-        let ends_ms =
-            joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
+        if joining.awaits_old_server() {
+            return VoteStatus::Quarantined { because, left: Some(INDEFINITE) };
+        }
+
+        let wait_ms = joining.ahead_ms.unwrap_or_else(|| self.quarantine_ms());
+        let ends_ms = joining.since_ms.saturating_add(wait_ms);
         let left = Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)));
-        VoteStatus::Quarantined {
-            because: *because,
-            left: Some(if joining.awaits_old_server() { INDEFINITE } else { left }),
-        }
+        VoteStatus::Quarantined { because, left: Some(left) }
     }
 
     /// Converts the node's phase to the released status type.
@@ -256,7 +275,7 @@ impl MembershipView {
             Phase::LostData(because) | Phase::Recovering(because) => {
                 VoteStatus::Quarantined { because, left: None }
             }
-            Phase::Superseded => VoteStatus::OutNamed,
+            Phase::Superseded => Superseded,
             Phase::Reconfiguring => VoteStatus::Listing,
             Phase::Standby => VoteStatus::Foreign(self.standby_message().into()),
             Phase::Unfit(reason) => VoteStatus::Foreign(self.unfit_message(reason)),

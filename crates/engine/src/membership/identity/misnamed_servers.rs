@@ -13,35 +13,41 @@ impl Identity {
     /// Returns whether the server got its name through the hostname that this proxy configures for
     /// that name, and the hostname now leads to another server.
     ///
-    /// A proxy whose list is permuted configures another hostname. Without that condition, it and the
-    /// correct proxies would rename the servers in turn.
+    /// A proxy whose list is permuted configures another hostname. Without that condition, it and
+    /// the correct proxies would rename the servers in turn.
     pub(super) fn is_misnamed(&self, reading: &IdentityReading, names: &[Arc<str>]) -> bool {
+        if mutant!("misnamed-server-stays-refused") {
+            return false;
+        }
+
         let named_node =
             reading.stored_name().and_then(|stored| names.iter().position(|name| name == stored));
         let Some(current) = named_node.and_then(|node| self.reading(node)) else { return false };
 
-        let has_same_hostname =
-            reading.identity.named_at == Some(current.address) || mutant!("any-proxy-renames");
+        let mut has_same_hostname = reading.identity.named_at == Some(current.address);
+        if mutant!("any-proxy-renames") {
+            has_same_hostname = true;
+        }
+
         // A recovery stores the hostname one round trip after the record, unless it is cut off.
         let is_interrupted = reading.text.is_empty()
             && reading.record.as_ref().is_some_and(|record| record.joining.is_some());
         let leads_elsewhere =
             current.endpoint != reading.endpoint && current.run_id != reading.run_id;
 
-        (has_same_hostname || is_interrupted)
-            && leads_elsewhere
-            && !mutant!("misnamed-server-stays-refused")
+        (has_same_hostname || is_interrupted) && leads_elsewhere
     }
 
     /// Returns the write that gives the node's refused server this node's name, if it is due.
     pub(crate) fn due_rename(&self, node: NodeIndex, name: &Arc<str>) -> Option<IdentityUpdate> {
         let server = &self.servers[node];
         let reading = server.reading.as_ref()?;
-        // This proxy's own DNS answers may be the stale ones, and other proxies may be reconnecting.
+        // This proxy's own DNS answers may be the stale ones, and other proxies may be
+        // reconnecting.
         if server.read_at < server.misnamed_since? + IN_USE_TTL {
             return None;
         }
-        if self.is_used_under_stored_name(reading) && !mutant!("server-in-use-is-renamed") {
+        if self.is_used_under_stored_name(reading) {
             return None;
         }
 
@@ -56,6 +62,10 @@ impl Identity {
 
     /// Returns whether any server has an in-use entry for the server of `reading`.
     fn is_used_under_stored_name(&self, reading: &IdentityReading) -> bool {
+        if mutant!("server-in-use-is-renamed") {
+            return false;
+        }
+
         let incarnation = reading.record.as_ref().map(|record| record.id);
         let readings = (0..self.servers.len()).filter_map(|node| self.reading(node));
         readings.flat_map(|other| &other.in_use).any(|entry| {

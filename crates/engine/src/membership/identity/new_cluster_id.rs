@@ -113,12 +113,16 @@ impl Identity {
         // The creation time is from the clock of the first node by name.
         let first = self.readings_with(Some(id)).min_by_key(|(node, _)| &names[*node]);
         let Some((node, reading)) = first else { return false };
+        if mutant!("older-id-is-followed") {
+            return true;
+        }
+
         let created_at = self.servers[node].read_at.checked_sub(id.age_at(reading.node_ms));
-        created_at > Some(confirmed_at) || mutant!("older-id-is-followed")
+        created_at > Some(confirmed_at)
     }
 
-    /// Returns whether a quorum has `id` under the right names, and in place of the servers that the
-    /// proxy used before.
+    /// Returns whether a quorum has `id` under the right names, and in place of the servers that
+    /// the proxy used before.
     fn has_replaced_own_servers(
         &self,
         id: ClusterId,
@@ -138,6 +142,10 @@ impl Identity {
     fn is_old_server_gone(&self, node: NodeIndex, name: &Arc<str>, id: ClusterId) -> bool {
         // The connections of a reload have no last endpoint.
         let Some(endpoint) = &self.servers[node].accepted else { return false };
+        if mutant!("new-id-is-followed-anywhere") {
+            return true;
+        }
+
         // The proxy can have restored its own ID on the node that has inherited the address.
         let is_other_node = self
             .readings_with(self.cluster_id)
@@ -146,7 +154,6 @@ impl Identity {
         is_other_node
             || self.history.stopped.contains(endpoint)
             || self.readings_with(Some(id)).any(|(_, reading)| reading.endpoint == *endpoint)
-            || mutant!("new-id-is-followed-anywhere")
     }
 
     /// Returns the node's last endpoint, if the proxy needs to know whether it refuses connections.
@@ -155,7 +162,7 @@ impl Identity {
         let reading = self.reading(node)?;
         let endpoint = self.servers[node].accepted.clone()?;
         let is_new_id = self.is_newer(reading.identity.cluster?, names);
-        (is_new_id && endpoint != reading.endpoint).then_some(endpoint)
+        if is_new_id && endpoint != reading.endpoint { Some(endpoint) } else { None }
     }
 
     /// Records whether the result of [`Self::endpoint_to_test`] refuses connections.
