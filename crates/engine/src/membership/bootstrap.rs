@@ -58,6 +58,10 @@ impl Bootstrap {
         let are_counters_checked = self.counter_is_unused.is_some()
             && nodes.iter().all(|node| node.process().has_no_counters.is_some());
         if are_counters_checked && let Some(ids) = nodes.iter().map(initial_recovery_id).collect() {
+            debug_assert!(
+                nodes.iter().all(|node| node.connection().incarnations.is_none()),
+                "a cluster with a voting node is not new"
+            );
             self.state = BootstrapState::Confirmed(ids);
         }
     }

@@ -332,6 +332,8 @@ impl MembershipView {
         if !known.is_read() || *known.connection().text != *record {
             self.on_record(node, record, sample.received);
         }
+
+        self.nodes[node].debug_assert_invariants();
         self.vote(node)
     }
 

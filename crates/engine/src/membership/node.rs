@@ -248,6 +248,29 @@ impl NodeMembership {
 
         self.connection.phase = phase;
         self.connection.incarnations = incarnations;
+        self.debug_assert_invariants();
+    }
+
+    /// Checks the rules of `docs/design/protocol/membership.md`, "Which votes count".
+    #[inline]
+    pub(super) fn debug_assert_invariants(&self) {
+        if self.connection.incarnations.is_none() {
+            debug_assert_ne!(self.connection.phase, Phase::Voting, "a voting node has no vote");
+            return;
+        }
+
+        debug_assert!(
+            self.record().is_some_and(|record| record.run_id == self.process.run_id),
+            "a node votes without a record of its process"
+        );
+        debug_assert!(
+            self.record().is_some_and(|record| record.joining.is_none()),
+            "a node votes during its recovery"
+        );
+        debug_assert!(
+            !self.process.replication.awaits_probe(),
+            "a node votes before a possible failover is checked"
+        );
     }
 
     /// Makes the next reply's membership record count as new.

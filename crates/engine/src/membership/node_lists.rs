@@ -73,6 +73,7 @@ impl NodeLists {
 
     /// Makes `list` the current list. Returns `false` if it already is.
     pub(super) fn switch_to(&mut self, list: NodeList) -> bool {
+        debug_assert_eq!(list.quorum.listed(), list.names.len());
         if list.quorum == self.current.quorum {
             return false;
         }

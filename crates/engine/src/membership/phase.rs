@@ -318,6 +318,10 @@ impl MembershipView {
             return None;
         }
 
+        debug_assert!(
+            self.nodes[node].connection().incarnations.is_none(),
+            "a node votes before its admission"
+        );
         Some(MembershipRecordChange {
             expected: self.nodes[node].connection().text.clone(),
             new: self.record_text(node, &self.admitted_record(node, record)),

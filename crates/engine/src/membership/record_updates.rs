@@ -257,6 +257,12 @@ impl MembershipView {
         }
 
         new.max_ttl_ms = self.due_max_ttl_ms(record);
+
+        debug_assert_eq!(new.seats.len(), new.nodes.len(), "each node needs an incarnation ID");
+        debug_assert!(
+            new.id == record.id || record.id == IncarnationId::NONE,
+            "only a recovery changes a node's incarnation ID"
+        );
         new
     }
 

@@ -106,6 +106,7 @@ impl MembershipView {
             .filter_map(|other| Some((other, self.vote(other)?)))
             .collect();
         let sources = largest_agreeing_set(votes.iter().map(|(other, vote)| (*other, &vote.names)));
+        debug_assert!(!sources.has(node), "a node is a source of its own resync");
 
         let mut are_enough = self.are_enough_sources(sources);
         if mutant!("one-source-node-is-enough") {
