@@ -32,8 +32,11 @@ impl Api {
         context: RequestContext,
     ) -> Result<proto::WhoAmIResponse, ApiError> {
         let work = async {
-            let mut response = identity(context.authorizer.identity());
-            if response.unknown.is_empty() {
+            let caller = context.authorizer.identity();
+            let is_authenticated = caller.is_ok();
+
+            let mut response = identity(caller);
+            if is_authenticated {
                 let own_limit = context.authorizer.max_hold().unwrap_or(Duration::MAX);
                 response.max_hold = Some(proto_duration(own_limit.min(self.max_hold)));
             }

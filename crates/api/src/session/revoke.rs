@@ -112,7 +112,8 @@ impl SessionManager {
             .map_err(RevokeError::Audit)?;
 
         let outcome = self.revoke_as(revocation, by).await;
-        if revocation.manner != RevokeMode::Now || revocation.lease.is_some() {
+        let is_denied = matches!(outcome, Err(RevokeError::Denied(..)));
+        if is_denied || revocation.manner != RevokeMode::Now || revocation.lease.is_some() {
             return outcome;
         }
 
