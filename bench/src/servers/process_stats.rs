@@ -6,7 +6,8 @@
 use std::io;
 use std::time::Duration;
 
-use nix::unistd::{SysconfVar, sysconf};
+use procfs::ProcResult;
+use procfs::process::Process;
 
 /// The role of a server process in a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +41,8 @@ impl CpuTime {
     /// Reads the CPU time that the load generator and `processes` have used since they started.
     pub fn read(processes: &[ServerProcess]) -> io::Result<Self> {
         let servers = processes.iter().map(|process| read_cpu_time(process.pid).ok()).collect();
-        Ok(Self { client: read_cpu_time(std::process::id())?, servers })
+        let client = read_cpu_time(std::process::id()).map_err(io::Error::other)?;
+        Ok(Self { client, servers })
     }
 
     /// Returns the CPU time used between the `earlier` snapshot and this one.
@@ -74,71 +76,32 @@ pub fn proxy_resident_kib(processes: &[ServerProcess]) -> Option<u64> {
     processes
         .iter()
         .filter(|process| process.kind == ServerKind::Proxy)
-        .filter_map(|process| read_resident_kib(process.pid).ok())
+        .filter_map(|process| read_resident_kib(process.pid))
         .max()
 }
 
-fn read_resident_kib(pid: u32) -> io::Result<u64> {
-    let path = format!("/proc/{pid}/status");
-    resident_kib(&std::fs::read_to_string(&path)?).ok_or_else(|| unreadable(&path))
+fn read_resident_kib(pid: u32) -> Option<u64> {
+    let process = Process::new(pid.cast_signed()).ok()?;
+    process.status().ok()?.vmrss
 }
 
-fn read_cpu_time(pid: u32) -> io::Result<Duration> {
-    let path = format!("/proc/{pid}/stat");
-    let ticks = ticks(&std::fs::read_to_string(&path)?).ok_or_else(|| unreadable(&path))?;
-    let ticks_per_second =
-        sysconf(SysconfVar::CLK_TCK)?.and_then(|ticks| u32::try_from(ticks).ok()).unwrap_or(100);
-    Ok(Duration::from_secs(ticks) / ticks_per_second)
-}
-
-fn unreadable(path: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("cannot parse {path}: unexpected format"))
-}
-
-/// Returns the user plus system ticks of all threads, from fields 14 and 15 of `/proc/PID/stat`.
-fn ticks(stat: &str) -> Option<u64> {
-    // The second field is the process name, which can contain spaces and parentheses.
-    let (_, after_name) = stat.rsplit_once(')')?;
-    let mut fields = after_name.split_ascii_whitespace().skip(11);
-    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-    Some(user + system)
-}
-
-fn resident_kib(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse().ok()
+/// Returns the user plus system time of all threads, without that of child processes.
+fn read_cpu_time(pid: u32) -> ProcResult<Duration> {
+    let stat = Process::new(pid.cast_signed())?.stat()?;
+    let ticks = stat.utime + stat.stime;
+    Ok(Duration::from_micros(ticks * 1_000_000 / procfs::ticks_per_second()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const STAT: &str = "4711 (redis-server 12) S 1 4711 4711 0 -1 4194304 1033 7 0 3 1200 345 9 8 \
-        20 0 5 0 987654 1 2 3";
-
     fn process(kind: ServerKind, pid: u32) -> ServerProcess {
         ServerProcess { name: "x".to_owned(), kind, pid }
     }
 
     #[test]
-    fn ticks_are_user_plus_system_without_children() {
-        assert_eq!(ticks(STAT), Some(1545));
-        assert_eq!(
-            ticks(&STAT.replace("redis-server 12", "a) S 1 (b")),
-            Some(1545),
-            "process names can contain spaces and parentheses"
-        );
-        assert_eq!(ticks("4711 (x) S 1 2"), None);
-        assert_eq!(ticks(""), None);
-    }
-
-    #[test]
     fn resident_memory_is_in_kib() {
-        assert_eq!(
-            resident_kib("Name:\tx\nVmHWM:\t   999 kB\nVmRSS:\t   12345 kB\nThreads:\t1\n"),
-            Some(12345)
-        );
-        assert_eq!(resident_kib("Name:\tx\n"), None);
         let ourselves = process(ServerKind::Proxy, std::process::id());
         assert!(proxy_resident_kib(&[ourselves]).unwrap() > 100);
         assert_eq!(proxy_resident_kib(&[process(ServerKind::Etcd, 1)]), None);

@@ -12,15 +12,11 @@ use metrics_exporter_prometheus::formatting::sanitize_label_value;
 use metrics_exporter_prometheus::{
     BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
-#[cfg(not(target_os = "linux"))]
-use metrics_process as process;
 use parking_lot::Mutex;
 
 mod catalogue;
 mod labels;
 mod node;
-#[cfg(target_os = "linux")]
-mod process;
 
 use catalogue::describe;
 pub use catalogue::{CATALOGUE, MetricKind};
@@ -49,7 +45,7 @@ const SIZES: [f64; 10] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 51
 pub struct Registry {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
-    process: process::Collector,
+    process: metrics_process::Collector,
     /// The `node` labels whose series are rendered, or `None` for all.
     node_labels: Mutex<Option<Vec<String>>>,
 }
@@ -74,7 +70,7 @@ impl Registry {
         let registry = Self {
             recorder,
             handle,
-            process: process::Collector::default(),
+            process: metrics_process::Collector::default(),
             node_labels: Mutex::default(),
         };
         registry.with_recorder(|| {
@@ -551,6 +547,15 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("process_resident_memory_bytes"));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn every_process_metric_is_rendered_with_its_help() {
+        let text = Registry::new().unwrap().render();
+        for prefix in ["process_", "# HELP process_"] {
+            assert_eq!(text.lines().filter(|line| line.starts_with(prefix)).count(), 8, "{text}");
+        }
     }
 
     #[test]
