@@ -1,59 +1,58 @@
-//! Sets `COMMIT_LOG` to the path of a file that identifies the commit being built, and
-//! `BUILD_OPT_LEVEL` to the profile's optimization level, which the tests compare with what the
-//! proxy reports.
-//!
-//! `src/git_commit.rs` includes that file itself. Reading it here would rerun this script after every
-//! commit, which would rebuild the library and all tests.
+//! Sets `BUILD_COMMIT` for `--version`, and `BUILD_OPT_LEVEL` to the profile's optimization level,
+//! which the tests compare with what the proxy reports.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::process::Command;
 use std::{env, fs};
 
 fn main() {
-    println!("cargo::rerun-if-env-changed=SOURCE_COMMIT");
-    watch(Path::new("build.rs"));
-    watch(Path::new("tools/commit"));
-    // Builds without a repository, such as in a container, can set `SOURCE_COMMIT`. In a
-    // `git archive`, the commit is substituted into `tools/commit`.
-    let from_env = env::var("SOURCE_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let archived =
-        || fs::read_to_string("tools/commit").ok().filter(|commit| !commit.starts_with('$'));
-    let log = match from_env.or_else(archived) {
-        Some(commit) => write_reflog(&commit),
-        None => find_reflog().unwrap_or_else(|| write_reflog("")),
-    };
-    println!("cargo::rustc-env=COMMIT_LOG={}", log.display());
+    let commit = commit_from_variable().or_else(commit_from_archive).or_else(commit_from_git);
+    let commit = commit.as_deref().map_or("unknown", str::trim);
+    println!("cargo::rustc-env=BUILD_COMMIT={commit:.12}");
+
     let opt_level = env::var("OPT_LEVEL").expect("Cargo sets OPT_LEVEL for build scripts");
     println!("cargo::rustc-env=BUILD_OPT_LEVEL={opt_level}");
 }
 
+/// Reads `SOURCE_COMMIT`, which a build without a repository can set, such as in a container.
+fn commit_from_variable() -> Option<String> {
+    println!("cargo::rerun-if-env-changed=SOURCE_COMMIT");
+    env::var("SOURCE_COMMIT").ok().filter(|commit| !commit.trim().is_empty())
+}
+
+/// Reads `tools/commit`, in which `git archive` replaces a placeholder with the commit.
+fn commit_from_archive() -> Option<String> {
+    watch("tools/commit");
+    fs::read_to_string("tools/commit").ok().filter(|commit| !commit.starts_with('$'))
+}
+
+fn commit_from_git() -> Option<String> {
+    // A packed branch has no file of its own, but a commit on it still changes the reflog.
+    let branch = rev_parse(&["--symbolic-full-name", "HEAD"])?;
+    for name in ["HEAD", "logs/HEAD", &branch] {
+        watch(&rev_parse(&["--git-path", name])?);
+    }
+
+    rev_parse(&["HEAD"])
+}
+
+/// Returns the output of `git rev-parse`, or `None` if Git or the repository is missing.
+fn rev_parse(arguments: &[&str]) -> Option<String> {
+    // Without `--git-dir`, a vendored copy would report the commit of the enclosing repository.
+    let mut git = Command::new("git");
+    git.args(["--git-dir=.git", "rev-parse"]).args(arguments);
+
+    let output = git.output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+}
+
 /// Reruns this script when `file` changes. Skips missing files, which Cargo would treat as changed
 /// on every build.
-fn watch(file: &Path) {
-    if file.exists() {
-        println!("cargo::rerun-if-changed={}", file.display());
+fn watch(file: &str) {
+    if Path::new(file).exists() {
+        println!("cargo::rerun-if-changed={file}");
     }
-}
-
-/// Writes a one-line file in reflog format for `commit` and returns its path.
-fn write_reflog(commit: &str) -> PathBuf {
-    let log = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR for build scripts"))
-        .join("commit");
-    fs::write(&log, format!("- {commit}")).expect("OUT_DIR should be writable");
-    log
-}
-
-/// Returns the path of the `HEAD` reflog. Does not run `git`, which may be missing or may refuse a
-/// repository owned by another user.
-fn find_reflog() -> Option<PathBuf> {
-    let here = Path::new(".git");
-    // In a linked worktree, `.git` is a file that points to the Git directory.
-    let folder = match fs::read_to_string(here) {
-        Ok(text) => PathBuf::from(text.strip_prefix("gitdir: ")?.trim_end()),
-        Err(_) => here.to_owned(),
-    };
-    // These files change only if the repository is removed. The script then reruns, so that the
-    // build does not fail on the missing reflog.
-    watch(if here.is_file() { here } else { Path::new(".git/description") });
-    let log = env::current_dir().ok()?.join(folder).join("logs/HEAD");
-    log.is_file().then_some(log)
 }

@@ -13,27 +13,34 @@ use redlockd::commands::{self, USAGE};
 use redlockd_cli::CliError;
 use redlockd_cli::output;
 
-mod git_commit;
+/// The `--version` text: the package version, then the commit on a second line.
+///
+/// Some scripts extract the second field of every line to get the version number. The second line
+/// is therefore indented and has only one word, so that it adds nothing to their result.
+const LONG_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "\n  commit:", env!("BUILD_COMMIT"));
 
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let parsed = ignore_empty_variables(command_line())
-        .long_version(git_commit::version())
-        .try_get_matches();
-    let ran = parsed.and_then(|matches| match matches.subcommand_name() {
+    parse_and_run().unwrap_or_else(|error| report_parse_error(&error))
+}
+
+fn parse_and_run() -> Result<ExitCode, clap::Error> {
+    let parser = ignore_empty_variables(command_line()).long_version(LONG_VERSION);
+    let matches = parser.try_get_matches()?;
+
+    let code = match matches.subcommand_name() {
         Some(name) if AddedServerCommand::has_subcommand(name) => {
-            AddedServerCommand::from_arg_matches(&matches).map(AddedServerCommand::run)
+            AddedServerCommand::from_arg_matches(&matches)?.run()
         }
         Some(name) if AddedCommand::has_subcommand(name) => {
-            AddedCommand::from_arg_matches(&matches)
-                .map(|command| run_client_command(command.run()))
+            run_client_command(AddedCommand::from_arg_matches(&matches)?.run())
         }
-        _ => Cli::from_arg_matches(&matches).map(|cli| run(cli.command)),
-    });
-    ran.unwrap_or_else(|error| report_parse_error(&error))
+        _ => run(Cli::from_arg_matches(&matches)?.command),
+    };
+    Ok(code)
 }
 
 fn run(command: Command) -> ExitCode {
@@ -71,11 +78,17 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
     let is_help_or_version =
         matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     let message = error.to_string();
+
     // Clap echoes the offending argument, which may be a URL with a password.
-    match !is_help_or_version && message.contains("://") && message.contains('@') {
-        true => message.lines().for_each(|line| output::note(text::without_credentials(line))),
-        false => drop(error.print()),
+    let may_have_password = message.contains("://") && message.contains('@');
+    if may_have_password && !is_help_or_version {
+        for line in message.lines() {
+            output::note(text::without_credentials(line));
+        }
+    } else {
+        let _ = error.print();
     }
+
     ExitCode::from(if is_help_or_version { 0 } else { USAGE })
 }
 

@@ -37,8 +37,7 @@ fn version_output_is_parsable_and_includes_the_commit() {
     let commit = version.trim_end().rsplit("commit:").next().unwrap();
     // The output is empty if git is missing or this is not a checkout.
     let mut log = Command::new("git");
-    log.args(["log", "--walk-reflogs", "-1", "--format=%H"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"));
+    log.args(["log", "-1", "--format=%H"]).current_dir(env!("CARGO_MANIFEST_DIR"));
     let head = log.output().map(|ran| String::from_utf8(ran.stdout).unwrap()).unwrap_or_default();
     let is_ours = Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists() && !head.is_empty();
     assert!(
