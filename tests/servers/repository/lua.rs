@@ -43,23 +43,3 @@ fn function_names_are_unique() {
     }
     assert!(own.len() > 5, "the test checked too little: {own:?}");
 }
-
-#[test]
-fn every_header_documents_keys_reply_and_repeat_safety() {
-    let entries = ["lua", "examples/fencing"]
-        .into_iter()
-        .flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
-    let scripts = entries
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|end| end == "lua"));
-    for path in scripts {
-        let text = fs::read_to_string(&path).unwrap();
-        // These files continue another script.
-        if path.to_string_lossy().ends_with("_end.lua") {
-            continue;
-        }
-        for part in ["-- KEYS ", "-- Reply ", "script", "epeat"] {
-            assert!(text.contains(part), "{} does not contain {part:?}", path.display());
-        }
-    }
-}

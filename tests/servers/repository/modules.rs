@@ -1,4 +1,4 @@
-//! Checks the dependencies between modules, and the size of source files.
+//! Checks the dependencies between modules.
 
 use super::*;
 
@@ -6,7 +6,6 @@ use super::*;
 type DependencyRules = &'static [(&'static str, &'static [&'static str])];
 
 const ROOT_RULES: DependencyRules = &[
-    ("git_commit", &[]),
     ("dev", &[]),
     ("config", &[]),
     ("proxy", &["config", "proto"]),
@@ -179,17 +178,6 @@ fn sibling_modules_have_no_import_cycle() {
         assert!(left.is_empty(), "{} has an import cycle among {left:?}", directory.display());
     }
     assert!(seen > 10, "the test checked too little: {seen}");
-}
-
-#[test]
-fn source_files_are_short() {
-    const MAX_CODE_LINES: usize = 500;
-    let is_exempt =
-        |file: &PathBuf| ["tests.rs", "redlock.v1.rs"].iter().any(|end| file.ends_with(end));
-    for file in library().iter().filter(|file| !is_exempt(file)) {
-        let lines = code(file).lines().count();
-        assert!(lines <= MAX_CODE_LINES, "{} has {lines} lines of code; split it", file.display());
-    }
 }
 
 #[test]
