@@ -9,13 +9,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redlock_types::text;
+use redlockd_api::toml_syntax;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::join_url_entries;
 use redlockd_engine::membership::FencingCounterKind;
 
-use super::keys::{ConfigValueKind, KEYS, Key};
+use super::keys::parse::InvalidValue;
+use super::keys::settings::{DEFAULT_TTL, FENCING_COUNTER, FENCING_URL, MAX_TTL};
+use super::keys::{ConfigValueKind, KEYS, Key, Parser, Setting};
 use super::trace_export::check_endpoint;
-use redlockd_api::toml_syntax;
 
 /// The source of a configuration value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,7 +157,7 @@ impl Layers {
     }
 
     pub(super) fn add_toml(&mut self, path: &str, value: &toml::Value, file: &Path) {
-        let Some(key) = KEYS.iter().find(|key| key.path == path) else {
+        let Some(key) = Key::find(path) else {
             let shown = text::without_credentials(path);
             return self.error(format!(
                 "{shown} (file {}) is not a known key; {}",
@@ -163,10 +165,12 @@ impl Layers {
                 suggest_key(path)
             ));
         };
+
         match from_toml(value) {
-            Some(written) => self.add(key, written, Origin::File(file.to_owned())),
+            Some(value) => self.add(key, value, Origin::File(file.to_owned())),
             None => self.error(format!(
-                "{path} (file {}): unsupported {} value; expected a string, number, boolean or list of strings",
+                "{path} (file {}): unsupported {} value; expected a string, number, boolean or \
+                 list of strings",
                 file.display(),
                 value.type_str()
             )),
@@ -187,41 +191,54 @@ impl Layers {
     /// Such a variable would otherwise silently have no effect.
     pub fn add_variables(&mut self, variables: impl IntoIterator<Item = (OsString, OsString)>) {
         for (name, value) in variables {
-            let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_PREFIX)) else {
-                continue;
-            };
-            match (KEYS.iter().find(|key| key.variable() == name), value.into_string()) {
-                (Some(key), Ok(value)) => {
-                    self.add(key, RawConfigValue::Text(value), Origin::Variable(name.to_owned()))
-                }
-                (Some(key), Err(_)) => {
-                    self.error(format!("{} (environment {name}) is not valid UTF-8", key.path))
-                }
-                (None, _) if NON_KEY_VARIABLES.contains(&name) || is_platform_variable(name) => {}
-                (None, _) => {
-                    let path = name[ENV_PREFIX.len()..].to_lowercase();
-                    self.error(format!(
-                        "environment variable {name} does not match a known key of the configuration; {}",
-                        suggest_key(&path)
-                    ));
-                }
+            if let Some(name) = name.to_str()
+                && name.starts_with(ENV_PREFIX)
+            {
+                self.add_variable(name, value);
             }
         }
     }
 
-    fn add(&mut self, key: &Key, written: RawConfigValue, origin: Origin) {
-        let written = match written {
+    fn add_variable(&mut self, name: &str, value: OsString) {
+        let Some(key) = KEYS.iter().find(|key| key.variable() == name) else {
+            if !NON_KEY_VARIABLES.contains(&name) && !is_platform_variable(name) {
+                let suggestion = suggest_key(&name[ENV_PREFIX.len()..].to_lowercase());
+                self.error(format!(
+                    "environment variable {name} does not match a known key of the configuration; \
+                     {suggestion}"
+                ));
+            }
+            return;
+        };
+
+        match value.into_string() {
+            Ok(text) => self.add(key, RawConfigValue::Text(text), Origin::Variable(name.into())),
+            Err(_) => self.error(format!("{} (environment {name}) is not valid UTF-8", key.path)),
+        }
+    }
+
+    fn add(&mut self, key: &Key, value: RawConfigValue, origin: Origin) {
+        let value = match value {
             RawConfigValue::Text(text) => RawConfigValue::Text(key.shape.clean(&text).to_owned()),
             list @ RawConfigValue::List(_) => list,
         };
-        if key.accepts(&written.text()) {
-            self.values.insert(key.path, (written, origin));
+        if key.accepts(&value.text()) {
+            self.values.insert(key.path, (value, origin));
         }
     }
 
     /// Returns the unvalidated value of a key, or `None` if it is not set.
     pub fn value(&self, path: &str) -> Option<Cow<'_, str>> {
-        self.values.get(path).map(|(written, _)| written.text())
+        self.explicit_value(path).map(RawConfigValue::text)
+    }
+
+    fn explicit_value(&self, path: &str) -> Option<&RawConfigValue> {
+        self.values.get(path).map(|(value, _)| value)
+    }
+
+    /// Returns whether a key has been given a value that is not empty.
+    pub(super) fn is_set(&self, path: &str) -> bool {
+        self.value(path).is_some_and(|text| !text.is_empty())
     }
 
     /// Sets a key unless it is already set.
@@ -231,23 +248,20 @@ impl Layers {
 
     /// Sets a key, overriding any earlier value.
     pub fn set(&mut self, path: &'static str, value: String, origin: Origin) {
-        KEYS.iter()
-            .filter(|key| key.path == path)
-            .for_each(|key| self.add(key, RawConfigValue::Text(value.clone()), origin.clone()));
+        if let Some(key) = Key::find(path) {
+            self.add(key, RawConfigValue::Text(value), origin);
+        }
     }
 
     /// Returns the configuration keys whose values differ between `self` and `others`.
     ///
     /// A difference in any node group is reported as the single key `groups`.
     pub fn changed<'a>(&'a self, others: &'a Self) -> impl Iterator<Item = &'static str> + 'a {
-        let is_other = |path: &&str| {
-            self.values.get(path).map(|(written, _)| written)
-                != others.values.get(path).map(|(written, _)| written)
-        };
+        let groups = if self.groups_differ(others) { Some("groups") } else { None };
         KEYS.iter()
             .map(|key| key.path)
-            .filter(is_other)
-            .chain(self.groups_differ(others).then_some("groups"))
+            .filter(|path| self.explicit_value(path) != others.explicit_value(path))
+            .chain(groups)
     }
 
     pub(super) fn ignore(&mut self, text: String) {
@@ -260,49 +274,64 @@ impl Layers {
 
     /// Returns a key's raw value and source, falling back to its default.
     pub(super) fn raw_value(&self, key: &Key) -> (RawConfigValue, Origin) {
-        let has_counter_server = || self.value("fencing.url").is_some_and(|url| !url.is_empty());
-        self.values.get(key.path).cloned().unwrap_or_else(|| {
-            let default = match key.path {
-                "fencing.counter" if has_counter_server() => {
-                    FencingCounterKind::Designated.as_str()
-                }
-                _ => key.default(),
-            };
-            (RawConfigValue::Text(default.to_owned()), Origin::Default)
-        })
+        if let Some(explicit) = self.values.get(key.path) {
+            return explicit.clone();
+        }
+
+        let default = if key.path == FENCING_COUNTER.path && self.is_set(FENCING_URL.path) {
+            FencingCounterKind::Designated.as_str()
+        } else {
+            key.default()
+        };
+        (RawConfigValue::Text(default.to_owned()), Origin::Default)
+    }
+
+    /// Returns a key's value or default as text. The entries of a list are separated by commas.
+    pub(super) fn text(&self, key: &Key) -> String {
+        let (value, _) = self.raw_value(key);
+        value.text().into_owned()
+    }
+
+    /// Parses the value or default of `setting`.
+    pub(super) fn read<T>(&self, setting: &Setting<T>) -> Result<T, InvalidValue> {
+        let (value, _) = self.raw_value(setting);
+        match setting.parser {
+            Parser::Text(parse) => parse(&value.text()),
+            Parser::Entries(parse) => parse(&value.entries()),
+        }
     }
 
     /// Renders every key with its help text, value and source as loadable TOML. Secrets are masked.
     pub fn print(&self) -> String {
         let mut out = String::new();
-        let mut table = "";
+        let mut current_table = "";
+
         for key in KEYS {
-            let name = match key.path.split_once('.') {
-                Some((new_table, name)) => {
-                    if new_table != table {
-                        table = new_table;
-                        out.push_str(&format!("\n[{table}]\n"));
-                    }
-                    name
-                }
-                None => key.path,
-            };
-            let (mut written, origin) = self.raw_value(key);
-            if let Some(max_ttl) =
-                self.default_ttl_cap().filter(|_| key.path == "limits.default_ttl")
-            {
-                written = max_ttl.clone();
+            let (table, name) = key.path.split_once('.').unwrap_or((current_table, key.path));
+            if table != current_table {
+                current_table = table;
+                out.push_str(&format!("\n[{table}]\n"));
             }
-            // An explicit empty value overrides a default or an `OTEL_` variable.
-            let unset =
-                if written.text().is_empty() && origin == Origin::Default { "# " } else { "" };
-            out.push_str(&format!(
-                "# {}\n{unset}{name} = {}  # {origin}\n",
-                key.help,
-                as_toml(key, &written, self)
-            ));
+            out.push_str(&self.print_key(key, name));
         }
+
         out + &self.print_groups()
+    }
+
+    /// Renders one key under `name`, which is its path without the table.
+    fn print_key(&self, key: &Key, name: &str) -> String {
+        let (mut value, origin) = self.raw_value(key);
+        if key.path == DEFAULT_TTL.path
+            && let Some(max_ttl) = self.default_ttl_cap()
+        {
+            value = max_ttl.clone();
+        }
+
+        // An unset key is commented out, because an explicit empty value overrides a default or an
+        // `OTEL_` variable.
+        let is_unset = value.text().is_empty() && origin == Origin::Default;
+        let comment = if is_unset { "# " } else { "" };
+        format!("# {}\n{comment}{name} = {}  # {origin}\n", key.help, as_toml(key, &value, self))
     }
 
     /// Returns `limits.max_ttl` if it must also serve as the default TTL.
@@ -310,12 +339,14 @@ impl Layers {
     /// That is the case if `limits.default_ttl` is unset and its built-in default exceeds the
     /// maximum.
     fn default_ttl_cap(&self) -> Option<&RawConfigValue> {
-        let key = KEYS
-            .iter()
-            .find(|key| key.path == "limits.default_ttl" && !self.values.contains_key(key.path))?;
-        let (max_ttl, _) = self.values.get("limits.max_ttl")?;
-        let parse = |text: &str| humantime::parse_duration(text).ok();
-        (parse(&max_ttl.text())? < parse(key.default())?).then_some(max_ttl)
+        if self.values.contains_key(DEFAULT_TTL.path) {
+            return None;
+        }
+
+        let cap = self.explicit_value(MAX_TTL.path)?;
+        let max_ttl = humantime::parse_duration(&cap.text()).ok()?;
+        let default_ttl = humantime::parse_duration(DEFAULT_TTL.default()).ok()?;
+        if max_ttl < default_ttl { Some(cap) } else { None }
     }
 }
 
@@ -336,14 +367,14 @@ const IMAGE_VARIABLES: [&str; 5] =
 ///
 /// Both inject variables for neighbouring services, one of which may be named redlockd.
 fn is_platform_variable(name: &str) -> bool {
-    let is_port =
-        |rest: &str| rest.is_empty() || rest.starts_with(|digit: char| digit.is_ascii_digit());
-    ["_SERVICE_HOST", "_SERVICE_PORT"].iter().any(|part| name.contains(part))
-        || name.ends_with("_PORT")
-        || name.split_once("_PORT_").is_some_and(|(_, rest)| is_port(rest))
-        || name == "REDLOCKD_NAME"
-        || IMAGE_VARIABLES.contains(&name)
-        || name.contains("_ENV_")
+    let is_service = name.contains("_SERVICE_HOST") || name.contains("_SERVICE_PORT");
+    let has_port_number = name.split_once("_PORT_").is_some_and(|(_, rest)| {
+        rest.is_empty() || rest.starts_with(|first: char| first.is_ascii_digit())
+    });
+    let is_port = name.ends_with("_PORT") || has_port_number;
+    let is_docker_link = name == "REDLOCKD_NAME" || name.contains("_ENV_");
+
+    is_service || is_port || is_docker_link || IMAGE_VARIABLES.contains(&name)
 }
 
 pub(super) fn from_toml(value: &toml::Value) -> Option<RawConfigValue> {
@@ -363,17 +394,21 @@ pub(super) fn from_toml(value: &toml::Value) -> Option<RawConfigValue> {
 
 fn suggest_key(path: &str) -> String {
     // Compare with underscores, because a variable name does not separate the table from the key.
-    let distance = |key: &&Key| {
-        strsim::damerau_levenshtein(&key.path.replace('.', "_"), &path.replace('.', "_"))
-    };
-    match KEYS.iter().min_by_key(distance).filter(|key| distance(key) <= 1 + path.len() / 3) {
-        Some(key) => format!("did you mean {}?", key.path),
-        None => "run `redlockd serve --print-config` to list the known keys".to_owned(),
+    let name = path.replace('.', "_");
+    let closest = KEYS
+        .iter()
+        .map(|key| (key, strsim::damerau_levenshtein(&key.path.replace('.', "_"), &name)))
+        .min_by_key(|(_, distance)| *distance);
+
+    let max_distance = 1 + path.len() / 3;
+    match closest {
+        Some((key, distance)) if distance <= max_distance => format!("did you mean {}?", key.path),
+        _ => "run `redlockd serve --print-config` to list the known keys".to_owned(),
     }
 }
 
 /// Formats the configured value of `key` as TOML, with secrets masked.
-pub(super) fn shown(key: &Key, layers: &Layers) -> String {
+pub(super) fn format_value(key: &Key, layers: &Layers) -> String {
     as_toml(key, &layers.raw_value(key).0, layers)
 }
 
@@ -387,19 +422,23 @@ fn toml_array(entries: impl Iterator<Item = String>) -> String {
     format!("[{}]", quoted.join(", "))
 }
 
-fn as_toml(key: &Key, written: &RawConfigValue, layers: &Layers) -> String {
-    let text = written.text();
+fn as_toml(key: &Key, value: &RawConfigValue, layers: &Layers) -> String {
+    let text = value.text();
     let table = key.path.split('.').next().unwrap_or_default();
-    let is_set = |name| layers.value(&format!("{table}.{name}")).is_some_and(|it| !it.is_empty());
-    let masked = |url: &str| without_password(url, is_set("password") || is_set("password_file"));
+    let has_password_key = layers.is_set(&format!("{table}.password"))
+        || layers.is_set(&format!("{table}.password_file"));
+
     match key.shape {
         // Forms such as `TRUE` and `.5` are valid here, but TOML accepts them only as strings.
         ConfigValueKind::Number if text.parse::<toml::Value>().is_ok() => text.into_owned(),
-        ConfigValueKind::List => format_list(written.entries().into_iter()),
+        ConfigValueKind::List => format_list(value.entries().into_iter()),
         ConfigValueKind::Urls => {
-            toml_array(join_url_entries(written.entries()).iter().map(|url| masked(url)))
+            let urls = join_url_entries(value.entries());
+            toml_array(urls.iter().map(|url| without_password(url, has_password_key)))
         }
-        ConfigValueKind::Url if !text.is_empty() => toml::Value::from(masked(&text)).to_string(),
+        ConfigValueKind::Url if !text.is_empty() => {
+            toml::Value::from(without_password(&text, has_password_key)).to_string()
+        }
         ConfigValueKind::Secret if !text.is_empty() => "\"***\"".to_owned(),
         ConfigValueKind::Collector if !text.is_empty() && check_endpoint(&text).is_err() => {
             "\"***\"".to_owned()
@@ -415,6 +454,7 @@ fn without_password(url: &str, has_password_key: bool) -> String {
     let formatted = nodes[0].to_string();
     let has_secret =
         nodes[0].password.is_some() || (nodes[0].username.is_some() && !has_password_key);
+
     // The formatted URL masks a user name and has no percent-encoding, which a socket path can need.
     let keeps_meaning = RedisAddress::parse_nodes(&formatted) == Ok(nodes);
     if has_secret || keeps_meaning { formatted } else { url.to_owned() }

@@ -30,16 +30,17 @@ const KNOWN_CRATES: [&str; 12] = [
 /// Parses a level or a list of `RUST_LOG` directives. Returns `None` if any entry is invalid.
 pub(super) fn parse(text: &str) -> Option<Targets> {
     let directives = text::entries(text);
-    let is_known = |directive: &&str| {
-        let target = directive.split("::").next().unwrap_or_default();
-        directive.contains('=')
-            || directive.parse::<LevelFilter>().is_ok()
-            || KNOWN_CRATES.contains(&target)
-    };
-    if directives.is_empty() || !directives.iter().all(is_known) {
+    if directives.is_empty() || !directives.iter().copied().all(is_known_directive) {
         return None;
     }
     directives.join(",").parse().ok().map(with_moved_targets)
+}
+
+fn is_known_directive(directive: &str) -> bool {
+    let crate_name = directive.split("::").next().unwrap_or_default();
+    directive.contains('=')
+        || directive.parse::<LevelFilter>().is_ok()
+        || KNOWN_CRATES.contains(&crate_name)
 }
 
 /// Keeps existing log filters working for Rust modules that have been renamed.
@@ -48,22 +49,30 @@ pub(super) fn parse(text: &str) -> Option<Targets> {
 ///
 /// A directive that names only the current path takes precedence.
 fn with_moved_targets(filter: Targets) -> Targets {
-    let level_for = |current: &str, former: &[&str]| {
-        let matches_former = |target: &str| former.iter().any(|path| path.starts_with(target));
-        if filter.iter().any(|(target, _)| current.starts_with(target) && !matches_former(target)) {
+    let mut moved = Vec::new();
+    for (current, former) in MOVED_TARGETS.iter() {
+        if let Some(level) = inherited_level(&filter, current, former) {
+            moved.push((*current, level));
+        }
+    }
+    filter.with_targets(moved)
+}
+
+/// Returns the level of the most specific directive that matches one of a module's `former` paths.
+///
+/// Returns `None` if there is none, or if a directive matches only the `current` path.
+fn inherited_level(filter: &Targets, current: &str, former: &[&str]) -> Option<LevelFilter> {
+    let mut matching = Vec::new();
+    for (target, level) in filter {
+        if former.iter().any(|path| path.starts_with(target)) {
+            matching.push((target, level));
+        } else if current.starts_with(target) {
             return None;
         }
-        let most_specific = filter
-            .iter()
-            .filter(|(target, _)| matches_former(target))
-            .max_by_key(|(target, _)| target.len());
-        most_specific.map(|(_, level)| level)
-    };
-    let moved: Vec<_> = MOVED_TARGETS
-        .iter()
-        .filter_map(|(current, former)| Some((*current, level_for(current, former)?)))
-        .collect();
-    filter.with_targets(moved)
+    }
+
+    let (_, level) = matching.into_iter().max_by_key(|(target, _)| target.len())?;
+    Some(level)
 }
 
 #[cfg(test)]

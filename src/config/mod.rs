@@ -254,13 +254,13 @@ impl Config {
 
     /// Loads the TLS client settings for `rediss://` servers. Returns `None` if no server uses TLS.
     pub fn tls(&self) -> Result<Option<Arc<NodeTls>>, TlsError> {
-        let encrypted = self
-            .nodes
-            .addresses
-            .iter()
-            .chain(&self.fencing.address)
-            .any(RedisAddress::is_encrypted);
-        encrypted.then(|| NodeTls::open(&self.nodes.tls).map(Arc::new)).transpose()
+        let mut servers = self.nodes.addresses.iter().chain(&self.fencing.address);
+        if !servers.any(RedisAddress::is_encrypted) {
+            return Ok(None);
+        }
+
+        let tls = NodeTls::open(&self.nodes.tls)?;
+        Ok(Some(Arc::new(tls)))
     }
 }
 

@@ -4,9 +4,14 @@
 //! warning and never prevents startup.
 
 use super::layers::{Layers, Origin};
-use super::trace_export::{ENDPOINT, RATIO, check_endpoint, ratio};
+use super::settings::{OTLP_ENDPOINT, SAMPLE_RATIO};
+use super::trace_export::{check_endpoint, ratio};
 
 const SAMPLER: &str = "OTEL_TRACES_SAMPLER";
+
+// In each pair, the variable for traces overrides the general one.
+const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 
 /// The sampler that `OTEL_TRACES_SAMPLER` and `OTEL_TRACES_SAMPLER_ARG` select.
 pub(crate) struct OtelSampler {
@@ -19,17 +24,16 @@ pub(crate) struct OtelSampler {
 impl OtelSampler {
     /// Reads the variables with `get`. Returns `None` if the sampler is unset or not supported.
     pub(crate) fn from_variables(get: impl Fn(&'static str) -> Option<String>) -> Option<Self> {
-        let get = |name| {
-            get(name).map(|text| text.trim().to_ascii_lowercase()).filter(|text| !text.is_empty())
-        };
-        let name = get(SAMPLER)?;
+        let name = non_blank(get(SAMPLER))?.to_ascii_lowercase();
         let root = name.strip_prefix("parentbased_");
+
         let ratio = match root.unwrap_or(&name) {
             "always_on" => 1.0,
             "always_off" => 0.0,
-            "traceidratio" => {
-                get("OTEL_TRACES_SAMPLER_ARG").map_or(Some(1.0), |text| ratio(&text))?
-            }
+            "traceidratio" => match non_blank(get("OTEL_TRACES_SAMPLER_ARG")) {
+                Some(text) => ratio(&text)?,
+                None => 1.0,
+            },
             _ => return None,
         };
         Some(Self { ratio, is_parent_based: root.is_some() })
@@ -40,38 +44,61 @@ impl Layers {
     /// Uses the standard `OTEL_` environment variables for the tracing settings that are still
     /// unset. Call this after adding all other configuration sources.
     pub fn add_opentelemetry(&mut self, get: impl Fn(&str) -> Option<String>) {
-        let get = |name: &'static str| {
-            get(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
-        };
-        let first =
-            |names: [&'static str; 2]| names.into_iter().find_map(|name| Some((name, get(name)?)));
-        let is_off = get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"))
-            || get("OTEL_TRACES_EXPORTER").is_some_and(|exporters| {
-                !exporters.split(',').any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
-            });
-        if let Some((name, endpoint)) =
-            first(["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"])
-                .filter(|_| !is_off)
-        {
-            let protocol =
-                first(["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
-            match (protocol.filter(|(_, protocol)| !protocol.eq_ignore_ascii_case("grpc")), check_endpoint(&endpoint)) {
-                (Some((name, _)), _) => {
-                    self.ignore(format!("{name}: only the grpc protocol is supported for trace export; no traces are sent"))
-                }
-                (None, Err(why)) => self.ignore(format!("{name}: {why}; no traces are sent")),
-                (None, Ok(())) => self.set_default(ENDPOINT, endpoint, Origin::Variable(name.to_owned())),
-            }
+        if !is_export_disabled(&get) {
+            self.add_otel_endpoint(&get);
         }
-        if get(SAMPLER).is_some() {
-            match OtelSampler::from_variables(get) {
-                Some(sampler) => self.set_default(RATIO, sampler.ratio.to_string(), Origin::Variable(SAMPLER.to_owned())),
-                None => self.ignore(
-                    "ignoring OTEL_TRACES_SAMPLER: expected always_on, always_off, or traceidratio with \
-                         OTEL_TRACES_SAMPLER_ARG from 0 to 1"
-                        .to_owned(),
-                ),
-            }
+        self.add_otel_sampler(&get);
+    }
+
+    fn add_otel_endpoint(&mut self, get: impl Fn(&str) -> Option<String>) {
+        let Some((name, endpoint)) = first_set(ENDPOINTS, &get) else { return };
+
+        if let Some((name, protocol)) = first_set(PROTOCOLS, &get)
+            && !protocol.eq_ignore_ascii_case("grpc")
+        {
+            self.ignore(format!(
+                "{name}: only the grpc protocol is supported for trace export; no traces are sent"
+            ));
+            return;
+        }
+
+        match check_endpoint(&endpoint) {
+            Ok(()) => self.set_default(OTLP_ENDPOINT.path, endpoint, Origin::Variable(name.into())),
+            Err(why) => self.ignore(format!("{name}: {why}; no traces are sent")),
         }
     }
+
+    fn add_otel_sampler(&mut self, get: impl Fn(&str) -> Option<String>) {
+        if non_blank(get(SAMPLER)).is_none() {
+            return;
+        }
+
+        if let Some(sampler) = OtelSampler::from_variables(get) {
+            let origin = Origin::Variable(SAMPLER.to_owned());
+            self.set_default(SAMPLE_RATIO.path, sampler.ratio.to_string(), origin);
+        } else {
+            let warning = "ignoring OTEL_TRACES_SAMPLER: expected always_on, always_off, or \
+                           traceidratio with OTEL_TRACES_SAMPLER_ARG from 0 to 1";
+            self.ignore(warning.to_owned());
+        }
+    }
+}
+
+fn is_export_disabled(get: impl Fn(&str) -> Option<String>) -> bool {
+    if non_blank(get("OTEL_SDK_DISABLED")).is_some_and(|text| text.eq_ignore_ascii_case("true")) {
+        return true;
+    }
+
+    let Some(exporters) = non_blank(get("OTEL_TRACES_EXPORTER")) else { return false };
+    !exporters.split(',').any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
+}
+
+/// Returns the name and the value of the first of these variables that is set.
+fn first_set(names: [&str; 2], get: impl Fn(&str) -> Option<String>) -> Option<(&str, String)> {
+    names.into_iter().find_map(|name| Some((name, non_blank(get(name))?)))
+}
+
+/// Trims the value of a variable. A blank value counts as unset.
+fn non_blank(value: Option<String>) -> Option<String> {
+    value.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
 }

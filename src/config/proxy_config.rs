@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use redlockd_engine::node_identity::StartOptions;
 
-use super::settings::{ON_DATA_LOSS, Setting};
+use super::keys::Setting;
+use super::settings::ON_DATA_LOSS;
 use super::{Config, ConfigError, Layers, Origin};
 
 /// The complete, validated configuration of a proxy.
@@ -28,7 +29,8 @@ impl ProxyConfig {
         Ok(Self { config, layers: Arc::new(layers.clone()), is_bootstrap_command: false })
     }
 
-    /// Gives every [`Setting`] its default. The public functions that take a `Config` use this.
+    /// Gives each setting that `config` lacks its default. The public functions that take a
+    /// `Config` use this.
     pub(crate) fn with_defaults(config: Config) -> Self {
         Self { config, layers: Arc::default(), is_bootstrap_command: false }
     }
@@ -49,8 +51,11 @@ impl ProxyConfig {
     }
 
     /// Returns the value of `setting` for this node group. It is parsed on each call.
+    ///
+    /// Use this only for a setting without a field in [`Config`]. A field can have been reloaded,
+    /// or adjusted to other settings.
     pub(crate) fn get<T>(&self, setting: Setting<T>) -> T {
-        setting.read(&self.group_layers()).expect("`resolve` checks every setting")
+        self.group_layers().read(&setting).expect("`resolve` checks every setting")
     }
 
     /// Returns the start options of this node group.
@@ -68,13 +73,6 @@ impl ProxyConfig {
             Some(group) => Cow::Owned(self.layers.for_group(group)),
             None => Cow::Borrowed(&self.layers),
         }
-    }
-}
-
-impl<T> Setting<T> {
-    /// Returns the value in `layers`, or `None` if it is invalid.
-    pub(super) fn read(&self, layers: &Layers) -> Option<T> {
-        (self.parse)(layers.raw_value(&self.key).0.text().trim())
     }
 }
 

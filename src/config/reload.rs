@@ -1,25 +1,6 @@
 //! Selects the settings that a running proxy can reload: the Redis addresses and the log level.
 
-use super::{Config, Fencing, Layers, Nodes};
-
-/// The keys that take effect without a restart.
-const RELOADED_KEYS: [&str; 15] = [
-    "log.level",
-    "nodes.urls",
-    "nodes.names",
-    "nodes.username",
-    "nodes.password",
-    "nodes.password_file",
-    "nodes.sentinel_username",
-    "nodes.sentinel_password_file",
-    "nodes.tls_ca_file",
-    "nodes.tls_cert_file",
-    "nodes.tls_key_file",
-    "fencing.url",
-    "fencing.username",
-    "fencing.password",
-    "fencing.password_file",
-];
+use super::{Config, Fencing, KEYS, Layers, Nodes};
 
 /// The error for a reload that would switch a node group to the other kind of fencing counter.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +22,7 @@ impl Config {
             if new.fencing.counter != old.fencing.counter {
                 return Err(CounterKindChanged);
             }
+
             let Nodes { addresses, names, quorum, tls, .. } = new.nodes;
             // A running cluster is never new, even if all its new servers are empty.
             let nodes = Nodes { addresses, names, quorum, tls, bootstrap: false, ..old.nodes };
@@ -52,10 +34,12 @@ impl Config {
 
     /// Copies the `nodes` and `fencing` tables of `group`, an element of [`Self::each_group`].
     pub(crate) fn set_group_servers(&mut self, group: &Self) {
-        let servers = (group.nodes.clone(), group.fencing.clone());
-        match self.groups.iter_mut().find(|known| known.name == group.group) {
-            Some(known) => (known.nodes, known.fencing) = servers,
-            None => (self.nodes, self.fencing) = servers,
+        if let Some(known) = self.groups.iter_mut().find(|known| known.name == group.group) {
+            known.nodes = group.nodes.clone();
+            known.fencing = group.fencing.clone();
+        } else {
+            self.nodes = group.nodes.clone();
+            self.fencing = group.fencing.clone();
         }
     }
 
@@ -77,14 +61,17 @@ impl Layers {
 
     /// Returns the keys that differ from those in `running` and cannot be reloaded.
     pub(crate) fn keys_needing_restart(&self, running: &Self) -> Vec<&'static str> {
-        let fixed_keys = |layers: &Self| {
-            let mut layers = layers.clone();
-            let groups = layers.groups.values_mut().map(|group| &mut group.layers.values);
-            for values in groups.chain([&mut layers.values]) {
-                values.retain(|key, _| !RELOADED_KEYS.contains(key));
+        self.without_reloadable_keys().changed(&running.without_reloadable_keys()).collect()
+    }
+
+    fn without_reloadable_keys(&self) -> Self {
+        let mut layers = self.clone();
+        for key in KEYS.iter().filter(|key| key.is_reloadable) {
+            layers.values.remove(key.path);
+            for group in layers.groups.values_mut() {
+                group.layers.values.remove(key.path);
             }
-            layers
-        };
-        fixed_keys(self).changed(&fixed_keys(running)).collect()
+        }
+        layers
     }
 }

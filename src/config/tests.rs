@@ -419,11 +419,13 @@ fn survives_printing(mut original: Layers) -> bool {
     reloaded.add_opentelemetry(platform);
     let copy = reloaded.resolve().unwrap_or_else(|errors| panic!("{errors:?} in:\n{printed}"));
     assert_eq!(format!("{copy:?}"), format!("{config:?}"));
-    for key in KEYS.iter().filter(|key| key.check.is_some()) {
-        assert_eq!(
-            reloaded.raw_value(key).0.text().trim(),
-            original.raw_value(key).0.text().trim()
-        );
+    for key in [
+        settings::FAILOVER_MARGIN.key,
+        settings::ON_DATA_LOSS.key,
+        settings::CLUSTER_ID.key,
+        settings::MAX_HOLD.key,
+    ] {
+        assert_eq!(reloaded.text(&key).trim(), original.text(&key).trim());
     }
     true
 }
@@ -442,6 +444,19 @@ const AWKWARD_VALUES: [&str; 11] = [
     "redis://a%3Ab@r9/3",
     "redis+unix:///run/a%23b%2541",
 ];
+
+/// `ProxyConfig::get` would panic on an invalid value that `resolve` has not read.
+#[test]
+fn resolve_validates_every_setting() {
+    let invalid = "no\u{1}value";
+    let paths = settings::paths_rejecting(invalid);
+    assert!(paths.len() > 30, "the test checked too little: {paths:?}");
+
+    for path in paths {
+        let errors = errors(&[(path, invalid)]);
+        assert!(errors.iter().any(|error| error.starts_with(path)), "{path}: {errors:?}");
+    }
+}
 
 #[test]
 fn every_key_survives_printing() {

@@ -2,28 +2,25 @@
 
 use url::Url;
 
-pub(super) const ENDPOINT: &str = "tracing.otlp_endpoint";
-pub(super) const RATIO: &str = "tracing.sample_ratio";
-
 /// Validates an OTLP collector URL. `Err` describes the expected form without repeating the value.
 pub(super) fn check_endpoint(text: &str) -> Result<(), &'static str> {
     let url = Url::parse(text)
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
-    match url {
-        None => Err(
+    let Some(url) = url else {
+        return Err(
             "the value must be the URL of an OTLP/gRPC collector, such as http://collector:4317",
-        ),
-        Some(url)
-            if !url.username().is_empty() || url.password().is_some() || url.query().is_some() =>
-        {
-            Err(
-                "the collector URL must not contain credentials or a query string; pass these in the \
-                 OTEL_EXPORTER_OTLP_HEADERS variable",
-            )
-        }
-        Some(_) => Ok(()),
+        );
+    };
+
+    let has_credentials = !url.username().is_empty() || url.password().is_some();
+    if has_credentials || url.query().is_some() {
+        return Err(
+            "the collector URL must not contain credentials or a query string; pass these in the \
+             OTEL_EXPORTER_OTLP_HEADERS variable",
+        );
     }
+    Ok(())
 }
 
 /// Parses a sample ratio. Returns `None` unless it is a number from 0 to 1.

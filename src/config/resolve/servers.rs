@@ -1,17 +1,19 @@
 //! Validates the `nodes` and `fencing` tables, which describe the Redis servers.
 
-use super::ConfigValidator;
-use crate::config::layers::{ConfigError, Origin};
-use crate::config::settings::FAILOVER_MARGIN;
-use crate::config::{Fencing, Nodes, TlsFiles};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
 use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
 use redlockd_cluster::node::address::{Password, RedisAddress};
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::primary_selection::MIN_SENTINEL_MARGIN;
 use redlockd_engine::quorum::{MAX_NODES, Quorum};
-use redlockd_engine::validity::DriftFactor;
-use std::sync::Arc;
-use std::time::Duration;
+
+use super::ConfigValidator;
+use crate::config::keys::{Setting, settings};
+use crate::config::layers::{ConfigError, Origin};
+use crate::config::{Fencing, Nodes, TlsFiles};
 
 impl Nodes {
     /// Returns whether there is exactly one node, whose name is its address.
@@ -31,30 +33,15 @@ impl ConfigValidator<'_> {
     pub(in crate::config) fn nodes(&mut self) -> Option<Nodes> {
         let addresses = self.addresses();
         self.check_sentinel_margin(addresses.as_deref().unwrap_or_default());
-        let timeout = self.timeout("nodes.timeout");
-        let key_prefix = self.key_prefix();
-        let drift = self.drift();
-        let bootstrap = self.bootstrap();
-        let stale_bootstrap = self.stale_bootstrap().filter(|_| bootstrap == Some(true));
-        let probe_interval = self.duration(
-            "nodes.probe_interval",
-            Duration::from_millis(10),
-            Duration::from_secs(3_600),
-        );
-        let tls = TlsFiles {
-            ca: self.path("nodes.tls_ca_file"),
-            cert: self.path("nodes.tls_cert_file"),
-            key: self.path("nodes.tls_key_file"),
-        };
-        let [has_cert, has_key] =
-            ["nodes.tls_cert_file", "nodes.tls_key_file"].map(|key| !self.text(key).is_empty());
-        if has_cert != has_key {
-            let (given, missing) = if has_cert { ("cert", "key") } else { ("key", "cert") };
-            self.invalid::<()>(
-                &format!("nodes.tls_{given}_file"),
-                &format!("this setting requires nodes.tls_{missing}_file, which is not set"),
-            );
-        }
+
+        let timeout = self.read(&settings::NODES_TIMEOUT);
+        let key_prefix = self.read(&settings::KEY_PREFIX);
+        let drift = self.read(&settings::DRIFT_FACTOR);
+        let bootstrap = self.read(&settings::BOOTSTRAP);
+        let stale_bootstrap = if bootstrap == Some(true) { self.stale_bootstrap() } else { None };
+        let probe_interval = self.read(&settings::PROBE_INTERVAL);
+        let tls = self.node_tls_files();
+
         let addresses = addresses?;
         let names = self.names(&addresses);
         Some(Nodes {
@@ -71,54 +58,85 @@ impl ConfigValidator<'_> {
         })
     }
 
+    fn node_tls_files(&mut self) -> TlsFiles {
+        let cert = &settings::NODES_TLS_CERT_FILE;
+        let key = &settings::NODES_TLS_KEY_FILE;
+        let files = TlsFiles {
+            ca: self.read(&settings::NODES_TLS_CA_FILE).flatten(),
+            cert: self.read(cert).flatten(),
+            key: self.read(key).flatten(),
+        };
+
+        for (given, required) in [(cert, key), (key, cert)] {
+            if self.layers.is_set(given.path) && !self.layers.is_set(required.path) {
+                let problem = format!("this setting requires {}, which is not set", required.path);
+                self.report(given, &problem);
+            }
+        }
+        files
+    }
+
     fn addresses(&mut self) -> Option<Vec<RedisAddress>> {
-        let (written, origin) = self.raw_value("nodes.urls");
-        let urls = join_url_entries(written.entries());
+        let entries = self.read(&settings::NODES_URLS)?;
+        let urls = join_url_entries(entries.iter().map(String::as_str));
         if urls.is_empty() {
             return self.invalid(
-                "nodes.urls",
+                &settings::NODES_URLS,
                 "nodes.urls is not set; list the independent Redis servers, such as \
                  redis://r1:6379,redis://r2:6379,redis://r3:6379, or give one redis+cluster:// URL",
             );
         }
+
         let parsed: Vec<_> = urls.iter().map(|url| RedisAddress::parse_nodes(url)).collect();
         let count: usize = parsed.iter().map(|nodes| nodes.as_ref().map_or(1, Vec::len)).sum();
         if count > MAX_NODES {
             return self.invalid(
-                "nodes.urls",
+                &settings::NODES_URLS,
                 &format!("the list has {count} nodes; 1 to {MAX_NODES} are allowed"),
             );
         }
-        let credentials = self.credentials("nodes");
+
+        let credentials = self.credentials(
+            &settings::NODES_USERNAME,
+            &settings::NODES_PASSWORD,
+            &settings::NODES_PASSWORD_FILE,
+        );
+        let (_, origin) = self.layers.raw_value(&settings::NODES_URLS);
+
         let mut addresses: Vec<RedisAddress> = Vec::new();
-        let mut complete = true;
+        let mut is_complete = true;
         for (index, nodes) in parsed.into_iter().enumerate() {
             match nodes.and_then(|nodes| check_new_nodes(nodes, &addresses, urls.len())) {
                 Ok(nodes) => {
                     addresses.extend(nodes.into_iter().map(|node| credentials.apply_to(node)))
                 }
                 Err(why) => {
-                    complete = false;
+                    is_complete = false;
                     self.errors.push(ConfigError(format!("nodes.urls[{index}] ({origin}): {why}")));
                 }
             }
         }
+
         self.apply_sentinel_login(&mut addresses);
-        complete.then_some(addresses)
+        if is_complete { Some(addresses) } else { None }
     }
 
     fn apply_sentinel_login(&mut self, addresses: &mut [RedisAddress]) {
-        let username = Some(self.text("nodes.sentinel_username")).filter(|name| !name.is_empty());
+        let username = self.read(&settings::SENTINEL_USERNAME).flatten();
         if username.as_ref().is_some_and(|name| name.contains(char::is_control)) {
-            self.invalid::<()>("nodes.sentinel_username", "control characters are not allowed");
+            self.report(&settings::SENTINEL_USERNAME, "control characters are not allowed");
         }
-        let file = self.path("nodes.sentinel_password_file");
-        if let Some(Err(why)) = file.as_deref().map(|path| Password::File(path.into()).read()) {
-            self.invalid::<()>("nodes.sentinel_password_file", &why);
+
+        let file = self.read(&settings::SENTINEL_PASSWORD_FILE).flatten();
+        if let Some(path) = file.as_deref()
+            && let Err(why) = Password::File(path.into()).read()
+        {
+            self.report(&settings::SENTINEL_PASSWORD_FILE, &why);
         }
-        addresses
-            .iter_mut()
-            .for_each(|node| node.set_sentinel_login(username.clone(), file.clone()));
+
+        for node in addresses {
+            node.set_sentinel_login(username.clone(), file.clone());
+        }
     }
 
     /// Checks that `nodes.failover_margin` is long enough if any node uses Sentinel.
@@ -128,11 +146,13 @@ impl ConfigValidator<'_> {
     fn check_sentinel_margin(&mut self, addresses: &[RedisAddress]) {
         let mut topologies = addresses.iter().filter_map(RedisAddress::topology);
         let has_sentinel = topologies.any(|topology| matches!(topology, Topology::Sentinel { .. }));
+
         if has_sentinel
-            && FAILOVER_MARGIN.read(self.layers).is_some_and(|it| it < MIN_SENTINEL_MARGIN)
+            && let Ok(margin) = self.layers.read(&settings::FAILOVER_MARGIN)
+            && margin < MIN_SENTINEL_MARGIN
         {
-            self.invalid::<()>(
-                "nodes.failover_margin",
+            self.report(
+                &settings::FAILOVER_MARGIN,
                 &format!(
                     "the margin must be at least {} with a Sentinel URL, because the old primary \
                      stays writable after a failover",
@@ -142,144 +162,140 @@ impl ConfigValidator<'_> {
         }
     }
 
-    fn bootstrap(&mut self) -> Option<bool> {
-        self.choice("nodes.bootstrap", &[("wait", false), ("now", true)])
-    }
-
     /// Returns a warning if `nodes.bootstrap = now` would be unsafe and is therefore ignored.
     ///
     /// With `fencing.counter = quorum`, the setting is accepted only as a command-line flag. In
     /// that mode, the proxy cannot distinguish a new cluster from one that lost all its data. A
     /// setting left in a file or environment variable would wrongly declare such a cluster new.
-    pub(super) fn stale_bootstrap(&mut self) -> Option<String> {
-        let (_, origin) = self.raw_value("nodes.bootstrap");
-        let stays = matches!(origin, Origin::File(_) | Origin::Variable(_));
-        (stays && self.text("fencing.counter").eq_ignore_ascii_case(FencingCounterKind::Quorum.as_str())).then(|| {
-            format!(
-                "nodes.bootstrap = now ({origin}) is ignored: with fencing.counter = quorum, a cluster that lost \
-                 all its data would be mistaken for a new one. If the cluster is new, run `redlockd bootstrap` \
-                 once"
-            )
-        })
+    fn stale_bootstrap(&self) -> Option<String> {
+        let (_, origin) = self.layers.raw_value(&settings::BOOTSTRAP);
+        let is_persistent = matches!(origin, Origin::File(_) | Origin::Variable(_));
+        let counter = self.layers.read(&settings::FENCING_COUNTER).ok()?;
+        if !is_persistent || counter != FencingCounterKind::Quorum {
+            return None;
+        }
+
+        Some(format!(
+            "nodes.bootstrap = now ({origin}) is ignored: with fencing.counter = quorum, a cluster \
+             that lost all its data would be mistaken for a new one. If the cluster is new, run \
+             `redlockd bootstrap` once"
+        ))
     }
 
     fn names(&mut self, addresses: &[RedisAddress]) -> Option<Vec<Arc<str>>> {
-        let names: Vec<Arc<str>> = self.list("nodes.names").into_iter().map(Arc::from).collect();
+        let names: Vec<Arc<str>> =
+            self.read(&settings::NODES_NAMES)?.into_iter().map(Arc::from).collect();
         if names.is_empty() {
             return Some(addresses.iter().map(default_name).collect());
         }
         if addresses.iter().any(is_slot_node) {
             return self.invalid(
-                "nodes.names",
+                &settings::NODES_NAMES,
                 "a redis+cluster:// URL names its nodes by hash slot; remove nodes.names",
             );
         }
-        let different: std::collections::BTreeSet<&Arc<str>> = names.iter().collect();
-        if names.len() != addresses.len() || different.len() != names.len() {
-            let wanted = format!(
+
+        let distinct: BTreeSet<&Arc<str>> = names.iter().collect();
+        if names.len() != addresses.len() || distinct.len() != names.len() {
+            let problem = format!(
                 "the list must have {} distinct names, one for each entry of nodes.urls",
                 addresses.len()
             );
-            return self.invalid("nodes.names", &wanted);
+            return self.invalid(&settings::NODES_NAMES, &problem);
         }
-        if let Some(name) = names
-            .iter()
-            .find(|name| name.len() > 128 || name.contains(|c: char| c.is_control() || c == ','))
-        {
-            let wrong = format!(
-                "{name:?} is not a valid node name; expected at most 128 bytes without commas or control characters"
+
+        if let Some(name) = names.iter().find(|name| !is_valid_node_name(name)) {
+            let problem = format!(
+                "{name:?} is not a valid node name; expected at most 128 bytes without commas or \
+                 control characters"
             );
-            return self.invalid("nodes.names", &wrong);
+            return self.invalid(&settings::NODES_NAMES, &problem);
         }
         Some(names)
     }
 
     pub(in crate::config) fn fencing(&mut self) -> Option<Fencing> {
-        let timeout = self.timeout("fencing.timeout");
-        let credentials = self.credentials("fencing");
-        let kinds = [FencingCounterKind::Designated, FencingCounterKind::Quorum]
-            .map(|kind| (kind.as_str(), kind));
-        let counter = self.choice("fencing.counter", &kinds)?;
-        let url = self.text("fencing.url");
-        if counter == FencingCounterKind::Quorum {
-            return match url.as_str() {
-                "" => Some(Fencing { counter, address: None, timeout: timeout? }),
-                _ => self.invalid(
-                    "fencing.url",
-                    "fencing.url cannot be used with fencing.counter = quorum, which needs no counter server; \
-                     remove one of the two settings",
-                ),
-            };
-        }
-        if url.is_empty() {
+        let timeout = self.read(&settings::FENCING_TIMEOUT);
+        let credentials = self.credentials(
+            &settings::FENCING_USERNAME,
+            &settings::FENCING_PASSWORD,
+            &settings::FENCING_PASSWORD_FILE,
+        );
+        let counter = self.read(&settings::FENCING_COUNTER)?;
+
+        let address = if counter == FencingCounterKind::Quorum {
+            if self.layers.is_set(settings::FENCING_URL.path) {
+                return self.invalid(
+                    &settings::FENCING_URL,
+                    "fencing.url cannot be used with fencing.counter = quorum, which needs no \
+                     counter server; remove one of the two settings",
+                );
+            }
+            None
+        } else {
+            Some(credentials.apply_to(self.counter_server()?))
+        };
+
+        Some(Fencing { counter, address, timeout: timeout? })
+    }
+
+    fn counter_server(&mut self) -> Option<RedisAddress> {
+        let Some(url) = self.read(&settings::FENCING_URL)? else {
             return self.invalid(
-                "fencing.url",
+                &settings::FENCING_URL,
                 "fencing.url is not set; specify the Redis server for the fencing counter, such as \
                  redis://fence:6379, or set fencing.counter to quorum",
             );
-        }
-        match RedisAddress::parse(&url) {
-            Ok(address) => {
-                let address = Some(credentials.apply_to(address));
-                Some(Fencing { counter, address, timeout: timeout? })
-            }
-            Err(error) => self.invalid("fencing.url", &error),
-        }
-    }
-
-    fn drift(&mut self) -> Option<DriftFactor> {
-        let value = self.text("nodes.drift_factor");
-        let millionths = value.parse::<f64>().ok().map(|factor| (factor * 1e6).ceil());
-        let factor = millionths
-            .filter(|m| (0.0..=100_000.0).contains(m))
-            .and_then(|m| DriftFactor::from_millionths(m as u32));
-        factor.or_else(|| {
-            self.invalid(
-                "nodes.drift_factor",
-                "the clock drift factor must be a number from 0 to 0.1, such as 0.002",
-            )
-        })
-    }
-
-    fn key_prefix(&mut self) -> Option<String> {
-        let prefix = self.text("nodes.key_prefix");
-        let ours = redlockd_engine::lease::RESERVED_PREFIX;
-        // With the prefix `redlock`, for example, the lock `d:fence:counter` would use the
-        // counter's key.
-        let overlaps_reserved =
-            prefix.starts_with(ours) || (!prefix.is_empty() && ours.starts_with(&prefix));
-        if prefix.len() > 128 || prefix.chars().any(char::is_control) || overlaps_reserved {
-            return self.invalid(
-                "nodes.key_prefix",
-                &format!(
-                    "the key prefix must have at most 128 bytes and no control characters. It must not \
-                     start with the reserved prefix `{ours}` or match the start of that prefix"
-                ),
-            );
-        }
-        Some(prefix)
-    }
-
-    fn credentials(&mut self, table: &str) -> DefaultCredentials {
-        let (username, password) =
-            (self.text(&format!("{table}.username")), self.text(&format!("{table}.password")));
-        let file = format!("{table}.password_file");
-        let password = match self.path(&file) {
-            Some(_) if !password.is_empty() => self.invalid(
-                &file,
-                &format!("a password file cannot be used together with {table}.password; set only one of them"),
-            ),
-            Some(path) => {
-                let password = Password::File(path.into());
-                match password.read() {
-                    Ok(_) => Some(password),
-                    Err(why) => self.invalid(&file, &why),
-                }
-            }
-            None => (!password.is_empty()).then(|| Password::Text(password.into())),
         };
-        DefaultCredentials { username: (!username.is_empty()).then_some(username), password }
+
+        match RedisAddress::parse(&url) {
+            Ok(address) => Some(address),
+            Err(error) => self.invalid(&settings::FENCING_URL, &error),
+        }
     }
+
+    fn credentials(
+        &mut self,
+        username: &Setting<Option<String>>,
+        password: &Setting<Option<String>>,
+        password_file: &Setting<Option<PathBuf>>,
+    ) -> DefaultCredentials {
+        DefaultCredentials {
+            username: self.read(username).flatten(),
+            password: self.password(password, password_file),
+        }
+    }
+
+    /// Returns the password that one of the two settings provides, or `None` if there is no valid
+    /// one.
+    fn password(
+        &mut self,
+        inline: &Setting<Option<String>>,
+        file: &Setting<Option<PathBuf>>,
+    ) -> Option<Password> {
+        let text = self.read(inline).flatten();
+        let Some(path) = self.read(file).flatten() else {
+            return text.map(|text| Password::Text(text.into()));
+        };
+
+        if text.is_some() {
+            let problem = format!(
+                "a password file cannot be used together with {}; set only one of them",
+                inline.path
+            );
+            return self.invalid(file, &problem);
+        }
+
+        let password = Password::File(path.into());
+        match password.read() {
+            Ok(_) => Some(password),
+            Err(why) => self.invalid(file, &why),
+        }
+    }
+}
+
+fn is_valid_node_name(name: &str) -> bool {
+    name.len() <= 128 && !name.contains(|c: char| c.is_control() || c == ',')
 }
 
 fn is_slot_node(address: &RedisAddress) -> bool {
@@ -300,6 +316,7 @@ fn check_new_nodes(
              redis+cluster://r1:6379,r2:6379"
             .to_owned());
     }
+
     match earlier.iter().find(|known| known.label() == nodes[0].label()) {
         None => Ok(nodes),
         Some(known) if known.topology().is_some() => Err(format!(
