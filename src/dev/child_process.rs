@@ -21,6 +21,7 @@ impl ChildGuard {
     /// The command keeps its configured standard streams and process group.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         let parent = nix::unistd::getpid();
+
         // SAFETY: the closure runs between fork and exec. It makes only two system calls, and
         // neither allocates nor takes a lock.
         #[allow(unsafe_code)]
@@ -35,6 +36,7 @@ impl ChildGuard {
                 }
             });
         }
+
         command.spawn().map(Self).map_err(|error| {
             failed(format!("cannot start {}", command.get_program().display()), &error)
         })
@@ -90,23 +92,8 @@ pub struct TempDirectory(PathBuf);
 impl TempDirectory {
     /// Creates the directory `PREFIX-PID-N` in `parent`.
     pub fn create(parent: &Path, prefix: &str) -> io::Result<Self> {
-        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(1);
-        let directory = loop {
-            let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-            let path = parent.join(format!("{prefix}-{}-{number}", std::process::id()));
-            match std::fs::create_dir(&path) {
-                Ok(()) => break Self(path),
-                // A killed container can leave its directory behind, and the next one reuses the
-                // PID.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => {
-                    return Err(failed(
-                        format!("cannot create directory {}", path.display()),
-                        &error,
-                    ));
-                }
-            }
-        };
+        let directory = Self::create_unused(parent, prefix)?;
+
         // The one-second sleep lets the kernel kill the servers that write to the directory.
         let cleaner = Command::new("sh")
             .args(["-c", "cat > /dev/null; sleep 1; rm -rf -- \"$0\""])
@@ -119,9 +106,29 @@ impl TempDirectory {
             .map_err(|error| {
                 failed("cannot start the shell that removes the temporary directory".into(), &error)
             })?;
+
         // Keep the pipe open until this process exits.
         std::mem::forget(cleaner.stdin);
         Ok(directory)
+    }
+
+    fn create_unused(parent: &Path, prefix: &str) -> io::Result<Self> {
+        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(1);
+
+        loop {
+            let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+            let path = parent.join(format!("{prefix}-{}-{number}", std::process::id()));
+            match std::fs::create_dir(&path) {
+                Ok(()) => return Ok(Self(path)),
+                // A killed container can leave its directory behind, and the next one reuses the
+                // PID.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                Err(error) => {
+                    let message = format!("cannot create directory {}", path.display());
+                    return Err(failed(message, &error));
+                }
+            }
+        }
     }
 
     /// Returns the directory's path.

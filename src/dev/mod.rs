@@ -91,9 +91,18 @@ pub fn start(count: u8, designated: bool, program: Option<&Path>) -> Result<Clus
     let program = find_program(program)?;
     let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev")
         .map_err(|error| failed(error.to_string()))?;
-    let server = |name: &str| start_server(&program, directory.path(), name, &no_persistence);
-    let nodes = (1..=count).map(|i| server(&format!("node-{i}"))).collect::<Result<_, _>>()?;
-    let fence = designated.then(|| server("fence")).transpose()?;
+
+    let mut nodes = Vec::new();
+    for number in 1..=count {
+        let name = format!("node-{number}");
+        nodes.push(start_server(&program, directory.path(), &name, &no_persistence)?);
+    }
+
+    let fence = if designated {
+        Some(start_server(&program, directory.path(), "fence", &no_persistence)?)
+    } else {
+        None
+    };
     Ok(Cluster { nodes, fence, _directory: directory })
 }
 
@@ -103,22 +112,29 @@ fn no_persistence() -> Result<Vec<String>, DevError> {
 
 fn find_program(given: Option<&Path>) -> Result<PathBuf, DevError> {
     if let Some(program) = given {
-        return match program.components().count() > 1 && !program.exists() {
-            true => Err(failed(format!("--redis-server {}: no such file", program.display()))),
-            false => Ok(program.to_owned()),
-        };
+        // A bare name is looked up on PATH when the server starts.
+        let has_directory = program.components().count() > 1;
+        if has_directory && !program.exists() {
+            return Err(failed(format!("--redis-server {}: no such file", program.display())));
+        }
+        return Ok(program.to_owned());
     }
+
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let candidates = ["redis-server", "valkey-server"];
-    let found = candidates.iter().find_map(|name| {
-        std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())
-    });
-    found.ok_or_else(|| {
-        failed(
-            "neither redis-server nor valkey-server is on PATH. Install one with `apt-get install redis-server` \
-             (Debian, Ubuntu) or `brew install redis` (macOS), or pass its path with --redis-server",
-        )
-    })
+    for name in ["redis-server", "valkey-server"] {
+        for directory in std::env::split_paths(&path) {
+            let program = directory.join(name);
+            if program.is_file() {
+                return Ok(program);
+            }
+        }
+    }
+
+    Err(failed(
+        "neither redis-server nor valkey-server is on PATH. Install one with `apt-get install \
+         redis-server` (Debian, Ubuntu) or `brew install redis` (macOS), or pass its path with \
+         --redis-server",
+    ))
 }
 
 /// Starts a Redis server on a free port, and retries on another port if it exits.
@@ -133,6 +149,7 @@ fn start_server(
     let home = directory.join(name);
     std::fs::create_dir(&home)
         .map_err(|error| failed(format!("cannot create directory {}: {error}", home.display())))?;
+
     for _ in 0..MAX_PORT_ATTEMPTS {
         let address = free_address()?;
         let mut server = spawn(program, &home, address, options()?)?;
@@ -140,6 +157,7 @@ fn start_server(
             return Ok(server);
         }
     }
+
     let log = std::fs::read_to_string(home.join("log")).unwrap_or_default();
     let last = log
         .lines()
@@ -174,6 +192,7 @@ fn spawn(
         .args(&options)
         .stdout(Stdio::null())
         .stderr(Stdio::null());
+
     let child =
         ChildGuard::spawn_server(&mut command).map_err(|error| failed(error.to_string()))?;
     Ok(Server { child, address, home: home.to_owned(), options, reported: false })
@@ -191,6 +210,7 @@ fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
         if is_served_from(server.address, &server.home) {
             return Ok(true);
         }
+
         if started.elapsed() > STARTUP_TIMEOUT {
             return Err(failed(format!(
                 "the Redis server at {} did not respond to CONFIG GET after starting",
@@ -217,9 +237,14 @@ pub async fn watch(mut cluster: Cluster, shutdown: CancellationToken) {
     loop {
         for server in cluster.nodes.iter_mut().chain(&mut cluster.fence) {
             if server.has_just_died() {
-                tracing::warn!(address = %server.address(), pid = server.pid(), "a Redis server has exited and will not be restarted");
+                tracing::warn!(
+                    address = %server.address(),
+                    pid = server.pid(),
+                    "a Redis server has exited and will not be restarted"
+                );
             }
         }
+
         if child_ended.recv().await.is_none() {
             return shutdown.cancelled().await;
         }

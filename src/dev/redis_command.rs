@@ -1,6 +1,6 @@
 //! Sends single commands to a local Redis server, without an async runtime.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -15,20 +15,24 @@ pub(super) fn send(
     address: SocketAddr,
     words: &[&str],
     timeout: Duration,
-) -> Result<Vec<String>, String> {
-    let text = |error: std::io::Error| error.to_string();
-    let mut stream = TcpStream::connect_timeout(&address, timeout).map_err(text)?;
-    stream.set_read_timeout(Some(timeout)).map_err(text)?;
+) -> io::Result<Vec<String>> {
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+
     let mut request = Vec::new();
     resp::write_command(&mut request, words);
-    stream.write_all(&request).map_err(text)?;
-    let (mut received, mut chunk) = (Vec::new(), [0; 16 * 1024]);
+    stream.write_all(&request)?;
+
+    let mut received = Vec::new();
+    let mut chunk = [0; 16 * 1024];
     loop {
-        if let Some((reply, _)) = resp::read(&received).map_err(|why| why.to_string())? {
-            return reply.map(flatten).map_err(|error| error.to_string());
+        let parsed = resp::read(&received).map_err(|why| io::Error::other(why.to_string()))?;
+        if let Some((reply, _)) = parsed {
+            return reply.map(flatten).map_err(|error| io::Error::other(error.to_string()));
         }
-        match stream.read(&mut chunk).map_err(text)? {
-            0 => return Err("the server closed the connection".to_owned()),
+
+        match stream.read(&mut chunk)? {
+            0 => return Err(io::Error::other("the server closed the connection")),
             length => received.extend_from_slice(&chunk[..length]),
         }
     }

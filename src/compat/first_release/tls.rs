@@ -16,8 +16,12 @@ pub fn client_config(
     ca: Option<&Path>,
     identity: Option<(&Path, &Path)>,
 ) -> Result<ClientConfig, TlsError> {
-    let (cert, key) = identity.map(|(cert, key)| (cert.to_owned(), key.to_owned())).unzip();
-    Ok(NodeTls::open(&TlsFiles { ca: ca.map(Path::to_owned), cert, key })?.config())
+    let files = TlsFiles {
+        ca: ca.map(Path::to_owned),
+        cert: identity.map(|(cert, _)| cert.to_owned()),
+        key: identity.map(|(_, key)| key.to_owned()),
+    };
+    Ok(NodeTls::open(&files)?.config())
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ impl RedisCluster {
             if self.command(replica, &["ROLE"]).ok()?.first()? == "master" {
                 return Some(());
             }
+
             // Redis abandons a manual failover after 5 seconds.
             if checks % 120 == 0 {
                 self.command(replica, &[&["CLUSTER", "FAILOVER"], options].concat()).ok()?;
@@ -41,13 +42,15 @@ impl RedisCluster {
     ///
     /// The server is killed when the calling *thread* exits.
     pub fn restart(&mut self, member: usize) -> Result<(), DevError> {
-        let server = &mut self.servers.nodes[member];
-        let (home, address, options) =
-            (server.home.clone(), server.address, server.options.clone());
-        *server = wait_for("the killed Redis server to restart", || {
-            let mut server = spawn(&self.program, &home, address, options.clone()).ok()?;
-            wait_until_ready(&mut server).ok()?.then_some(server)
+        let killed = &self.servers.nodes[member];
+        let restarted = wait_for("the killed Redis server to restart", || {
+            let options = killed.options.clone();
+            let mut server = spawn(&self.program, &killed.home, killed.address, options).ok()?;
+            let is_ready = wait_until_ready(&mut server).ok()?;
+            if is_ready { Some(server) } else { None }
         })?;
+
+        self.servers.nodes[member] = restarted;
         Ok(())
     }
 
@@ -92,18 +95,17 @@ impl RedisCluster {
             if keys.is_empty() {
                 break;
             }
-            self.migrate_keys(
-                source,
-                target,
-                &keys.iter().map(String::as_str).collect::<Vec<_>>(),
-            )?;
+            let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+            self.migrate_keys(source, target, &keys)?;
         }
+
         let id = self.id(target)?;
         let others = self.primaries().into_iter().filter(|primary| *primary != target);
-        [target]
-            .into_iter()
-            .chain(others)
-            .try_for_each(|primary| self.set_slot(primary, slot, &["NODE", &id]))
+        self.set_slot(target, slot, &["NODE", &id])?;
+        for primary in others {
+            self.set_slot(primary, slot, &["NODE", &id])?;
+        }
+        Ok(())
     }
 
     /// Runs `CLUSTER SETSLOT` on the Redis server with the index `member`.

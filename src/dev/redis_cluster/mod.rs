@@ -64,12 +64,21 @@ impl ClusterNodesLine {
     }
 
     fn owns(&self, slot: u16) -> bool {
-        let range = |text: &String| -> Option<RangeInclusive<u16>> {
-            let (first, last) = text.split_once('-').unwrap_or((text, text));
-            Some(first.parse().ok()?..=last.parse().ok()?)
-        };
-        self.slots.iter().filter_map(range).any(|range| range.contains(&slot))
+        self.slots.iter().filter_map(|text| slot_range(text)).any(|range| range.contains(&slot))
     }
+}
+
+/// Parses `FIRST-LAST` or a single hash slot.
+fn slot_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}
+
+/// Returns [`MEMBER_OPTIONS`] and a free port for the cluster bus.
+fn member_options() -> Result<Vec<String>, DevError> {
+    let bus = ["--cluster-port".to_owned(), free_address()?.port().to_string()];
+    let common = MEMBER_OPTIONS.into_iter().flatten().map(str::to_owned);
+    Ok(common.chain(bus).collect())
 }
 
 impl RedisCluster {
@@ -86,32 +95,41 @@ impl RedisCluster {
         let program = find_program(program)?;
         let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev")
             .map_err(|error| failed(error.to_string()))?;
-        let member = |index: usize| {
-            let all_options = || {
-                let bus = ["--cluster-port".to_owned(), free_address()?.port().to_string()];
-                let common = MEMBER_OPTIONS.into_iter().flatten().map(str::to_owned);
-                Ok(common.chain(bus).chain(options(index)).collect())
-            };
-            start_server(&program, directory.path(), &format!("member-{}", index + 1), &all_options)
-                .map_err(|error| failed(format!("{error} (a cluster needs Redis 7.0 or newer)")))
-        };
-        let nodes = (0..shards * (1 + replicas)).map(member).collect::<Result<_, _>>()?;
-        let cluster =
-            Self { servers: Cluster { nodes, fence: None, _directory: directory }, program };
-        cluster.form(shards)?;
+
+        let mut nodes = Vec::new();
+        for index in 0..shards * (1 + replicas) {
+            let name = format!("member-{}", index + 1);
+            let started = start_server(&program, directory.path(), &name, &|| {
+                Ok([member_options()?, options(index)].concat())
+            });
+            let server = started
+                .map_err(|error| failed(format!("{error} (a cluster needs Redis 7.0 or newer)")))?;
+            nodes.push(server);
+        }
+
+        let servers = Cluster { nodes, fence: None, _directory: directory };
+        let cluster = Self { servers, program };
+        cluster.assign_epochs_and_slots(shards)?;
+        cluster.connect_members()?;
+        cluster.attach_replicas(shards)?;
+        cluster.wait_until_stable()?;
         Ok(cluster)
     }
 
-    fn form(&self, shards: usize) -> Result<(), DevError> {
-        let count = self.members().len();
-        for member in 0..count {
+    fn assign_epochs_and_slots(&self, shards: usize) -> Result<(), DevError> {
+        for member in 0..self.members().len() {
             self.command(member, &["CLUSTER", "SET-CONFIG-EPOCH", &(member + 1).to_string()])?;
+
             if member < shards {
-                let [first, end] = [member, member + 1].map(|shard| shard * SLOT_COUNT / shards);
-                let (first, last) = (first.to_string(), (end - 1).to_string());
+                let first = (member * SLOT_COUNT / shards).to_string();
+                let last = ((member + 1) * SLOT_COUNT / shards - 1).to_string();
                 self.command(member, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
         }
+        Ok(())
+    }
+
+    fn connect_members(&self) -> Result<(), DevError> {
         for (member, server) in self.members().iter().enumerate() {
             let port = server.address().port().to_string();
             let bus =
@@ -120,13 +138,17 @@ impl RedisCluster {
                 self.command(other, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
             }
         }
-        for replica in shards..count {
+        Ok(())
+    }
+
+    fn attach_replicas(&self, shards: usize) -> Result<(), DevError> {
+        for replica in shards..self.members().len() {
             let primary = self.id(replica % shards)?;
             wait_for("a replica to discover its primary", || {
                 self.command(replica, &["CLUSTER", "REPLICATE", &primary]).ok()
             })?;
         }
-        self.wait_until_stable()
+        Ok(())
     }
 
     /// Returns the cluster's Redis server processes.
@@ -162,10 +184,8 @@ impl RedisCluster {
     fn own_lines(&self) -> impl Iterator<Item = (usize, ClusterNodesLine)> {
         (0..self.members().len()).filter_map(|member| {
             let lines = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();
-            Some((
-                member,
-                ClusterNodesLine::parse(lines.lines().find(|line| line.contains("myself"))?)?,
-            ))
+            let own_line = lines.lines().find(|line| line.contains("myself"))?;
+            Some((member, ClusterNodesLine::parse(own_line)?))
         })
     }
 
@@ -196,24 +216,37 @@ impl RedisCluster {
 
     /// Waits until all members run and agree on every role and slot, and all replicas are in sync.
     pub fn wait_until_stable(&self) -> Result<(), DevError> {
-        let count = self.members().len();
-        let view = |member: usize| {
-            let text =
-                |words: &[&str]| self.command(member, words).ok().map(|reply| reply.concat());
-            let lines = text(&["CLUSTER", "NODES"])?;
-            let is_healthy = text(&["CLUSTER", "INFO"])?.contains("cluster_state:ok")
-                && !text(&["INFO", "replication"])?.contains("master_link_status:down")
-                && !lines.contains("fail")
-                && !lines.contains("handshake");
-            let mut lines: Vec<ClusterNodesLine> =
-                lines.lines().filter_map(ClusterNodesLine::parse).collect();
-            lines.sort();
-            (is_healthy && lines.len() == count).then_some(lines)
-        };
         wait_for("the Redis Cluster's members to agree", || {
-            let views: Vec<Vec<ClusterNodesLine>> = (0..count).map(view).collect::<Option<_>>()?;
-            views.iter().all(|view| *view == views[0]).then_some(())
+            let mut views = Vec::new();
+            for member in 0..self.members().len() {
+                views.push(self.healthy_view(member)?);
+            }
+
+            if views.iter().all(|view| *view == views[0]) { Some(()) } else { None }
         })
+    }
+
+    /// Returns the sorted `CLUSTER NODES` of `member`, or `None` unless it reports a complete and
+    /// healthy cluster.
+    fn healthy_view(&self, member: usize) -> Option<Vec<ClusterNodesLine>> {
+        let nodes = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();
+        let info = self.command(member, &["CLUSTER", "INFO"]).ok()?.concat();
+        if !info.contains("cluster_state:ok") {
+            return None;
+        }
+
+        let replication = self.command(member, &["INFO", "replication"]).ok()?.concat();
+        let has_unready_peer = nodes.contains("fail") || nodes.contains("handshake");
+        if replication.contains("master_link_status:down") || has_unready_peer {
+            return None;
+        }
+
+        let mut lines: Vec<_> = nodes.lines().filter_map(ClusterNodesLine::parse).collect();
+        if lines.len() != self.members().len() {
+            return None;
+        }
+        lines.sort();
+        Some(lines)
     }
 }
 
