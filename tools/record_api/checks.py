@@ -25,9 +25,9 @@ def checks(printer: Printer, exceptions: Exceptions) -> Iterator[str]:
         if not exceptions.lists(path, "changed"):
             yield _value(printer, item, path)
     elif item.kind == "trait":
-        yield from _trait(printer, printer.index.aliases[key], exceptions)
-    elif key in printer.index.aliases:
-        name, generics = printer.index.aliases[key], item.inner["generics"]
+        yield from _trait(printer, printer.index.type_paths[key], exceptions)
+    elif key in printer.index.type_paths:
+        name, generics = printer.index.type_paths[key], item.inner["generics"]
         printer = replace(printer, self_type=name + angled([param["name"] for param in generics["params"]]))
         params, predicates = printer.generics(generics)
         if shape := _shape(printer, name, exceptions):

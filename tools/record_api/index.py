@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -58,9 +58,9 @@ class Item:
 class Index:
     """The public items of a workspace."""
 
-    def __init__(self, crates: list[Json], records: str) -> None:
-        """Indexes the crates. `records` is the source of all existing API records."""
-        self._records = records
+    def __init__(self, crates: list[Json], record: str) -> None:
+        """Indexes the crates. `record` is the source of the existing API record."""
+        self._record = record
         self.items: dict[Definition, Item] = {}
         self.crate_names: set[str] = {crate["index"][str(crate["root"])]["name"] for crate in crates}
         for crate in crates:
@@ -72,23 +72,19 @@ class Index:
         for name in PUBLIC_CRATES:
             if root := self.items.get(("module", name)):
                 self._walk(root, name)
-        types = {key: self.path(key).split("::") for key in self.paths if key[0] in TYPE_KINDS}
-        # The shortest unique suffix of each type's path: its name in the generated test.
-        suffixes = {key: ["_".join(path[-n:]) for n in range(1, len(path) + 1)] for key, path in types.items()}
-        uses = Counter(name for names in suffixes.values() for name in names)
-        self.aliases = {key: next(name for name in names if uses[name] == 1) for key, names in suffixes.items()}
+        self.type_paths = {key: self.path(key) for key in self.paths if key[0] in TYPE_KINDS}
 
     def path(self, key: Definition) -> str:
         """Returns the shortest public path of an item."""
         return min(self.paths[key], key=lambda path: (path.count("::"), path))
 
     def is_offered(self, member: Item, expression: str) -> bool:
-        """Returns whether to record a method or constant, which a record calls `expression`.
+        """Returns whether to record a method or constant, which the record calls `expression`.
 
         A hidden member of an internal crate is public only so that another crate can use it. It is
-        skipped, unless a record already has it.
+        skipped, unless the record already has it.
         """
-        return not member.is_internal() or bool(re.search(rf"{re.escape(expression)}\b", self._records))
+        return not member.is_internal() or bool(re.search(rf"{re.escape(expression)}\b", self._record))
 
     def _walk(self, module: Item, path: str) -> None:
         for name, key in self._members(module):

@@ -54,8 +54,8 @@ class Printer:
     def name(self, id_: int) -> str:
         """Returns the name under which the test can refer to a type or trait."""
         key = self.item.definition(id_)
-        if key in self.index.aliases:
-            return self.index.aliases[key]
+        if key in self.index.type_paths:
+            return self.index.type_paths[key]
         _, crate, *modules, name = key
         if crate in self.index.crate_names:
             raise UnnameableError("::".join(key[1:]))

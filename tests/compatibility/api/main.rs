@@ -7,7 +7,7 @@
 //! `commit_COMMIT.exceptions` lists the items of a commit that cannot be restored, each with its
 //! reason and replacement. The recorder leaves out the checks for them.
 //!
-//! A record has every public path, field, variant, signature, trait item and trait implementation
+//! The record has every public path, field, variant, signature, trait item and trait implementation
 //! with the default features. Of the auto traits, it has `Send` and `Sync`, but not for the results
 //! of `async fn` and `impl Trait`. Protobuf types and constant arrays may grow.
 #![allow(deprecated, nonstandard_style, unused, clippy::all)]
@@ -50,13 +50,6 @@ macro_rules! implements {
         fn check() where $type: $($bounds)+ {}
     }};
 }
+
 #[rustfmt::skip]
-mod commit_04e3ea4;
-#[rustfmt::skip]
-mod commit_362faa5;
-#[rustfmt::skip]
-mod commit_ad4384d;
-#[rustfmt::skip]
-mod commit_0d6f4e7;
-#[rustfmt::skip]
-mod commit_dbe9e5d;
+mod released;
