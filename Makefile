@@ -2,14 +2,19 @@
 # help` lists the main targets.
 
 CARGO ?= cargo
+
+# Every command that uses the dev profile passes these compiler settings, so that all share their
+# dependencies. The test that builds the examples reads the variable.
+export COLD_BUILD_CONFIG := .cargo/cold-build.toml
+CARGO_FLAGS := --locked --config $(COLD_BUILD_CONFIG)
 # --workspace selects the same dependency features for every target, so cargo reuses their builds.
-CARGO_TEST = $(CARGO) test --locked --workspace
+CARGO_TEST = $(CARGO) test $(CARGO_FLAGS) --workspace
 # Lets rustc's allocator use huge pages and keep them. Tests must not inherit this, because Redis
 # also reads it.
 HUGE_PAGES := MALLOC_CONF=thp:always,metadata_thp:always,narenas:1,dirty_decay_ms:-1
 # Builds binaries with the dependency features of the tests. --benches selects no target in these
 # packages, but makes cargo include their dev-dependencies when it resolves features.
-CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build --locked --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
+CARGO_BUILD = $(HUGE_PAGES) $(CARGO) build $(CARGO_FLAGS) --benches $(addprefix --package ,redlockd redlockd-bench redlockd-micro)
 # The features of `make run` and `make test`, which share one unoptimized build without mimalloc.
 QUICK_FEATURES := --no-default-features --features redlockd/server
 # The load tests and long checks need an optimized build.
@@ -17,6 +22,7 @@ OPT_LEVEL ?= 1
 LONG_TEST = CARGO_PROFILE_DEV_OPT_LEVEL=$(OPT_LEVEL) $(CARGO_TEST)
 # One build serves `test-sim` and `mutants`. The simulation spends little time in the API crate.
 SIM_TEST = $(LONG_TEST) --features redlockd-sim/mutants --config profile.dev.package.redlockd-api.opt-level=0 --test sim
+
 PYTHON ?= python3
 VENV := target/venv
 # Cargo's output directory.
@@ -28,13 +34,13 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-maintenance prove-balancers prove-conformance prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help help-all run proto test test-all test-programs test-build test-rust test-generated test-sim test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-production test-page test-connect lint lint-tools lint-lua clippy record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-maintenance prove-balancers prove-conformance prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants mutants-renew fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
   test             Run the tests to pass before a commit; installs only Redis and curl
   test-all         Also run the slow tests and those of all clients, with an optimized build
-  lint             Run rustfmt, clippy, rustdoc and the Python linters
+  lint             Run rustfmt, clippy, rustdoc, luacheck and the Python linters
   proto            Regenerate crates/proto after a change in proto/
   install          Build with optimization, and install redlockd and redlockd-bench
   deb              Build target/deb/redlockd_VERSION_ARCHITECTURE.deb
@@ -64,6 +70,7 @@ Test one part
 
 Develop
   lint-tools       Lint and type-check the Python code in tools/ and tests/external/parity
+  lint-lua         Lint the Lua files that .luacheckrc does not exclude
   record-api       Record the public Rust API of COMMIT=.. in tests/compatibility/api
   mutants          Check that the simulation detects each deliberate protocol bug
   mutants-renew    Also store the run that detects each bug, which is then tried first
@@ -174,7 +181,7 @@ test-programs: target/servers/default $(VENV)/ready
 
 test-build:
 	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_BINARIES) $(OTHER_BINARIES) --no-run
-	$(HUGE_PAGES) $(CARGO) build --locked --workspace --bins --examples
+	$(HUGE_PAGES) $(CARGO) build $(CARGO_FLAGS) --workspace --bins --examples
 
 test-rust: test-programs test-build
 	$(CARGO_TEST) $(QUICK_BINARIES) -- $(SKIP_SLOW)
@@ -359,16 +366,20 @@ lint-tools: $(VENV)/ready
 	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py tests/deployment/operations
 	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tests/external/parity
 
-lint: lint-tools clippy doc
+lint-lua:
+	@tools/need luacheck=lua-check
+	find . \( -name .git -o -name node_modules -o -name target \) -prune -o -name '*.lua' -exec luacheck --no-color {} +
+
+lint: lint-tools lint-lua clippy doc
 	$(CARGO) fmt --all --check
 
 clippy:
-	$(CARGO) clippy --locked --workspace --all-features --all-targets --test clients -- -D warnings
-	$(CARGO) clippy --locked --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
 
 # The example and --all-features select the dependency features that `clippy` has already checked.
 doc:
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --all-features --lib --bin redlockd-bench --example leader
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(CARGO_FLAGS) --workspace --no-deps --all-features --lib --bin redlockd-bench --example leader
 
 install:
 	$(CARGO) install --locked --profile dist --path .

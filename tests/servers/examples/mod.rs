@@ -37,6 +37,10 @@ fn folder() -> &'static Path {
             "--examples",
             "--message-format=json",
         ]);
+        // The Makefile sets this variable. Other compiler settings would cause a second build.
+        if let Some(config) = std::env::var_os("COLD_BUILD_CONFIG") {
+            cargo.arg("--config").arg(config);
+        }
         if !cfg!(debug_assertions) {
             cargo.arg("--release");
         }
