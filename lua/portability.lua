@@ -10,7 +10,7 @@
 -- returns scores as numbers, where Redis returns strings. This file changes no data, so it is safe
 -- to repeat.
 
--- luacheck: read globals redis table.unpack, ignore 211/unpack 231/redis
+-- luacheck: read globals redis table.unpack, ignore 211/unpack 311/redis
 
 local redis, unpack = redis, table.unpack or unpack
 
