@@ -67,6 +67,7 @@ Test one part
   test-packages    Install the Debian package and run one cron job on two hosts
   test-production  Run docs/production.md as written, on real servers
   test-parity      Run a few rows of prove-parity, and the tests of its verdict
+  test-services    Run user tasks on imitations of hosted services
 
 Develop
   lint-tools       Lint and type-check the Python code in tools/ and tests/external/parity
@@ -106,6 +107,7 @@ Long checks
   prove-conformance Run the whole fault table on every client (CASES=Work/Outage ARGS=go)
   prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
   prove-parity     Compare the default settings with redis-py's Lock during everyday events (ARGS=--help)
+  prove-services   Also run test-services on real Kvrocks, Valkey and Redis 8
   soak             Inject faults into real servers (DURATION=30m); report in target/faults
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
 
@@ -243,6 +245,16 @@ test-parity: parity-programs
 	$(PARITY_PYTHON) -m unittest discover --start-directory tests/external/parity --top-level-directory tests/external
 	$(PARITY) --short $(ARGS)
 
+.PHONY: test-services prove-services
+test-services prove-services: $(VENV)/ready
+	@tools/need openssl=openssl redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	REDLOCKD=$(BUILT)/redlockd $(PARITY_PYTHON) -m unittest services.test_services $(ARGS)
+
+prove-services: target/servers/ready target/kvrocks/ready
+prove-services: export REAL_SERVERS := $(abspath target/kvrocks/bin/kvrocks \
+  target/servers/valkey-9.1/bin/valkey-server target/servers/redis-8.8/bin/redis-server)
+
 test-alerts:
 	@tools/need promtool=prometheus
 	promtool check rules deploy/prometheus/alerts.yml
@@ -324,7 +336,8 @@ prove-kubernetes: $(VENV)/ready target/helm/ready target/kubernetes/ready
 
 target/helm/ready: PACKAGES := kubernetes-helm kustomize
 target/kubernetes/ready: PACKAGES := kubernetes-client kubernetes-server
-target/helm/ready target/kubernetes/ready:
+target/kvrocks/ready: PACKAGES := kvrocks=2.14
+target/helm/ready target/kubernetes/ready target/kvrocks/ready:
 	micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge $(PACKAGES) > /dev/null
 	@touch $@
 
@@ -361,10 +374,10 @@ record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
 
 lint-tools: $(VENV)/ready
-	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run tests/deployment/operations tests/external/parity
-	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run tests/deployment/operations tests/external/parity
+	$(VENV)/bin/ruff format --no-cache --check tools tests/deployment/production/run tests/deployment/operations tests/external/{parity,services}
+	$(VENV)/bin/ruff check --no-cache tools tests/deployment/production/run tests/deployment/operations tests/external/{parity,services}
 	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py tests/deployment/operations
-	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tests/external/parity
+	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools --exclude test_services tests/external/{parity,services}
 
 lint-lua:
 	@tools/need luacheck=lua-check
