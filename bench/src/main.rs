@@ -96,6 +96,7 @@ fn main() -> ExitCode {
             return ExitCode::from(if is_help_or_version { 0 } else { EXIT_USAGE });
         }
     };
+
     let validation = match &mut cli.command {
         Command::Load(args) => {
             args.resolve_addresses();
@@ -109,7 +110,12 @@ fn main() -> ExitCode {
     if let Err(error) = validation {
         return exit_with_error(&error, EXIT_USAGE);
     }
-    match cli.command {
+
+    run_command(cli.command)
+}
+
+fn run_command(command: Command) -> ExitCode {
+    match command {
         Command::Load(args) => measure(
             args.threads,
             || args.start(),
@@ -129,20 +135,22 @@ fn main() -> ExitCode {
                     .await
             })
         }
-        Command::Holder => match runtime(1)
-            .map_err(Error::from)
-            .and_then(|runtime| runtime.block_on(holder::run()))
-        {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => exit_with_error(&error, EXIT_FAILED),
-        },
+        Command::Holder => exit_code(run_holder()),
         Command::Relay { port, round_trip_us } => {
-            relay::run(port, Duration::from_micros(round_trip_us))
-                .map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS)
+            exit_code(relay::run(port, Duration::from_micros(round_trip_us)))
         }
-        Command::Report(args) => args
-            .run()
-            .map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS),
+        Command::Report(args) => exit_code(args.run()),
+    }
+}
+
+fn run_holder() -> Result<(), Error> {
+    runtime(1)?.block_on(holder::run())
+}
+
+fn exit_code(outcome: Result<(), impl Display>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => exit_with_error(&error, EXIT_FAILED),
     }
 }
 
@@ -153,19 +161,7 @@ fn measure<S>(
     start: impl FnOnce() -> Result<S, Error>,
     benchmark: impl AsyncFnOnce(&S, Signals) -> Result<Vec<String>, EarlyExit>,
 ) -> ExitCode {
-    let run = || {
-        let runtime = runtime(threads).map_err(Error::from)?;
-        let signals = runtime.block_on(async { Signals::install() }).map_err(Error::from)?;
-        // This must be the main thread, because a server dies with the thread that spawned it.
-        let servers = start()?;
-
-        let outcome = runtime.block_on(benchmark(&servers, signals));
-        // The clients must end before the servers are cleaned up.
-        drop(runtime);
-        outcome
-    };
-
-    match run() {
+    match run_benchmark(threads, start, benchmark) {
         Ok(problems) if problems.is_empty() => ExitCode::SUCCESS,
         Ok(problems) => {
             for problem in problems {
@@ -176,6 +172,22 @@ fn measure<S>(
         Err(early @ EarlyExit::Interrupted) => exit_with_error(&early, EXIT_INTERRUPTED),
         Err(early) => exit_with_error(&early, EXIT_FAILED),
     }
+}
+
+fn run_benchmark<S>(
+    threads: u8,
+    start: impl FnOnce() -> Result<S, Error>,
+    benchmark: impl AsyncFnOnce(&S, Signals) -> Result<Vec<String>, EarlyExit>,
+) -> Result<Vec<String>, EarlyExit> {
+    let runtime = runtime(threads).map_err(Error::from)?;
+    let signals = runtime.block_on(async { Signals::install() }).map_err(Error::from)?;
+    // This must be the main thread, because a server dies with the thread that spawned it.
+    let servers = start()?;
+
+    let outcome = runtime.block_on(benchmark(&servers, signals));
+    // The clients must end before the servers are cleaned up.
+    drop(runtime);
+    outcome
 }
 
 fn exit_with_error(error: &dyn Display, code: u8) -> ExitCode {

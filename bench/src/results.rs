@@ -160,17 +160,21 @@ impl PerformanceGoal {
         let Some(measured) = self.measured.filter(|measured| !measured.is_nan()) else {
             return GoalStatus::NotMeasured;
         };
-        let met = |bound: Option<f64>| {
-            bound.is_some_and(|bound| match self.better {
-                GoalDirection::Higher => measured >= bound,
-                GoalDirection::Lower => measured <= bound,
-            })
-        };
-        match (met(self.aim), met(self.floor)) {
-            (true, _) => GoalStatus::GoalMet,
-            (false, true) => GoalStatus::RequiredMet,
-            (false, false) => GoalStatus::Missed,
+
+        if self.meets(measured, self.aim) {
+            GoalStatus::GoalMet
+        } else if self.meets(measured, self.floor) {
+            GoalStatus::RequiredMet
+        } else {
+            GoalStatus::Missed
         }
+    }
+
+    fn meets(&self, measured: f64, bound: Option<f64>) -> bool {
+        bound.is_some_and(|bound| match self.better {
+            GoalDirection::Higher => measured >= bound,
+            GoalDirection::Lower => measured <= bound,
+        })
     }
 }
 

@@ -123,6 +123,7 @@ impl RpcClient for JsonClient {
         let form = json::method(method).ok_or_else(|| Status::unimplemented(method))?;
         let text = json::print(form.input(), &message.encode_to_vec())?;
         let (head, data, _) = self.0.exchange(method, "application/json", text.into()).await?;
+
         if head.status != StatusCode::OK {
             let code = status_from_http(head.status, &head.headers).code();
             let body: serde_json::Value = serde_json::from_slice(&data).unwrap_or_default();
@@ -131,6 +132,7 @@ impl RpcClient for JsonClient {
                 None => Status::new(code, format!("HTTP status {}", head.status)),
             });
         }
+
         let message = json::parse(form.output(), &data)?.encode_to_vec();
         A::decode(&*message).map_err(|error| Status::internal(error.to_string()))
     }
@@ -149,6 +151,7 @@ impl H2Client {
         let (response, mut body) =
             self.requests.send_request(self.server.request(method, kind), false).map_err(lost)?;
         body.send_data(message, true).map_err(lost)?;
+
         let (head, mut body) = response.await.map_err(lost)?.into_parts();
         let mut data = BytesMut::new();
         while let Some(chunk) = body.data().await {
@@ -165,6 +168,7 @@ impl H2Client {
         if is_ready(&mut self.requests).await.is_ok() {
             return Ok(());
         }
+
         let mut newest = self.server.newest.lock().await;
         // Another clone may have reconnected already.
         if is_ready(&mut newest).await.is_err() {
@@ -174,6 +178,7 @@ impl H2Client {
         }
         self.requests = newest.clone();
         drop(newest);
+
         is_ready(&mut self.requests).await.map_err(|error| self.server.status_from_h2_error(&error))
     }
 }
@@ -182,12 +187,14 @@ impl SharedConnection {
     fn request(&self, method: &'static str, kind: &'static str) -> Request<()> {
         let mut request = Request::new(());
         *request.method_mut() = Method::POST;
+
         let mut uri = http::uri::Parts::default();
         uri.scheme = Some(self.address.scheme.clone());
         uri.authority = Some(self.address.authority.clone());
         uri.path_and_query = Some(PathAndQuery::from_static(method));
         *request.uri_mut() =
             Uri::from_parts(uri).expect("the URI has a scheme, an authority and a path");
+
         request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
         if let Some(token) = &self.authorization {
@@ -202,6 +209,7 @@ impl SharedConnection {
         if !error.is_reset() {
             return Status::unavailable(format!("{server}: the connection was lost: {error}"));
         }
+
         let code = match error.reason() {
             Some(Reason::REFUSED_STREAM) => Code::Unavailable,
             Some(Reason::CANCEL) => Code::Cancelled,
@@ -267,6 +275,7 @@ fn decode_frame<A: Message + Default>(data: &[u8]) -> Result<A, Status> {
             )));
         }
     };
+
     A::decode(message)
         .map_err(|error| Status::internal(format!("cannot decode the gRPC response: {error}")))
 }

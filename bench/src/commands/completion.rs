@@ -115,6 +115,7 @@ pub fn check_output_file(json: Option<&Path>) -> Result<(), Error> {
     if let Some(folder) = file.parent() {
         std::fs::create_dir_all(folder).map_err(write_error)?;
     }
+
     let is_new = !file.exists();
     OpenOptions::new().append(true).create(true).open(file).map_err(write_error)?;
     if is_new {

@@ -26,8 +26,10 @@ pub async fn run() -> Result<(), Error> {
     let servers = std::env::var("REDLOCKD_SERVER")
         .map_err(|_| "set REDLOCKD_SERVER to the address of a proxy")?;
     let client = Client::connect(servers.split(',')).await?;
-    let (mut lines, mut releases, mut holders) =
-        (BufReader::new(tokio::io::stdin()).lines(), HashMap::new(), Vec::new());
+
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let mut releases = HashMap::new();
+    let mut holders = Vec::new();
     while let Some(line) = lines.next_line().await? {
         match serde_json::from_str(&line)? {
             Command::Lock { id, name, ttl } => {
@@ -48,6 +50,7 @@ pub async fn run() -> Result<(), Error> {
             Command::Release { id } => drop(releases.remove(&id)),
         }
     }
+
     drop(releases);
     futures::future::try_join_all(holders).await?;
     client.shutdown().await;
@@ -65,6 +68,7 @@ async fn hold(
     let lease = client.lock(name).ttl(ttl).acquire().await?;
     let token = lease.token().map(|token| token.get());
     println!("{}", json!({ "id": id, "is": "held", "token": token, "slot": lease.slot() }));
+
     tokio::select! {
         _ = lease.lost() => Ok("lost"),
         _ = release => {

@@ -39,6 +39,7 @@ impl ReportArgs {
             )
         })?;
         let page = html::page(&parse(&text).map_err(|error| format!("{input}: {error}"))?);
+
         let out = self.out.display();
         if let Some(folder) = self.out.parent() {
             fs::create_dir_all(folder).map_err(|error| {
@@ -48,6 +49,7 @@ impl ReportArgs {
         fs::write(&self.out, page).map_err(|error| {
             format!("cannot write {out}: {error}; select another file with --out")
         })?;
+
         println!("{out}");
         Ok(())
     }
@@ -64,6 +66,7 @@ fn parse(text: &str) -> Result<BenchResults, String> {
             head.version
         ));
     }
+
     serde_json::from_str(text)
         .map_err(|error| format!("the results file is incomplete or invalid: {error}"))
 }

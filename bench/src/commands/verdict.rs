@@ -80,15 +80,19 @@ impl Requirements {
 
     fn failed_requests(self, place: &str, errors: &[ErrorCount]) -> Option<String> {
         let failed = errors.iter().map(|error| error.count).sum();
-        (self.strict && failed > 0)
-            .then(|| format!("{place}: {} failed", counted(failed, "request")))
+        if !self.strict || failed == 0 {
+            return None;
+        }
+        Some(format!("{place}: {} failed", counted(failed, "request")))
     }
 
     fn missed_p99(self, place: &str, acquire: &LatencySummary) -> Option<String> {
         let limit = self.p99?;
-        (acquire.p99_ms > limit.as_secs_f64() * 1000.0).then(|| {
-            format!("{place}: the p99 of {} ms exceeds --p99 {limit:?}", number(acquire.p99_ms))
-        })
+        if acquire.p99_ms > limit.as_secs_f64() * 1000.0 {
+            let p99 = number(acquire.p99_ms);
+            return Some(format!("{place}: the p99 of {p99} ms exceeds --p99 {limit:?}"));
+        }
+        None
     }
 }
 

@@ -40,6 +40,11 @@ pub fn ratio<W>(
     median_ratio.is_finite().then_some([median_ratio, min, max])
 }
 
+/// Returns the [`ratio`] of the cycles per second.
+pub fn throughput_ratio(windows: &[WindowResult], others: &[WindowResult]) -> Option<[f64; 3]> {
+    ratio(windows, others, |window| Some(window.cycles_per_s()))
+}
+
 /// Returns the CPU time per cycle of the load generator and the target's servers, in microseconds.
 /// Returns `None` if a server's CPU time is unavailable or no cycle completed.
 pub fn cpu_us_per_pair(
@@ -52,6 +57,16 @@ pub fn cpu_us_per_pair(
     per_pair_us(servers? + window.cpu.client, window.stats.completed_cycles())
 }
 
+/// Returns the CPU microseconds per cycle of each window, or nothing if one of them is unknown.
+pub fn cpu_costs(
+    windows: &[WindowResult],
+    target: BenchTarget,
+    processes: &[ServerProcess],
+) -> Vec<f64> {
+    let costs = windows.iter().map(|window| cpu_us_per_pair(window, target, processes));
+    costs.collect::<Option<_>>().unwrap_or_default()
+}
+
 /// Returns the CPU time per cycle of the proxies only, in microseconds.
 pub fn proxy_us_per_pair(window: &WindowResult, processes: &[ServerProcess]) -> Option<f64> {
     per_pair_us(
@@ -61,7 +76,10 @@ pub fn proxy_us_per_pair(window: &WindowResult, processes: &[ServerProcess]) -> 
 }
 
 fn per_pair_us(time: Duration, pairs: u64) -> Option<f64> {
-    (pairs > 0).then(|| time.as_secs_f64() * 1e6 / pairs as f64)
+    if pairs == 0 {
+        return None;
+    }
+    Some(time.as_secs_f64() * 1e6 / pairs as f64)
 }
 
 /// The measurement windows and context needed to build one closed-loop result row.
@@ -83,18 +101,20 @@ impl RowBuilder<'_> {
         let tally = sum(self.windows.iter().map(|window| &window.stats));
         let rates = || self.windows.iter().map(WindowResult::cycles_per_s);
         let (min, max) = min_max(rates());
-        let ratio =
-            ratio(self.windows, self.rslock, |window: &WindowResult| Some(window.cycles_per_s()));
+        let ratio = throughput_ratio(self.windows, self.rslock);
+
         let cpu = self.cpu();
-        let kinds = self.target.server_kinds();
-        let of =
-            |kind, metric: Option<f64>| if kinds.contains(&kind) { Some(metric) } else { None };
-        let parts = [
-            of(ServerKind::Proxy, cpu.proxy_us_per_pair),
-            of(ServerKind::Redis, cpu.redis_us_per_pair),
-            of(ServerKind::Etcd, cpu.etcd_us_per_pair),
-        ];
-        let servers: Option<f64> = parts.into_iter().flatten().sum();
+        let servers: Option<f64> = self
+            .target
+            .server_kinds()
+            .iter()
+            .map(|kind| match kind {
+                ServerKind::Proxy => cpu.proxy_us_per_pair,
+                ServerKind::Redis => cpu.redis_us_per_pair,
+                ServerKind::Etcd => cpu.etcd_us_per_pair,
+            })
+            .sum();
+
         ClosedLoopResult {
             target: self.target.name().to_owned(),
             clients: self.clients as u32,
@@ -112,7 +132,7 @@ impl RowBuilder<'_> {
             cpu_us_per_pair: servers.and_then(|servers| Some(servers + cpu.client_us_per_pair?)),
             cpu,
             redis: self.redis(tally.completed_cycles()),
-            proxy_rss_kib: self.proxy_rss_kib.filter(|_| self.target.uses_proxy()),
+            proxy_rss_kib: if self.target.uses_proxy() { self.proxy_rss_kib } else { None },
             fairness: fairness(self.windows),
             contended: tally.contended,
             errors: tally.errors.by_kind(),
@@ -121,42 +141,41 @@ impl RowBuilder<'_> {
 
     fn cpu(&self) -> CpuBreakdown {
         let pairs = self.windows.iter().map(|window| window.stats.completed_cycles()).sum();
-        let of_kind = |kind| {
-            let times: Option<Duration> = self
-                .windows
-                .iter()
-                .map(|window| window.cpu.total_for_kind(kind, self.processes))
-                .sum();
-            times
-                .filter(|_| self.target.server_kinds().contains(&kind))
-                .and_then(|time| per_pair_us(time, pairs))
-        };
-        let ours = self
-            .processes
-            .iter()
-            .enumerate()
-            .filter(|(_, process)| self.target.server_kinds().contains(&process.kind));
-        let of_process = |(i, process): (usize, &ServerProcess)| {
-            let times: Option<Duration> = self
-                .windows
-                .iter()
-                .map(|window| window.cpu.servers.get(i).copied().flatten())
-                .sum();
-            Some(ProcessCpu {
-                name: process.name.clone(),
-                us_per_pair: per_pair_us(times?, pairs)?,
-            })
-        };
+        let client_time = self.windows.iter().map(|window| window.cpu.client).sum();
+
         CpuBreakdown {
-            client_us_per_pair: per_pair_us(
-                self.windows.iter().map(|window| window.cpu.client).sum(),
-                pairs,
-            ),
-            proxy_us_per_pair: of_kind(ServerKind::Proxy),
-            redis_us_per_pair: of_kind(ServerKind::Redis),
-            etcd_us_per_pair: of_kind(ServerKind::Etcd),
-            processes: ours.filter_map(of_process).collect(),
+            client_us_per_pair: per_pair_us(client_time, pairs),
+            proxy_us_per_pair: self.cpu_of_kind(ServerKind::Proxy, pairs),
+            redis_us_per_pair: self.cpu_of_kind(ServerKind::Redis, pairs),
+            etcd_us_per_pair: self.cpu_of_kind(ServerKind::Etcd, pairs),
+            processes: (0..self.processes.len())
+                .filter_map(|index| self.cpu_of_process(index, pairs))
+                .collect(),
         }
+    }
+
+    fn cpu_of_kind(&self, kind: ServerKind, pairs: u64) -> Option<f64> {
+        if !self.target.server_kinds().contains(&kind) {
+            return None;
+        }
+
+        let times: Option<Duration> =
+            self.windows.iter().map(|window| window.cpu.total_for_kind(kind, self.processes)).sum();
+        per_pair_us(times?, pairs)
+    }
+
+    fn cpu_of_process(&self, index: usize, pairs: u64) -> Option<ProcessCpu> {
+        let process = &self.processes[index];
+        if !self.target.server_kinds().contains(&process.kind) {
+            return None;
+        }
+
+        let times: Option<Duration> = self
+            .windows
+            .iter()
+            .map(|window| window.cpu.servers.get(index).copied().flatten())
+            .sum();
+        Some(ProcessCpu { name: process.name.clone(), us_per_pair: per_pair_us(times?, pairs)? })
     }
 
     /// Returns the Redis work per cycle. Returns `None` for etcd, if no cycle completed, or if a
@@ -165,6 +184,7 @@ impl RowBuilder<'_> {
         if self.target == BenchTarget::Etcd || pairs == 0 {
             return None;
         }
+
         let counted: Vec<_> =
             self.windows.iter().map(|window| window.redis).collect::<Option<_>>()?;
         let sum = counted.into_iter().reduce(|sum, more| sum.plus(more))?;
@@ -180,7 +200,9 @@ impl RowBuilder<'_> {
 
 fn sum<'a>(tallies: impl Iterator<Item = &'a CycleStats>) -> CycleStats {
     let mut sum = CycleStats::default();
-    tallies.for_each(|tally| sum.add(tally));
+    for tally in tallies {
+        sum.add(tally);
+    }
     sum
 }
 
@@ -188,13 +210,18 @@ fn sum<'a>(tallies: impl Iterator<Item = &'a CycleStats>) -> CycleStats {
 /// same clients. Returns `None` for a single client.
 fn fairness(windows: &[WindowResult]) -> Option<ClientFairness> {
     let clients = windows.first()?.cycles_per_client.len();
+    if clients <= 1 {
+        return None;
+    }
     let shares: Vec<u64> = (0..clients)
         .map(|client| {
             windows.iter().filter_map(|window| window.cycles_per_client.get(client)).sum()
         })
         .collect();
-    let (least_pairs, most_pairs) = (*shares.iter().min()?, *shares.iter().max()?);
-    (clients > 1).then(|| ClientFairness { least_pairs, most_pairs, jain: jain(&shares) })
+
+    let least_pairs = *shares.iter().min()?;
+    let most_pairs = *shares.iter().max()?;
+    Some(ClientFairness { least_pairs, most_pairs, jain: jain(&shares) })
 }
 
 /// Returns Jain's fairness index: `sum(x)^2 / (n * sum(x^2))`.
@@ -246,19 +273,24 @@ impl FaultResult {
     pub fn fill_from_window(&mut self, window: &WindowResult) -> bool {
         let mut parts = window.phases.iter();
         let (Some(before), Some(during)) = (parts.next(), parts.next()) else { return false };
-        (self.before, self.during, self.after) =
-            (phase(before), phase(during), parts.next().map(phase));
+
+        self.before = phase(before);
+        self.during = phase(during);
+        self.after = parts.next().map(phase);
         self.began_s = during.began_s;
         self.ended_s = window.phases.get(2).map(|after| after.began_s);
-        let healthy = |metric: fn(&FaultPhaseResult) -> f64| {
-            let after = self.after.as_ref().map(metric);
-            after.map_or(metric(&self.before), |after| f64::midpoint(metric(&self.before), after))
-        };
-        let ratio = |metric: fn(&FaultPhaseResult) -> f64| metric(&self.during) / healthy(metric);
-        let (throughput, p99) =
-            (ratio(|phase| phase.pairs_per_s), ratio(|phase| phase.acquire.p99_ms));
-        (self.throughput_ratio, self.p99_ratio) = (throughput, p99);
+
+        self.throughput_ratio = self.ratio_to_healthy(|phase| phase.pairs_per_s);
+        self.p99_ratio = self.ratio_to_healthy(|phase| phase.acquire.p99_ms);
         true
+    }
+
+    fn ratio_to_healthy(&self, metric: fn(&FaultPhaseResult) -> f64) -> f64 {
+        let healthy = match &self.after {
+            Some(after) => f64::midpoint(metric(&self.before), metric(after)),
+            None => metric(&self.before),
+        };
+        metric(&self.during) / healthy
     }
 }
 

@@ -51,10 +51,11 @@ impl RateRamp {
     fn time_of_arrival(self, pairs: f64, length_s: f64) -> Option<f64> {
         let quadratic = (self.to - self.from) / (2.0 * length_s);
         if quadratic.abs() < 1e-9 {
-            return (self.from > 0.0).then(|| pairs / self.from);
+            return if self.from > 0.0 { Some(pairs / self.from) } else { None };
         }
+
         let root = self.from.mul_add(self.from, 4.0 * quadratic * pairs);
-        (root >= 0.0).then(|| (root.sqrt() - self.from) / (2.0 * quadratic))
+        if root >= 0.0 { Some((root.sqrt() - self.from) / (2.0 * quadratic)) } else { None }
     }
 }
 
@@ -105,6 +106,7 @@ impl ArrivalSchedule {
         if now >= schedule.started + schedule.length {
             return None;
         }
+
         let due = schedule.next()?;
         schedule.taken += 1;
         Some(due)
@@ -130,6 +132,7 @@ impl ScheduleState {
             ArrivalProcess::Steady => 1.0,
             ArrivalProcess::Poisson => exponential(&mut self.random),
         };
+
         let length_s = self.length.as_secs_f64();
         let due_s =
             self.rate.time_of_arrival(self.position, length_s).filter(|due_s| *due_s < length_s)?;

@@ -117,6 +117,7 @@ impl CheckerState {
             self.last_token = Some(token);
             return Ok(());
         };
+
         self.compared += 1;
         if token <= last {
             return Err(SafetyViolation::TokenNotIncreasing { token, last });

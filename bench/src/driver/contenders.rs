@@ -77,6 +77,7 @@ impl<C: LockClient> LockContenders<C> {
         for (number, client) in self.clients.drain(..).enumerate() {
             tasks.spawn(run_client(client, self.name.clone(), number, self.checker.clone(), end));
         }
+
         let timeout = WAIT_TIMEOUT + COMPLETION_GRACE_PERIOD;
         let all = tokio::time::timeout_at(end + timeout, async {
             let mut done = Vec::new();
@@ -91,6 +92,7 @@ impl<C: LockClient> LockContenders<C> {
                  measurement window ended"
             )
         })??;
+
         all.sort_by_key(|(number, _, _)| *number);
         let mut sum = ContentionStats { duration: time, ..ContentionStats::default() };
         for (_, client, stats) in all {
@@ -118,7 +120,8 @@ async fn run_client<C: LockClient>(
     checker: Arc<SafetyChecker>,
     end: Instant,
 ) -> (usize, C, ContentionStats) {
-    let (mut stats, mut grants) = (ContentionStats::default(), 0);
+    let mut stats = ContentionStats::default();
+    let mut grants = 0;
     while Instant::now() < end {
         match run_cycle(&mut client, &name, number, &checker, &mut stats.waits_us).await {
             Ok(granted) => grants += u64::from(granted < end),
@@ -131,6 +134,7 @@ async fn run_client<C: LockClient>(
             }
         }
     }
+
     stats.grants.push(grants);
     (number, client, stats)
 }
@@ -147,6 +151,7 @@ async fn run_cycle<C: LockClient>(
     let (held, lease) = client.acquire(name).await.map_err(|failure| failure.message)?;
     let granted = Instant::now();
     waits_us.push(micros(granted - started));
+
     let check_result = checker.record_grant(number, granted, lease);
     checker.record_release(number);
     // Release the lock even if the grant violated a safety guarantee.

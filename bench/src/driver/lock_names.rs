@@ -56,15 +56,7 @@ impl FromStr for NameDistribution {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = || {
-            format!(
-                "invalid name distribution {text:?}: expected distinct, one, uniform:COUNT, \
-                 zipf:COUNT or zipf:COUNT:EXPONENT, with a COUNT from 1 to 1000000"
-            )
-        };
-        let count = |count: &str| {
-            count.parse().ok().filter(|count| (1..=MAX_NAMES).contains(count)).ok_or_else(&expected)
-        };
+        let count = |count| parse_count(count).ok_or_else(|| invalid_distribution(text));
         match text.split(':').collect::<Vec<_>>()[..] {
             ["distinct"] => Ok(Self::Distinct),
             ["one"] => Ok(Self::One),
@@ -83,9 +75,20 @@ impl FromStr for NameDistribution {
                     })?,
                 ))
             }
-            _ => Err(expected()),
+            _ => Err(invalid_distribution(text)),
         }
     }
+}
+
+fn parse_count(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|count| (1..=MAX_NAMES).contains(count))
+}
+
+fn invalid_distribution(text: &str) -> String {
+    format!(
+        "invalid name distribution {text:?}: expected distinct, one, uniform:COUNT, \
+                 zipf:COUNT or zipf:COUNT:EXPONENT, with a COUNT from 1 to 1000000"
+    )
 }
 
 impl fmt::Display for NameDistribution {

@@ -35,13 +35,8 @@ struct ProgressStep {
 impl ProgressReporter {
     /// Creates a reporter that writes to standard error.
     pub fn new() -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr());
-            // Parsing fails only if the constant template is invalid.
-            let style = ProgressStyle::with_template("{bar:8} {wide_msg}")
-                .unwrap_or_else(|_| ProgressStyle::default_bar());
-            bar.with_style(style)
-        });
+        let bar = if std::io::stderr().is_terminal() { Some(new_bar()) } else { None };
+
         Self {
             bar,
             step: Mutex::new(ProgressStep {
@@ -81,6 +76,7 @@ impl ProgressReporter {
         let Some(bar) = &self.bar else {
             return self.log_status(sample, errors);
         };
+
         let nodes = tokio::time::timeout(NODE_STATUS_TIMEOUT, proxy::nodes_up(&servers.proxy()))
             .await
             .ok()
@@ -89,6 +85,7 @@ impl ProgressReporter {
             nodes.map_or_else(|| "servers ?".to_owned(), |(up, all)| format!("servers {up}/{all}"));
         let description =
             self.step.lock().unwrap_or_else(PoisonError::into_inner).description.clone();
+
         bar.set_length(total.as_millis() as u64);
         bar.set_position(elapsed.min(total).as_millis() as u64);
         // Put the live values first, because a narrow terminal truncates the line.
@@ -110,6 +107,14 @@ impl Drop for ProgressReporter {
             bar.finish_and_clear();
         }
     }
+}
+
+fn new_bar() -> ProgressBar {
+    let bar = ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr());
+    // Parsing fails only if the constant template is invalid.
+    let style = ProgressStyle::with_template("{bar:8} {wide_msg}")
+        .unwrap_or_else(|_| ProgressStyle::default_bar());
+    bar.with_style(style)
 }
 
 fn format_sample(sample: &TimelineSample, errors: u64) -> String {

@@ -84,12 +84,10 @@ impl ErrorCounts {
 
     /// Returns the error categories, with the most frequent first.
     pub fn by_kind(&self) -> Vec<ErrorCount> {
-        let count = |(kind, (count, example)): (&String, &(u64, String))| ErrorCount {
-            kind: kind.clone(),
-            count: *count,
-            example: example.clone(),
-        };
-        let mut counts: Vec<ErrorCount> = self.0.iter().map(count).collect();
+        let mut counts = Vec::new();
+        for (kind, (count, example)) in &self.0 {
+            counts.push(ErrorCount { kind: kind.clone(), count: *count, example: example.clone() });
+        }
         counts.sort_by_key(|error| std::cmp::Reverse(error.count));
         counts
     }

@@ -262,6 +262,7 @@ impl<'a> WindowProgress<'a> {
     fn toggle_fault(&mut self, driver: &dyn LoadDriver) -> Result<(), Error> {
         self.close_phase(driver);
         let Some(fault) = self.fault else { return Ok(()) };
+
         let kind = if self.active.is_none() {
             TimelineEventKind::FaultBegins
         } else {
@@ -271,6 +272,7 @@ impl<'a> WindowProgress<'a> {
             None => Some(fault.begin(self.fault_pids.clone())?),
             Some(_over) => None,
         };
+
         let at_s = self.at_s();
         let what = match kind {
             TimelineEventKind::FaultBegins => fault.describe(self.runner.servers.node_count()),
@@ -298,7 +300,8 @@ impl<'a> WindowProgress<'a> {
 
     fn close_phase(&mut self, driver: &dyn LoadDriver) {
         self.drain_recorder(driver);
-        let (at_s, rss) = (self.at_s(), proxy_resident_kib(self.runner.processes));
+        let at_s = self.at_s();
+        let rss = proxy_resident_kib(self.runner.processes);
         if let Some(phase) = self.phases.last_mut() {
             phase.took = Duration::from_secs_f64((at_s - phase.began_s).max(0.0));
             phase.proxy_rss_kib = rss;
@@ -307,7 +310,8 @@ impl<'a> WindowProgress<'a> {
 
     async fn sample(&mut self, driver: &mut dyn LoadDriver, spec: &WindowSpec) {
         self.drain_recorder(driver);
-        let (now, stats) = (Instant::now(), std::mem::take(&mut self.unsampled));
+        let now = Instant::now();
+        let stats = std::mem::take(&mut self.unsampled);
         let sample = TimelineSample {
             at_s: self.at_s(),
             pairs_per_s: stats.completed_cycles() as f64 / (now - self.since).as_secs_f64(),
@@ -317,6 +321,7 @@ impl<'a> WindowProgress<'a> {
             proxy_rss_kib: proxy_resident_kib(self.runner.processes),
         };
         self.since = now;
+
         self.runner
             .progress
             .tick(self.runner.servers, now - self.started, spec.length, &sample, self.errors)

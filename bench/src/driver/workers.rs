@@ -123,20 +123,20 @@ impl<C: LockClient> WorkerPool<C> {
             recorder: ShardedRecorder::default(),
             monitor: SafetyMonitor::new(count),
         };
-        let worker = |(number, client)| Worker {
-            number,
-            client,
-            random: SmallRng::seed_from_u64(number as u64),
-            cycles: 0,
-        };
-        let workers = clients.into_iter().enumerate().map(worker).collect();
+
+        let mut workers = Vec::with_capacity(clients.len());
+        for (number, client) in clients.into_iter().enumerate() {
+            let random = SmallRng::seed_from_u64(number as u64);
+            workers.push(Worker { number, client, random, cycles: 0 });
+        }
         Self { workers, running: JoinSet::new(), shared: Arc::new(shared) }
     }
 }
 
 impl<C: LockClient> LoadDriver for WorkerPool<C> {
     fn start(&mut self, schedule: &WorkerSchedule) {
-        let (started, count) = (Instant::now(), self.workers.len() as u32);
+        let started = Instant::now();
+        let count = self.workers.len() as u32;
         for (place, worker) in self.workers.drain(..).enumerate() {
             let from = started + schedule.ramp * place as u32 / count.max(1);
             self.running.spawn(worker.run(self.shared.clone(), schedule.clone(), from));
@@ -256,8 +256,9 @@ impl<C: LockClient> Worker<C> {
     /// Holds the lock for the configured time. Polls for renewals often enough to update the safety
     /// checker before the lease would expire.
     async fn hold(&self, shared: &PoolState, name: usize, held: &C::Held, granted_for: Duration) {
-        let (release_at, poll_interval) =
-            (Instant::now() + shared.hold, (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL));
+        let release_at = Instant::now() + shared.hold;
+        let poll_interval = (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL);
+
         loop {
             let now = Instant::now();
             tokio::time::sleep_until(release_at.min(now + poll_interval)).await;

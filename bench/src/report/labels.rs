@@ -40,6 +40,7 @@ pub fn setup(setup: &ServerSetup) -> String {
     if setup.waiters > 0 {
         words.push(format!("{} waiting per other proxy", setup.waiters));
     }
+
     if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
 }
 

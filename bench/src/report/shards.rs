@@ -11,6 +11,7 @@ pub fn cells(shard: &ShardResult) -> Vec<String> {
     let missing = || "-".to_owned();
     let seconds = |time: Option<f64>| time.map_or_else(missing, |time| format!("{time:.2}"));
     let slots: Vec<String> = shard.lock_slots.iter().map(ToString::to_string).collect();
+
     vec![
         shard.shard.to_string(),
         shard.primary.clone(),
@@ -29,12 +30,14 @@ pub fn fault_lines(shards: &[ShardResult]) -> Vec<String> {
         .flat_map(|shard| shard.faults.iter().map(|fault| (shard.shard, fault)))
         .collect();
     faults.sort_by(|(_, one), (_, other)| one.began_s.total_cmp(&other.began_s));
-    let line = |(shard, fault): (u32, &ShardFault)| {
-        let ShardFault { what, target, began_s, .. } = fault;
-        let recovery = fault.recovered_s.map_or("no recovery".to_owned(), |recovered_s| {
-            format!("recovered after {:.1} s", recovered_s - began_s)
-        });
-        format!("{began_s:.1} s, shard {shard}, during {target}: {what}; {recovery}")
-    };
-    faults.into_iter().map(line).collect()
+
+    faults.into_iter().map(|(shard, fault)| fault_line(shard, fault)).collect()
+}
+
+fn fault_line(shard: u32, fault: &ShardFault) -> String {
+    let ShardFault { what, target, began_s, .. } = fault;
+    let recovery = fault.recovered_s.map_or("no recovery".to_owned(), |recovered_s| {
+        format!("recovered after {:.1} s", recovered_s - began_s)
+    });
+    format!("{began_s:.1} s, shard {shard}, during {target}: {what}; {recovery}")
 }

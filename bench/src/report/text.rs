@@ -57,41 +57,47 @@ fn goals_table(goals: &[PerformanceGoal]) -> String {
     if goals.is_empty() {
         return String::new();
     }
-    let cells = |aim: &PerformanceGoal| {
-        let bound = |bound: Option<f64>| match (bound, aim.better) {
-            (None, _) => "-".to_owned(),
-            (Some(bound), GoalDirection::Higher) => format!(">= {bound}"),
-            (Some(bound), GoalDirection::Lower) => format!("<= {bound}"),
-        };
-        let spread = match (aim.least, aim.most) {
-            (Some(least), Some(most)) => format!("{}..{}", number(least), number(most)),
-            _ => String::new(),
-        };
-        let verdict = match aim.verdict() {
-            GoalStatus::GoalMet => "goal met",
-            GoalStatus::RequiredMet => "requirement met",
-            GoalStatus::Missed => "MISSED",
-            GoalStatus::NotMeasured => "not measured",
-        };
-        let what = if aim.unit.is_empty() {
-            aim.what.clone()
-        } else {
-            format!("{}, {}", aim.what, aim.unit)
-        };
-        vec![
-            what,
-            bound(aim.floor),
-            bound(aim.aim),
-            aim.measured.map_or("-".to_owned(), number),
-            spread,
-            verdict.to_owned(),
-        ]
-    };
-    let rows: Vec<Vec<String>> = goals.iter().map(cells).collect();
+
+    let rows: Vec<Vec<String>> = goals.iter().map(goal_cells).collect();
     format!(
         "Performance goals (ratios compare adjacent measurement windows)\n\n{}",
         markdown(1, &["metric", "required", "goal", "measured", "min..max", ""], &rows)
     )
+}
+
+fn goal_cells(goal: &PerformanceGoal) -> Vec<String> {
+    let spread = match (goal.least, goal.most) {
+        (Some(least), Some(most)) => format!("{}..{}", number(least), number(most)),
+        _ => String::new(),
+    };
+    let verdict = match goal.verdict() {
+        GoalStatus::GoalMet => "goal met",
+        GoalStatus::RequiredMet => "requirement met",
+        GoalStatus::Missed => "MISSED",
+        GoalStatus::NotMeasured => "not measured",
+    };
+    let what = if goal.unit.is_empty() {
+        goal.what.clone()
+    } else {
+        format!("{}, {}", goal.what, goal.unit)
+    };
+
+    vec![
+        what,
+        bound_text(goal.floor, goal.better),
+        bound_text(goal.aim, goal.better),
+        goal.measured.map_or("-".to_owned(), number),
+        spread,
+        verdict.to_owned(),
+    ]
+}
+
+fn bound_text(bound: Option<f64>, better: GoalDirection) -> String {
+    match (bound, better) {
+        (None, _) => "-".to_owned(),
+        (Some(bound), GoalDirection::Higher) => format!(">= {bound}"),
+        (Some(bound), GoalDirection::Lower) => format!("<= {bound}"),
+    }
 }
 
 const OUTCOME_COLUMNS: [&str; 8] =
@@ -186,12 +192,12 @@ fn errors(results: &BenchResults) -> String {
     if errors.is_empty() {
         return String::new();
     }
-    let line =
-        |(place, error): &(String, &ErrorCount)| format!("- {place}: {}\n", error_sentence(error));
-    format!(
-        "Errors, with the first message of each category\n\n{}",
-        errors.iter().map(line).collect::<String>()
-    )
+
+    let mut text = "Errors, with the first message of each category\n\n".to_owned();
+    for (place, error) in errors {
+        text += &format!("- {place}: {}\n", error_sentence(error));
+    }
+    text
 }
 
 fn error_sentence(error: &ErrorCount) -> String {
@@ -314,6 +320,7 @@ fn shard_table(results: &[ShardResult]) -> String {
     if results.is_empty() {
         return String::new();
     }
+
     let rows: Vec<Vec<String>> = results.iter().map(shards::cells).collect();
     let faults: String =
         shards::fault_lines(results).iter().map(|line| format!("- {line}\n")).collect();
@@ -326,11 +333,17 @@ fn shard_table(results: &[ShardResult]) -> String {
 
 /// Lists the double grants of each target under the faults of a Redis Cluster.
 fn double_grants(faults: &[FaultResult]) -> String {
-    let line = |fault: &FaultResult| {
-        let count = fault.double_grants.filter(|_| fault.kind.needs_cluster())?;
-        Some(format!("- {}, {} clients, {}: {count}\n", fault.target, fault.clients, fault.what))
-    };
-    let lines: String = faults.iter().filter_map(line).collect();
+    let mut lines = String::new();
+    for fault in faults {
+        if fault.kind.needs_cluster()
+            && let Some(count) = fault.double_grants
+        {
+            lines += &format!(
+                "- {}, {} clients, {}: {count}\n",
+                fault.target, fault.clients, fault.what
+            );
+        }
+    }
     if lines.is_empty() {
         return lines;
     }
@@ -352,15 +365,19 @@ fn checks(checks: &SafetyChecks) -> String {
         checks.servers_swept,
         checks.keys_left
     );
+
     if checks.set_nx_grants > 0 {
         text += &format!(
             "Checked separately: {} grants of set-nx with {} double grants\n",
             checks.set_nx_grants, checks.set_nx_double_grants
         );
     }
+
     if checks.violation_count() > 0 {
         text += &format!("{} SAFETY VIOLATIONS, including:\n", checks.violation_count());
-        checks.lies.iter().for_each(|violation| text += &format!("  {violation}\n"));
+        for violation in &checks.lies {
+            text += &format!("  {violation}\n");
+        }
     }
     text
 }

@@ -56,17 +56,24 @@ fn connect(client: TcpStream, server: SocketAddr, delay: Duration) -> io::Result
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (sender, chunks) = mpsc::channel::<(Instant, Vec<u8>)>();
+
     thread::spawn(move || {
         let mut buffer = vec![0; 64 * 1024];
-        while let Ok(length @ 1..) = from.read(&mut buffer)
-            && sender.send((Instant::now() + delay, buffer[..length].to_vec())).is_ok()
-        {}
+        while let Ok(length @ 1..) = from.read(&mut buffer) {
+            let due = Instant::now() + delay;
+            if sender.send((due, buffer[..length].to_vec())).is_err() {
+                break;
+            }
+        }
     });
+
     thread::spawn(move || {
-        drop(chunks.iter().try_for_each(|(due, chunk)| {
+        for (due, chunk) in &chunks {
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            to.write_all(&chunk)
-        }));
+            if to.write_all(&chunk).is_err() {
+                break;
+            }
+        }
         drop(to.shutdown(Shutdown::Both));
     });
     Ok(())

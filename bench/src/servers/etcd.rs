@@ -136,6 +136,7 @@ impl EtcdServer {
             "redlockd-bench",
         )?;
         let addresses = free_addresses(2)?;
+
         let mut command = command(&args.etcd, directory.path(), addresses[0], addresses[1])?;
         let process = ChildGuard::spawn_server(&mut command).map_err(|error| {
             format!(
@@ -225,6 +226,7 @@ fn command(
     {
         command.env_remove(name);
     }
+
     let [client, peer] = [client, peer].map(|address| format!("http://{address}"));
     let log = File::create(log(directory))?;
     command

@@ -47,14 +47,15 @@ impl FromStr for FaultTiming {
         let [at, lasts] =
             [at, lasts].map(|time| humantime::parse_duration(time).map_err(|_| expected()));
         let when = Self { at: at?, lasts: lasts? };
+
         let bounds = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
-        match bounds.contains(&when.at) && bounds.contains(&when.lasts) {
-            true => Ok(when),
-            false => Err(format!(
+        if !bounds.contains(&when.at) || !bounds.contains(&when.lasts) {
+            return Err(format!(
                 "invalid fault timing {text:?}: the start and the length must each be between \
                  100ms and 24h"
-            )),
+            ));
         }
+        Ok(when)
     }
 }
 
@@ -66,15 +67,12 @@ impl FaultPlan {
         } else {
             format!("{} nodes of {total_nodes}", self.nodes)
         };
-        let times = |one: &str, many: &str| match self.repeats() {
-            1 => format!("1 {one}"),
-            count => format!("up to {count} {many}"),
-        };
+
         match self.kind {
-            FaultKind::Failover => times("planned failover", "planned failovers"),
-            FaultKind::Reshard => times("slot move", "slot moves"),
+            FaultKind::Failover => self.describe_repeats("planned failover", "planned failovers"),
+            FaultKind::Reshard => self.describe_repeats("slot move", "slot moves"),
             FaultKind::KillPrimary => {
-                let killed = times("killed primary", "killed primaries");
+                let killed = self.describe_repeats("killed primary", "killed primaries");
                 match self.delay {
                     Duration::ZERO => killed,
                     lag => format!("{killed} with {lag:?} of replication lag"),
@@ -88,6 +86,13 @@ impl FaultPlan {
                     self.delay
                 )
             }
+        }
+    }
+
+    fn describe_repeats(&self, one: &str, many: &str) -> String {
+        match self.repeats() {
+            1 => format!("1 {one}"),
+            count => format!("up to {count} {many}"),
         }
     }
 
@@ -115,7 +120,9 @@ impl FaultPlan {
             FaultKind::Stop => ActiveFault::Stopped { _stopped: PausedProcesses::new(pids)? },
             FaultKind::Slow => ActiveFault::Slow { _slow: NodeThrottle::begin(pids, self.delay)? },
             FaultKind::Kill => {
-                pids.iter().try_for_each(|pid| kill(*pid, Signal::SIGKILL))?;
+                for pid in pids {
+                    kill(pid, Signal::SIGKILL)?;
+                }
                 ActiveFault::Killed
             }
             FaultKind::Failover | FaultKind::KillPrimary | FaultKind::Reshard => {

@@ -12,6 +12,7 @@ pub fn describe_host() -> MachineInfo {
     let kernel = uname()
         .map(|name| format!("{} {}", name.sysname().display(), name.release().display()))
         .unwrap_or_default();
+
     MachineInfo {
         cores: std::thread::available_parallelism().map_or(0, |count| count.get() as u32),
         cpu_model: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),

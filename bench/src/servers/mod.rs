@@ -198,17 +198,10 @@ impl BenchServers {
         round_trips: &[Duration],
     ) -> Result<Self, Error> {
         let cluster = dev::start(size.nodes, !args.quorum_counter, args.redis_server.as_deref())?;
-        let (mut relays, mut round_trips) = (Vec::new(), round_trips.iter().cycle());
-        let mut url = |server: &Server| -> Result<String, Error> {
-            let Some(&round_trip) = round_trips.next() else { return Ok(server.url()) };
-            let relay = DelayRelay::start(
-                server.url().trim_start_matches("redis://").parse()?,
-                round_trip,
-            )?;
-            let url = format!("redis://{}", relay.address());
-            relays.push(relay);
-            Ok(url)
-        };
+        let mut relays = Vec::new();
+        let mut round_trips = round_trips.iter().cycle();
+        let mut url = |server: &Server| delayed_url(server, round_trips.next(), &mut relays);
+
         let launcher = ProxyLauncher {
             program: args.program()?,
             nodes: cluster.nodes.iter().map(&mut url).collect::<Result<_, _>>()?,
@@ -216,6 +209,7 @@ impl BenchServers {
             fencing_url: cluster.fence.as_ref().map(url).transpose()?,
             serve: args.serve.clone(),
         };
+
         let proxies = (0..size.proxies).map(|_| launcher.start()).collect::<Result<_, _>>()?;
         Ok(Self { proxies, _relays: relays, cluster: Some(cluster), ..Self::new(launcher) })
     }
@@ -235,6 +229,7 @@ impl BenchServers {
             fencing_url: None,
             serve: args.serve.clone(),
         };
+
         Ok(Self {
             proxies: (0..proxies).map(|_| launcher.start()).collect::<Result<_, _>>()?,
             redis_cluster: Some(BenchCluster::temporary(local)?),
@@ -417,20 +412,26 @@ impl BenchServers {
     /// Returns the proxy and Redis processes that the load generator started.
     pub fn processes(&self) -> Vec<ServerProcess> {
         let process = |name: String, kind, pid| ServerProcess { name, kind, pid };
-        let proxies = self.proxies.iter().enumerate();
-        let proxies = proxies
-            .map(|(i, proxy)| process(format!("proxy {}", i + 1), ServerKind::Proxy, proxy.pid()));
-        let cluster = self.cluster.iter();
-        let nodes = cluster.clone().flat_map(|cluster| cluster.nodes.iter().enumerate());
-        let nodes = nodes
-            .map(|(i, node)| process(format!("node {}", i + 1), ServerKind::Redis, node.pid()));
-        let fences = cluster.filter_map(|cluster| cluster.fence.as_ref());
-        let fences =
-            fences.map(|fence| process("fence".to_owned(), ServerKind::Redis, fence.pid()));
-        let members = self.redis_cluster.iter().flat_map(BenchCluster::pids).enumerate();
-        let members =
-            members.map(|(i, pid)| process(format!("member {}", i + 1), ServerKind::Redis, pid));
-        proxies.chain(nodes).chain(fences).chain(members).collect()
+        let mut processes = Vec::new();
+        for (number, proxy) in (1..).zip(&self.proxies) {
+            processes.push(process(format!("proxy {number}"), ServerKind::Proxy, proxy.pid()));
+        }
+
+        if let Some(cluster) = &self.cluster {
+            for (number, node) in (1..).zip(&cluster.nodes) {
+                processes.push(process(format!("node {number}"), ServerKind::Redis, node.pid()));
+            }
+            if let Some(fence) = &cluster.fence {
+                processes.push(process("fence".to_owned(), ServerKind::Redis, fence.pid()));
+            }
+        }
+
+        if let Some(cluster) = &self.redis_cluster {
+            for (number, pid) in (1..).zip(cluster.pids()) {
+                processes.push(process(format!("member {number}"), ServerKind::Redis, pid));
+            }
+        }
+        processes
     }
 
     /// Waits until every temporary proxy reports all Redis servers as up, with empty send queues.
@@ -471,6 +472,7 @@ impl BenchServers {
             )
             .into());
         }
+
         let pids =
             cluster.nodes.iter().take(count).map(|node| Ok(Pid::from_raw(node.pid().try_into()?)));
         pids.collect()
@@ -537,6 +539,21 @@ impl BenchServers {
                 .map_or(true, |stat| is_zombie(&stat))
         })
     }
+}
+
+/// Returns the URL of `server`, or with a `round_trip` that of a new relay in front of it.
+fn delayed_url(
+    server: &Server,
+    round_trip: Option<&Duration>,
+    relays: &mut Vec<DelayRelay>,
+) -> Result<String, Error> {
+    let Some(&round_trip) = round_trip else { return Ok(server.url()) };
+
+    let relay =
+        DelayRelay::start(server.url().trim_start_matches("redis://").parse()?, round_trip)?;
+    let url = format!("redis://{}", relay.address());
+    relays.push(relay);
+    Ok(url)
 }
 
 /// Returns whether the state field of `/proc/PID/stat` shows an exited process.

@@ -47,12 +47,10 @@ impl CpuTime {
 
     /// Returns the CPU time used between the `earlier` snapshot and this one.
     pub fn since(&self, earlier: &Self) -> Self {
-        let difference = |(now, then): (&Option<Duration>, &Option<Duration>)| {
-            Some(now.as_ref()?.saturating_sub((*then)?))
-        };
+        let readings = self.servers.iter().zip(&earlier.servers);
         Self {
             client: self.client.saturating_sub(earlier.client),
-            servers: self.servers.iter().zip(&earlier.servers).map(difference).collect(),
+            servers: readings.map(|(&now, &then)| Some(now?.saturating_sub(then?))).collect(),
         }
     }
 
@@ -66,7 +64,7 @@ impl CpuTime {
         let of_kind =
             processes.iter().zip(&self.servers).filter(|(process, _)| process.kind == kind);
         let times: Vec<Duration> = of_kind.map(|(_, time)| *time).collect::<Option<_>>()?;
-        (!times.is_empty()).then(|| times.iter().sum())
+        if times.is_empty() { None } else { Some(times.iter().sum()) }
     }
 }
 

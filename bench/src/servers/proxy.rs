@@ -64,6 +64,7 @@ impl ProxyLauncher {
         {
             command.env_remove(name);
         }
+
         command.args([
             "serve",
             "--listen",
@@ -131,6 +132,7 @@ async fn wait_until_up(
         if nodes.nodes.iter().all(|node| node.state() == NodeState::Up) && is_ready(&nodes.nodes) {
             return Ok(());
         }
+
         if started.elapsed() > STARTUP_TIMEOUT {
             return Err(format!(
                 "proxy {proxy} still has Redis nodes that are not ready after {STARTUP_TIMEOUT:?}: \

@@ -80,18 +80,23 @@ impl RedisCounters {
     /// Parses the combined output of `INFO stats` and `INFO commandstats`.
     fn from_info(info: &str) -> Option<Self> {
         let dictionary = InfoDict::new(info);
-        let number = |key: &str| dictionary.get::<String>(key)?.trim().parse().ok();
-        let calls = |command: &str| {
-            let stats = dictionary.get::<String>(&format!("cmdstat_{command}"))?;
-            stats.strip_prefix("calls=")?.split(',').next()?.parse::<u64>().ok()
-        };
         Some(Self {
-            commands: number("total_commands_processed")?,
-            scripts: calls("eval").unwrap_or(0) + calls("evalsha").unwrap_or(0),
-            bytes_in: number("total_net_input_bytes")?,
-            bytes_out: number("total_net_output_bytes")?,
+            commands: counter(&dictionary, "total_commands_processed")?,
+            scripts: call_count(&dictionary, "eval").unwrap_or(0)
+                + call_count(&dictionary, "evalsha").unwrap_or(0),
+            bytes_in: counter(&dictionary, "total_net_input_bytes")?,
+            bytes_out: counter(&dictionary, "total_net_output_bytes")?,
         })
     }
+}
+
+fn counter(dictionary: &InfoDict, key: &str) -> Option<u64> {
+    dictionary.get::<String>(key)?.trim().parse().ok()
+}
+
+fn call_count(dictionary: &InfoDict, command: &str) -> Option<u64> {
+    let stats = dictionary.get::<String>(&format!("cmdstat_{command}"))?;
+    stats.strip_prefix("calls=")?.split(',').next()?.parse::<u64>().ok()
 }
 
 impl RedisAdminClient {
@@ -156,11 +161,13 @@ impl RedisAdminClient {
     pub async fn version(&mut self) -> Result<(String, String), Error> {
         let info: String = self.query(redis::cmd("INFO").arg("server")).await?;
         let info = InfoDict::new(&info);
-        let get = |key: &str| info.get::<String>(key).map(|value| value.trim().to_owned());
-        let version = |name: &str, key| Some((name.to_owned(), get(key)?));
-        version("valkey", "valkey_version")
-            .or_else(|| version("redis", "redis_version"))
-            .ok_or_else(|| format!("{}: the INFO response has no server version", self.url).into())
+
+        for (name, key) in [("valkey", "valkey_version"), ("redis", "redis_version")] {
+            if let Some(version) = info.get::<String>(key) {
+                return Ok((name.to_owned(), version.trim().to_owned()));
+            }
+        }
+        Err(format!("{}: the INFO response has no server version", self.url).into())
     }
 
     /// Returns the number of keys in the database.
@@ -173,7 +180,8 @@ impl RedisAdminClient {
         let mut pattern: String = prefix.chars().flat_map(|character| ['\\', character]).collect();
         pattern.push('*');
 
-        let (mut cursor, mut found) = (0, HashSet::new());
+        let mut cursor = 0;
+        let mut found = HashSet::new();
         loop {
             let step = redis::cmd("SCAN")
                 .arg(cursor)
@@ -183,6 +191,7 @@ impl RedisAdminClient {
                 .arg(SCAN_COUNT)
                 .clone();
             let (next, keys): (u64, Vec<Vec<u8>>) = self.query(&step).await?;
+
             // `SCAN` can return a key more than once, so collect the keys in a set.
             found.extend(keys);
             if next == 0 {

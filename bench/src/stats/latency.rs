@@ -56,20 +56,21 @@ impl LatencyHistogram {
 
     /// Returns the mean latency in milliseconds, or `None` without samples.
     pub fn mean_ms(&self) -> Option<f64> {
-        (!self.0.is_empty()).then(|| self.0.mean() / 1_000.0)
+        if self.0.is_empty() { None } else { Some(self.0.mean() / 1_000.0) }
     }
 
     /// Returns the given percentile in milliseconds, or `None` if there are no samples.
     pub fn percentile_ms(&self, percent: f64) -> Option<f64> {
-        (!self.0.is_empty()).then(|| ms(self.0.value_at_percentile(percent)))
+        if self.0.is_empty() { None } else { Some(ms(self.0.value_at_percentile(percent))) }
     }
 
     /// Returns the count, mean and percentiles in the form stored in `results.json`.
     pub fn summary(&self) -> LatencySummary {
         let at = |percent| self.percentile_ms(percent).unwrap_or_default();
-        let point = |percentile: &f64| {
-            Some(PercentilePoint { percentile: *percentile, ms: self.percentile_ms(*percentile)? })
-        };
+        let curve = CURVE_PERCENTILES.into_iter().filter_map(|percentile| {
+            Some(PercentilePoint { percentile, ms: self.percentile_ms(percentile)? })
+        });
+
         LatencySummary {
             count: self.count(),
             mean_ms: self.0.mean() / 1000.0,
@@ -79,7 +80,7 @@ impl LatencyHistogram {
             p999_ms: at(99.9),
             p9999_ms: at(99.99),
             max_ms: ms(self.0.max()),
-            curve: CURVE_PERCENTILES.iter().filter_map(point).collect(),
+            curve: curve.collect(),
         }
     }
 }

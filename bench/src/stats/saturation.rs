@@ -49,10 +49,13 @@ impl SaturationCriteria {
         if fraction(failed) > TOLERANCE {
             return Some(format!("{failed} of {due} cycles failed"));
         }
+
         let bound_ms = self.p99.as_secs_f64() * 1000.0;
-        (step.acquire.p99_ms > bound_ms).then(|| {
-            format!("acquire p99 of {:.1} ms exceeds --p99 ({bound_ms} ms)", step.acquire.p99_ms)
-        })
+        let p99_ms = step.acquire.p99_ms;
+        if p99_ms > bound_ms {
+            return Some(format!("acquire p99 of {p99_ms:.1} ms exceeds --p99 ({bound_ms} ms)"));
+        }
+        None
     }
 }
 
@@ -78,23 +81,32 @@ impl SaturationSearch {
         if let Some(retry_rate) = self.retry_rate {
             return Some(retry_rate);
         }
-        match (self.sustained, self.saturated) {
-            (None, None) => Some(self.first),
-            (Some(sustained), None) => Some(sustained * GROWTH_FACTOR),
-            (None, Some(saturated)) => Some(saturated / GROWTH_FACTOR).filter(|rate| *rate >= 1.0),
-            (Some(sustained), Some(saturated)) => (saturated / sustained > CONVERGENCE_RATIO)
-                .then(|| ((sustained * saturated).sqrt() / 10.0).round() * 10.0),
-        }
-        .filter(|rate| Some(*rate) != self.sustained && Some(*rate) != self.saturated)
+
+        let rate = match (self.sustained, self.saturated) {
+            (None, None) => self.first,
+            (Some(sustained), None) => sustained * GROWTH_FACTOR,
+            (None, Some(saturated)) if saturated / GROWTH_FACTOR >= 1.0 => {
+                saturated / GROWTH_FACTOR
+            }
+            (Some(sustained), Some(saturated)) if saturated / sustained > CONVERGENCE_RATIO => {
+                ((sustained * saturated).sqrt() / 10.0).round() * 10.0
+            }
+            _ => return None,
+        };
+
+        let is_measured = Some(rate) == self.sustained || Some(rate) == self.saturated;
+        if is_measured { None } else { Some(rate) }
     }
 
     /// Records whether the target sustained `rate`. A rate counts as saturating only after two
     /// consecutive failures.
     pub fn record_result(&mut self, rate: f64, sustained: bool) {
         if sustained {
-            (self.sustained, self.retry_rate) = (Some(rate), None);
+            self.sustained = Some(rate);
+            self.retry_rate = None;
         } else if self.retry_rate == Some(rate) {
-            (self.saturated, self.retry_rate) = (Some(rate), None);
+            self.saturated = Some(rate);
+            self.retry_rate = None;
         } else {
             self.retry_rate = Some(rate);
         }

@@ -74,20 +74,23 @@ pub async fn clients(
         "target bare requires a separate Redis server for fencing tokens; remove --quorum-counter \
          or specify --fencing-url",
     )?;
+
     let (connection, probe) = connect(fence, false).await?;
     let (counter, waiting) = mpsc::unbounded_channel();
     tokio::spawn(issue_tokens(connection, probe, waiting));
+
     let mut nodes = Vec::new();
     for url in servers.urls() {
         let (node, posted) = mpsc::unbounded_channel();
         tokio::spawn(send_batches(connect(&url, true).await?.0, posted));
         nodes.push(node);
     }
+
     let quorum = Quorum::of(nodes.len())
         .ok_or("target bare has no valid set of Redis nodes; check --nodes or --start-nodes")?
         .size();
-    let (prefix, wake) =
-        (servers.key_prefix().to_owned(), ReleaseNotification { sender: "bare".into() });
+    let prefix = servers.key_prefix().to_owned();
+    let wake = ReleaseNotification { sender: "bare".into() };
     let connections = Arc::new(NodeConnections { nodes, counter, quorum, prefix, wake });
     Ok((0..count).map(|_| BareClient { connections: connections.clone(), options, ttl }).collect())
 }
@@ -130,20 +133,19 @@ async fn issue_tokens(
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_micros() as u64)
         .next_multiple_of(TOKEN_BLOCK_SIZE);
+
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let count = batch.len();
         let last = loop {
             let tokens = Op::Tokens { key: key.clone(), count };
-            match connection
-                .call(&[&tokens], BatchRoundTripLimit::RoundTrips)
-                .await
-                .map(|mut answer| answer.replies.pop())
-            {
+            let response = connection.call(&[&tokens], BatchRoundTripLimit::RoundTrips).await;
+            match response.map(|mut response| response.replies.pop()) {
                 Ok(Some(Reply::Tokens { last, .. })) => break last,
                 Ok(_) => end += TOKEN_BLOCK_SIZE,
                 Err(_) => return,
             }
+
             let block = Op::GiveBlock {
                 key: key.clone(),
                 count: 0,
@@ -154,6 +156,7 @@ async fn issue_tokens(
                 return;
             }
         };
+
         for (token, waiter) in (last + 1 - count as u64..=last).zip(batch.drain(..)) {
             // The send fails only if the client no longer needs the token.
             let _ = waiter.send(token);
@@ -183,17 +186,17 @@ impl VoteCount {
 impl NodeConnections {
     /// Sends `op` to all nodes and returns whether it succeeded on a quorum.
     async fn broadcast(&self, op: Op) -> bool {
-        let (missing, unanswered) =
-            (AtomicUsize::new(self.quorum), AtomicUsize::new(self.nodes.len()));
         let count = Arc::new(VoteCount {
-            votes_needed: missing,
-            replies_pending: unanswered,
+            votes_needed: AtomicUsize::new(self.quorum),
+            replies_pending: AtomicUsize::new(self.nodes.len()),
             changed: Notify::new(),
         });
+
         // A node whose task has exited never replies.
-        self.nodes.iter().for_each(|node| {
-            drop(node.send(PendingOperation { op: op.clone(), count: count.clone() }))
-        });
+        for node in &self.nodes {
+            drop(node.send(PendingOperation { op: op.clone(), count: count.clone() }));
+        }
+
         while !count.is_decided() {
             count.changed.notified().await;
         }
@@ -205,13 +208,15 @@ impl LockClient for BareClient {
     type Held = (Key, LockValue);
 
     async fn acquire(&mut self, name: &str) -> Result<(Self::Held, ObservedLease), OperationError> {
-        let (sent, key) = (Instant::now(), Key::from(format!("{}{name}", self.connections.prefix)));
+        let sent = Instant::now();
+        let key = Key::from(format!("{}{name}", self.connections.prefix));
         let value = LockValue::new(rand::random(), None, None);
         let op =
             Op::Acquire { key: key.clone(), value: value.clone(), ttl: self.ttl, bucket: None };
         if !self.connections.broadcast(op).await {
             return Err(OperationError::contended());
         }
+
         let (answer, token) = oneshot::channel();
         drop(self.connections.counter.send(answer));
         let token = token.await.map_err(|_| {
@@ -220,6 +225,7 @@ impl LockClient for BareClient {
                 "acquire: the connection to the token counter was lost",
             )
         })?;
+
         Ok((
             (key, value),
             ObservedLease { expires_at: sent + self.options.ttl, token: Some(token) },
@@ -227,16 +233,13 @@ impl LockClient for BareClient {
     }
 
     async fn release(&mut self, (key, value): Self::Held) -> Result<(), OperationError> {
-        match self
-            .connections
-            .broadcast(Op::Release { key, value, wake: Some(self.connections.wake.clone()) })
-            .await
-        {
-            true => Ok(()),
-            false => Err(OperationError::new(
-                "release: not held",
-                "release: the lock was not held on a quorum of nodes",
-            )),
+        let wake = Some(self.connections.wake.clone());
+        if self.connections.broadcast(Op::Release { key, value, wake }).await {
+            return Ok(());
         }
+        Err(OperationError::new(
+            "release: not held",
+            "release: the lock was not held on a quorum of nodes",
+        ))
     }
 }

@@ -55,9 +55,11 @@ pub async fn clients(
 impl EmbeddedCoordinator {
     async fn start(serve: &[String]) -> Result<Self, Error> {
         let config = config(serve)?;
-        let (registry, mut background) = (Arc::new(Registry::new()?), JoinSet::new());
+        let registry = Arc::new(Registry::new()?);
+        let mut background = JoinSet::new();
         let coordinator = run::start_configured(&config, &registry, &mut background)?;
         background.spawn(run_housekeeping(coordinator.clone(), registry));
+
         let started = Instant::now();
         while let Err(reasons) = coordinator.ready() {
             if started.elapsed() > STARTUP_TIMEOUT {
@@ -106,10 +108,11 @@ fn config(serve: &[String]) -> Result<ProxyConfig, Error> {
             "the arguments for target direct did not parse as a `redlockd serve` command".into()
         );
     };
-    let words = |errors: Vec<ConfigError>| {
-        errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
-    };
-    ProxyConfig::resolve(&args.layers()).map_err(|errors| words(errors).into())
+
+    ProxyConfig::resolve(&args.layers()).map_err(|errors| {
+        let messages: Vec<_> = errors.iter().map(ConfigError::to_string).collect();
+        messages.join("; ").into()
+    })
 }
 
 async fn run_housekeeping(coordinator: Arc<NodeGroupRouter>, registry: Arc<Registry>) {
@@ -126,9 +129,11 @@ impl LockClient for DirectClient {
 
     async fn acquire(&mut self, name: &str) -> Result<(LockId, ObservedLease), OperationError> {
         let coordinator = &self.embedded.coordinator;
-        let (sent, received) = (Instant::now(), coordinator.now());
+        let sent = Instant::now();
+        let received = coordinator.now();
         let grant =
             coordinator.acquire(spec(name, self.options, received)?).await.map_err(failure)?;
+
         let Some((validity, served_for)) = grant.answer() else {
             return Err(OperationError::new(
                 "acquire: too late",
@@ -140,6 +145,7 @@ impl LockClient for DirectClient {
                 "acquire: the grant has no fencing token",
             ));
         };
+
         let lease = ObservedLease {
             expires_at: sent + served_for + validity.as_duration(),
             token: Some(token.get()),
@@ -150,6 +156,7 @@ impl LockClient for DirectClient {
                 self.options.ttl
             )));
         }
+
         let id = grant.lock_id();
         grant.delivered();
         Ok((id, lease))
@@ -181,6 +188,7 @@ fn spec(
     let ttl = ttl.ok_or_else(|| {
         invalid_argument(format!("TTL {:?} is outside the supported range", options.ttl))
     })?;
+
     Ok(AcquireSpec {
         bundle: None,
         about: std::sync::Arc::default(),

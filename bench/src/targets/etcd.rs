@@ -49,6 +49,7 @@ impl LockClient for EtcdLockClient {
         let response: Result<LockResponse, _> =
             self.caller.call(LOCK, LockRequest { name: name.into(), lease: self.lease }).await;
         let response = response.map_err(|status| OperationError::from_status("lock", &status))?;
+
         // Use the store revision as the fencing token, because it increases with every lock and
         // unlock.
         let revision = response.header.and_then(|header| u64::try_from(header.revision).ok());

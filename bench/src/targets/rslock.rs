@@ -37,6 +37,7 @@ pub fn clients(
     if options.wait.is_zero() {
         manager.set_retry(1, Duration::from_millis(1));
     }
+
     Ok((0..count)
         .map(|_| RslockClient { manager: manager.clone(), options, shares_locks })
         .collect())
@@ -47,7 +48,9 @@ impl LockClient for RslockClient {
 
     async fn acquire(&mut self, name: &str) -> Result<(Lock, ObservedLease), OperationError> {
         // Use a separate key prefix, so that keys left by rslock are not attributed to the proxy.
-        let (key, started) = (format!("rslock:{name}"), Instant::now());
+        let key = format!("rslock:{name}");
+        let started = Instant::now();
+
         loop {
             match self.manager.lock(key.as_str(), self.options.ttl).await {
                 Ok(lock) if lock.validity_time == 0 => {

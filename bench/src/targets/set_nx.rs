@@ -72,9 +72,11 @@ impl LockClient for SetNxClient {
     async fn acquire(&mut self, name: &str) -> Result<(HeldKey, ObservedLease), OperationError> {
         // Use a separate key prefix, so that keys left by this target are not attributed to the
         // proxy.
-        let (key, value) = (format!("set-nx:{name}"), format!("{:032x}", rand::random::<u128>()));
+        let key = format!("set-nx:{name}");
+        let value = format!("{:032x}", rand::random::<u128>());
         let mut set = redis::cmd("SET");
         set.arg(&key).arg(&value).arg("NX").arg("PX").arg(self.options.ttl.as_millis() as u64);
+
         let started = Instant::now();
         loop {
             // The TTL starts after this instant, so the key outlives the lease that is checked.
@@ -86,6 +88,7 @@ impl LockClient for SetNxClient {
                 }
                 Err(error) => unavailable("acquire", &error),
             };
+
             if started.elapsed() >= self.options.wait {
                 return Err(failure);
             }
@@ -178,12 +181,14 @@ impl Router {
         let link = self.routes().by_slot[slot].clone();
         let mut reply = link.send(&self.access, command, false).await;
         let Some(cluster) = &self.cluster else { return reply };
+
         for _ in 0..MAX_REDIRECTS {
             let Err(error) = &reply else { break };
             let Some(address) = redirect_address(error) else {
                 self.reload_slots(cluster).await;
                 break;
             };
+
             let link = self.routes().link(cluster.member_url(&address));
             let is_ask = error.code() == Some("ASK");
             if !is_ask {
@@ -200,7 +205,10 @@ impl Router {
 /// cluster announces no host.
 fn redirect_address(error: &RedisError) -> Option<String> {
     let (host, port) = error.redirect_node()?.0.rsplit_once(':')?;
-    (!host.is_empty()).then_some(member_address(host, port.parse().ok()?))
+    if host.is_empty() {
+        return None;
+    }
+    Some(member_address(host, port.parse().ok()?))
 }
 
 /// A shared connection to one server, which is opened again after it breaks.
@@ -233,6 +241,7 @@ impl ServerLink {
         } else {
             connection.send_packed_command(command).await
         };
+
         if reply.as_ref().is_err_and(RedisError::is_unrecoverable_error) {
             *self.connection.lock().await = None;
         }
@@ -242,8 +251,13 @@ impl ServerLink {
 
 /// Returns the hash slot of a key without a hash tag, from its CRC-16/XMODEM checksum.
 fn key_slot(key: &str) -> usize {
-    let shift = |crc: u16, _| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
-    let crc = key.bytes().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(byte) << 8), shift));
+    let mut crc: u16 = 0;
+    for byte in key.bytes() {
+        crc ^= u16::from(byte) << 8;
+        for _ in 0..8 {
+            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
+        }
+    }
     usize::from(crc) % SLOT_COUNT
 }
 

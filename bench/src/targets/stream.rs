@@ -105,15 +105,16 @@ struct PendingRequest {
 impl SharedSession {
     async fn open(channel: Calls, options: LockOptions) -> Result<Arc<Self>, OperationError> {
         let (requests, messages) = mpsc::unbounded_channel();
-        let next = async |mut messages: mpsc::UnboundedReceiver<_>| {
-            Some((messages.recv().await?, messages))
-        };
-        let messages = futures::stream::unfold(messages, next);
+        let messages =
+            futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
+                Some((messages.recv().await?, messages))
+            });
         let responses = LockServiceClient::new(channel)
             .session(messages)
             .await
             .map_err(|status| OperationError::from_status("session", &status))?
             .into_inner();
+
         let session = Arc::new(Self(Mutex::new(SessionState::new(requests))));
         tokio::spawn(read_responses(responses, Arc::downgrade(&session)));
         tokio::spawn(keep_alive(Arc::downgrade(&session), options.ttl / KEEP_ALIVES_PER_TTL));
@@ -168,13 +169,12 @@ impl SharedSession {
 
 impl SessionState {
     fn new(requests: mpsc::UnboundedSender<SessionRequest>) -> Self {
-        let (waiting, lost, renewed) = (HashMap::new(), HashMap::new(), HashMap::new());
         Self {
             requests,
             seq: 0,
-            pending: waiting,
-            lost,
-            renewed,
+            pending: HashMap::new(),
+            lost: HashMap::new(),
+            renewed: HashMap::new(),
             keep_alives: VecDeque::new(),
             ended: None,
             is_draining: false,
@@ -197,8 +197,11 @@ impl SessionState {
         let validity =
             renewed.validity.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default();
         let sent = self.keep_alives.iter().rev().find(|(seq, _)| *seq <= acked_seq);
+
         // Ignore renewals of a lease whose release is already in flight.
-        if let Some((_, sent)) = sent.filter(|_| !self.pending.contains_key(&renewed.lease)) {
+        if let Some((_, sent)) = sent
+            && !self.pending.contains_key(&renewed.lease)
+        {
             self.renewed.insert(renewed.lease, *sent + since_ack + validity);
         }
     }
@@ -207,6 +210,7 @@ impl SessionState {
         if let Some(ended) = &self.ended {
             return Err(ended.clone());
         }
+
         self.seq += 1;
         // If the stream has closed, the reader task reports the error.
         drop(self.requests.send(SessionRequest { seq: self.seq, message: Some(message) }));
@@ -278,6 +282,7 @@ async fn read_responses(mut responses: Streaming<SessionResponse>, session: Weak
             }
             Err(status) => OperationError::from_status("session", &status),
         };
+
         state.ended = Some(failure);
         state.pending.clear();
         return;

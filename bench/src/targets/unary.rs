@@ -38,9 +38,9 @@ pub async fn clients<C: RpcClient>(
     for proxy in proxies {
         per_proxy.push(connect_clients(proxy, count.div_ceil(proxies.len())).await?.into_iter());
     }
-    let next_connection = |i: usize| per_proxy[i % proxies.len()].next();
+
     Ok((0..count)
-        .filter_map(next_connection)
+        .filter_map(|index| per_proxy[index % proxies.len()].next())
         .map(|caller| UnaryClient::new(caller, options))
         .collect())
 }
@@ -67,7 +67,7 @@ impl<C> UnaryClient<C> {
 
 /// Builds the acquire request that both unary calls and sessions use.
 pub fn request(name: &str, options: LockOptions) -> AcquireRequest {
-    let wait = (!options.wait.is_zero()).then(|| proto_duration(options.wait));
+    let wait = if options.wait.is_zero() { None } else { Some(proto_duration(options.wait)) };
     AcquireRequest {
         name: name.to_owned(),
         ttl: Some(proto_duration(options.ttl)),
@@ -86,6 +86,7 @@ impl<C: RpcClient> LockClient for UnaryClient<C> {
             self.caller.call(ACQUIRE, request(name, self.options)).await;
         let response =
             response.map_err(|status| OperationError::from_status("acquire", &status))?;
+
         let grant = granted(response.outcome, self.options)?;
         Ok((
             grant.lock_id,
@@ -127,6 +128,7 @@ fn granted(
             return Err(OperationError::invalid_response("acquire: the response has no outcome"));
         }
     };
+
     let Granted { lock_id, fencing, validity, served_for, .. } = granted;
     let Some(Fencing::FencingToken(token)) = fencing else {
         return Err(OperationError::invalid_response("acquire: the grant has no fencing token"));

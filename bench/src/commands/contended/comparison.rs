@@ -46,6 +46,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
         NAME,
         rslock::clients(&bench.servers.urls(), WAITERS, LOCK_OPTIONS, true)?,
     );
+
     let mut targets =
         ["redlockd", "etcd", "rslock"].map(|name| TargetWindows { name, rounds: vec![] });
     for round in 0..=bench.rounds {
@@ -53,6 +54,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
         ours.window(bench, &mut redlockd, round).await?;
         etcds.window(bench, &mut etcd, round).await?;
         rslocks.window(bench, &mut rslock, round).await?;
+
         if round > 0 {
             let rates: Vec<String> = targets.iter().map(TargetWindows::last_rate_label).collect();
             eprintln!(
@@ -63,6 +65,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
         }
     }
     bench.check_no_leftover_keys().await?;
+
     let title = format!(
         "{WAITERS} waiters competing for one lock that is released immediately; {} windows of {:?}",
         bench.rounds, bench.window
@@ -73,21 +76,26 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
 }
 
 fn figures([redlockd, etcd, rslock]: &[TargetWindows; 3]) -> [GoalMetric; 3] {
-    let figure = |what: &str, aim, measured| GoalMetric {
-        description: format!("{WAITERS} waiters: {what}"),
-        goal: aim,
-        measured,
-    };
     let rates = ratio(&redlockd.rounds, &etcd.rounds, ContentionStats::grants_per_s);
     let p99 = redlockd.waits().percentile_ms(99) / rslock.waits().percentile_ms(99);
     [
-        figure("grants per second, redlockd vs. etcd", GoalThreshold::AtLeast(3.0), rates),
-        figure("p99 wait time, redlockd vs. rslock", GoalThreshold::AtMost(0.1), p99),
-        figure(
-            "grants per redlockd client, maximum vs. minimum",
-            GoalThreshold::AtMost(1.1),
-            max_min_ratio(&redlockd.grants()),
-        ),
+        GoalMetric {
+            description: format!("{WAITERS} waiters: grants per second, redlockd vs. etcd"),
+            goal: GoalThreshold::AtLeast(3.0),
+            measured: rates,
+        },
+        GoalMetric {
+            description: format!("{WAITERS} waiters: p99 wait time, redlockd vs. rslock"),
+            goal: GoalThreshold::AtMost(0.1),
+            measured: p99,
+        },
+        GoalMetric {
+            description: format!(
+                "{WAITERS} waiters: grants per redlockd client, maximum vs. minimum"
+            ),
+            goal: GoalThreshold::AtMost(1.1),
+            measured: max_min_ratio(&redlockd.grants()),
+        },
     ]
 }
 
@@ -128,9 +136,12 @@ impl TargetWindows {
 
     fn cells(&self) -> Vec<String> {
         let rates = || self.rounds.iter().map(ContentionStats::grants_per_s);
-        let ((least, most), waits) = (min_max(rates()), self.waits());
+        let (least, most) = min_max(rates());
+        let waits = self.waits();
         let [p50, p99, max] = [50, 99, 100].map(|percent| number(waits.percentile_ms(percent)));
-        let (name, range) = (self.name.to_owned(), format!("{least:.0}..{most:.0}"));
+        let name = self.name.to_owned();
+        let range = format!("{least:.0}..{most:.0}");
+
         vec![
             name,
             format!("{:.0}", median(rates())),

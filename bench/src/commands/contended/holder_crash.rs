@@ -53,6 +53,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
         links: servers.connect_to_nodes().await?,
         checker: SafetyChecker::default(),
     };
+
     let mut timings = WAITER_LOCATIONS.map(|_| TrialTimings::default());
     eprintln!(
         "simulating {trials} holder crashes with a waiter on {}, and {trials} with a waiter on {}",
@@ -68,6 +69,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
         }
     }
     bench.check_no_leftover_keys().await?;
+
     let title = format!(
         "Delay until the next grant after a crashed holder's {TTL:?} lease expires on a quorum of \
          nodes"
@@ -96,13 +98,16 @@ impl HolderCrashTest {
             .map_err(|violation| violation.to_string())?;
         let free = self.free_at().await.map_err(|error| error.to_string())?;
         drop(holder);
+
         let mut waiter = UnaryClient::new(waiter_client, LOCK_OPTIONS);
         let started = Instant::now();
         let (held, lease) = waiter.acquire(&self.name).await.map_err(to_message)?;
         let granted = Instant::now();
+
         let check_result = self.checker.record_grant(1, granted, lease);
         trials.waits_us.push(micros(granted - started));
         trials.delays_us.push(micros(granted.saturating_duration_since(free)));
+
         self.checker.record_release(1);
         waiter.release(held).await.map_err(to_message)?;
         check_result.map_err(|violation| violation.to_string())
@@ -124,11 +129,13 @@ impl HolderCrashTest {
                 all_hold &= left.is_some();
                 ends.push(polled_at + Duration::from_millis(left.unwrap_or(0)));
             }
+
             if all_hold || poll == MAX_TTL_POLLS {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         quorum_end(ends).ok_or_else(|| {
             "cannot determine when the lease expires: no Redis nodes are configured".into()
         })
@@ -144,11 +151,10 @@ fn quorum_end(mut ends: Vec<Instant>) -> Option<Instant> {
 
 impl TrialTimings {
     fn cells(&self, place: &str) -> Vec<String> {
-        let (delays, waits) = (
-            LatencySamples::new(self.delays_us.clone()),
-            LatencySamples::new(self.waits_us.clone()),
-        );
+        let delays = LatencySamples::new(self.delays_us.clone());
+        let waits = LatencySamples::new(self.waits_us.clone());
         let [median, max] = [50, 100].map(|percent| number(delays.percentile_ms(percent)));
+
         vec![
             place.to_owned(),
             self.delays_us.len().to_string(),

@@ -35,8 +35,8 @@ struct ClientGroup {
 }
 
 fn acquire_request(name: &str) -> AcquireRequest {
-    let (ttl, wait) =
-        (Some(proto_duration(LOCK_OPTIONS.ttl)), Some(proto_duration(LOCK_OPTIONS.wait)));
+    let ttl = Some(proto_duration(LOCK_OPTIONS.ttl));
+    let wait = Some(proto_duration(LOCK_OPTIONS.wait));
     AcquireRequest { name: format!("kinds/{name}"), ttl, wait, ..AcquireRequest::default() }
 }
 
@@ -79,23 +79,34 @@ fn scenarios() -> [Vec<ClientGroup>; 2] {
 /// Runs the contention scenarios and the semaphore comparison, and reports the results.
 pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
     let client = LockServiceClient::new(bench.servers.proxy().channel().await?);
+    measure_waits(bench, &client).await;
+    measure_semaphore_cost(bench, &client).await?;
+    bench.check_no_leftover_keys().await
+}
+
+async fn measure_waits(bench: &mut ContentionRunner<'_>, client: &LockServiceClient<Calls>) {
     let mut rows = Vec::new();
     for scenario in scenarios() {
         eprintln!(
             "{}",
             scenario.iter().map(|group| group.label).collect::<Vec<_>>().join(", and ")
         );
-        for (group, waits) in scenario.iter().zip(run_groups(bench, &client, &scenario).await) {
-            let (rate, waits) = (
-                waits.len() as f64 / run_duration(bench).as_secs_f64(),
-                LatencySamples::new(waits),
-            );
+        for (group, waits) in scenario.iter().zip(run_groups(bench, client, &scenario).await) {
+            let rate = waits.len() as f64 / run_duration(bench).as_secs_f64();
+            let waits = LatencySamples::new(waits);
             let [p50, p99, max] = [50, 99, 100].map(|percent| number(waits.percentile_ms(percent)));
             rows.push(vec![group.label.to_owned(), format!("{rate:.0}"), p50, p99, max]);
         }
     }
+
     let title = "Wait times for shared locks and multi-key leases under contention".to_owned();
     bench.report.add(ResultTable { title, head: WAIT_COLUMNS.to_vec(), rows }, []);
+}
+
+async fn measure_semaphore_cost(
+    bench: &mut ContentionRunner<'_>,
+    client: &LockServiceClient<Calls>,
+) -> Result<(), Error> {
     let mut rows = Vec::new();
     let slots: fn(u32) -> AcquireRequest =
         |_| AcquireRequest { slots: SLOTS, ..acquire_request("slots") };
@@ -104,35 +115,37 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
     {
         eprintln!("{what}");
         let group = [ClientGroup { label: what, callers: SLOTS, request, hold_time: 20 * MS }];
+
         let processes = bench.servers.processes();
-        let (cpu, commands) = (CpuTime::read(&processes)?, bench.servers.counters().await);
-        let grants: usize = run_groups(bench, &client, &group).await.iter().map(Vec::len).sum();
+        let cpu = CpuTime::read(&processes)?;
+        let before = bench.servers.counters().await;
+        let grants: usize = run_groups(bench, client, &group).await.iter().map(Vec::len).sum();
         let used =
             CpuTime::read(&processes)?.since(&cpu).total_for_kind(ServerKind::Redis, &processes);
-        let commands = bench
-            .servers
-            .counters()
-            .await
-            .zip(commands)
-            .map(|(now, then)| now.since(then).commands);
-        let per_grant =
-            |sum: Option<f64>| sum.map_or("unknown".to_owned(), |sum| number(sum / grants as f64));
+        let after = bench.servers.counters().await;
+
+        let commands = after.zip(before).map(|(after, before)| after.since(before).commands as f64);
+        let cpu_us = used.map(|used| used.as_secs_f64() * 1e6);
         let rate = format!("{:.0}", grants as f64 / run_duration(bench).as_secs_f64());
-        let commands = per_grant(commands.map(|commands| commands as f64));
         rows.push(vec![
             what.to_owned(),
             rate,
-            commands,
-            per_grant(used.map(|used| used.as_secs_f64() * 1e6)),
+            per_grant(commands, grants),
+            per_grant(cpu_us, grants),
         ]);
     }
+
     let title = format!(
         "Redis cost of a fully used semaphore, including the token counter; each grant is held for \
          {:?}",
         20 * MS
     );
     bench.report.add(ResultTable { title, head: COST_COLUMNS.to_vec(), rows }, []);
-    bench.check_no_leftover_keys().await
+    Ok(())
+}
+
+fn per_grant(total: Option<f64>, grants: usize) -> String {
+    total.map_or("unknown".to_owned(), |total| number(total / grants as f64))
 }
 
 fn run_duration(bench: &ContentionRunner<'_>) -> Duration {
@@ -150,11 +163,12 @@ async fn run_groups(
     let ends = Instant::now() + run_duration(bench);
     let mut all = Vec::new();
     for ClientGroup { callers, request, hold_time, .. } in groups {
-        let caller = |number| {
+        let clients = (0..*callers).map(|number| {
             Box::pin(run_client(client.clone(), request(number), *hold_time, ends)) as ClientFuture
-        };
-        all.push(futures::future::join_all((0..*callers).map(caller)));
+        });
+        all.push(futures::future::join_all(clients));
     }
+
     let mut waits = Vec::new();
     for group in futures::future::join_all(all).await {
         let mut group_waits = Vec::new();
@@ -187,6 +201,7 @@ async fn run_client(
             return Err(format!("lock {} was not granted within the wait timeout", request.name));
         };
         waits.push(micros(requested_at.elapsed()));
+
         tokio::time::sleep(hold_time).await;
         let release = ReleaseRequest { lock_id: granted.lock_id, ..ReleaseRequest::default() };
         client.release(release).await.map_err(|status| status.to_string())?;

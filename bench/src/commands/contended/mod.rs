@@ -115,6 +115,7 @@ pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<Vec<Str
         rounds: args.rounds,
         report: ContentionReport::default(),
     };
+
     if args.parts.contains(&ContentionTest::Targets) {
         let etcd = EtcdServer::start(&args.etcd).await?;
         comparison::measure(&mut bench, &etcd).await?;

@@ -25,21 +25,17 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
         unary::clients::<H2Client>(&[bench.servers.proxy()], WAITERS, LOCK_OPTIONS).await?;
     for _ in 1..PROXIES {
         let proxy = bench.servers.start_extra_proxy().await?;
-        clients.extend(
-            unary::clients::<H2Client>(
-                std::slice::from_ref(proxy.address()),
-                WAITERS,
-                LOCK_OPTIONS,
-            )
-            .await?,
-        );
+        let address = std::slice::from_ref(proxy.address());
+        clients.extend(unary::clients::<H2Client>(address, WAITERS, LOCK_OPTIONS).await?);
         others.push(proxy);
     }
+
     let time = bench.window * bench.rounds.into();
     eprintln!("{PROXIES} proxies with {WAITERS} waiters each, for {time:?}");
     let stats =
         bench.run_window(&mut LockContenders::new("contended/proxies", clients), time).await?;
     bench.check_no_leftover_keys().await?;
+
     let title = format!(
         "{PROXIES} proxies with {WAITERS} waiters each, competing for one lock that is released \
          immediately, for {time:?}"
@@ -66,18 +62,18 @@ fn cells(stats: &ContentionStats) -> Vec<String> {
 fn figures(stats: &ContentionStats) -> [GoalMetric; 2] {
     let waits = LatencySamples::new(stats.waits_us.clone());
     let longest = waits.percentile_ms(100) / waits.mean_ms();
-    let figure = |what: &str, aim, measured| GoalMetric {
-        description: format!("{PROXIES} proxies: {what}"),
-        goal: aim,
-        measured,
-    };
+
     [
-        figure(
-            "grants per proxy, maximum vs. minimum",
-            GoalThreshold::AtMost(1.5),
-            max_min_ratio(&grants(stats)),
-        ),
-        figure("client wait time, maximum vs. mean", GoalThreshold::AtMost(5.0), longest),
+        GoalMetric {
+            description: format!("{PROXIES} proxies: grants per proxy, maximum vs. minimum"),
+            goal: GoalThreshold::AtMost(1.5),
+            measured: max_min_ratio(&grants(stats)),
+        },
+        GoalMetric {
+            description: format!("{PROXIES} proxies: client wait time, maximum vs. mean"),
+            goal: GoalThreshold::AtMost(5.0),
+            measured: longest,
+        },
     ]
 }
 

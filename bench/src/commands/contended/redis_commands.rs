@@ -49,9 +49,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
             Vec::new(),
         ));
     }
+
     for round in 1..=bench.rounds {
         for (queue, counts) in &mut queues {
-            let (window, checker) = (bench.window, queue.checker());
+            let window = bench.window;
+            let checker = queue.checker();
             let (stats, count) = tokio::join!(
                 bench.run_window(queue, QUEUE_FILL_TIME + window + TRAILING_LOAD_TIME),
                 count(&mut links, checker, window)
@@ -59,15 +61,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
             stats?;
             counts.push(count?);
         }
+
         let last = queues.iter().zip(WAITERS).map(|((_, counts), waiters)| {
-            format!(
-                "{waiters} waiters: {}",
-                number(
-                    counts
-                        .last()
-                        .map_or(f64::NAN, |count: &CommandCount| count.commands_per_grant())
-                )
-            )
+            let commands =
+                counts.last().copied().map_or(f64::NAN, CommandCount::commands_per_grant);
+            format!("{waiters} waiters: {}", number(commands))
         });
         eprintln!(
             "round {round} of {}: Redis commands per grant: {}",
@@ -76,6 +74,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
         );
     }
     bench.check_no_leftover_keys().await?;
+
     let counts = queues.into_iter().map(|(_, counts)| counts).collect::<Vec<_>>();
     let rows = counts
         .iter()
@@ -97,7 +96,9 @@ async fn count(
     window: Duration,
 ) -> Result<CommandCount, Error> {
     tokio::time::sleep(QUEUE_FILL_TIME).await;
-    let (grants, commands) = (checker.grants(), commands(links).await?);
+    let grants = checker.grants();
+    let commands = commands(links).await?;
+
     tokio::time::sleep(window).await;
     Ok(CommandCount {
         grants: (checker.grants() - grants) as f64,
@@ -119,13 +120,12 @@ fn commands_per_grant(counts: &[CommandCount]) -> f64 {
 }
 
 fn cells(waiters: usize, counts: &[CommandCount], window: Duration) -> Vec<String> {
-    let per_second = |figure: fn(&CommandCount) -> f64| {
-        format!("{:.0}", median(counts.iter().map(figure)) / window.as_secs_f64())
-    };
+    let grants = median(counts.iter().map(|count| count.grants));
+    let commands = median(counts.iter().map(|count| count.commands));
     vec![
         waiters.to_string(),
-        per_second(|count| count.grants),
-        per_second(|count| count.commands),
+        format!("{:.0}", grants / window.as_secs_f64()),
+        format!("{:.0}", commands / window.as_secs_f64()),
         number(commands_per_grant(counts)),
     ]
 }

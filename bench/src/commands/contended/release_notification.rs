@@ -34,13 +34,16 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     let servers = bench.servers;
     let other = servers.start_extra_proxy().await?;
     let mut links = servers.connect_to_nodes().await?;
-    let (holder, waiter) =
-        (H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.address()).await?);
+    let holder = H2Client::connect(&servers.proxy()).await?;
+    let waiter = H2Client::connect(other.address()).await?;
     let mut clients = [holder, waiter].map(|rpc_client| UnaryClient::new(rpc_client, LOCK_OPTIONS));
+
     eprintln!(
         "timing {trials} releases on another proxy with pub/sub notifications, and {trials} without"
     );
-    let (checker, mut rows, mut delays) = (SafetyChecker::default(), Vec::new(), Vec::new());
+    let checker = SafetyChecker::default();
+    let mut rows = Vec::new();
+    let mut delays = Vec::new();
     for (what, rule) in [("enabled", "+publish"), ("disabled (PUBLISH denied)", "-publish")] {
         apply_acl_rule(&mut links, rule).await?;
         let mut delays_us = Vec::new();
@@ -50,6 +53,7 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
                 Err(what) => bench.report.record_failure(what),
             }
         }
+
         let times = LatencySamples::new(delays_us);
         let [median, max] = [50, 100].map(|percent| times.percentile_ms(percent));
         rows.push(vec![what.to_owned(), trials.to_string(), number(median), number(max)]);
@@ -57,22 +61,24 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     }
     apply_acl_rule(&mut links, "+publish").await?;
     bench.check_no_leftover_keys().await?;
-    let figure = |what: &str, aim, measured| GoalMetric {
-        description: what.to_owned(),
-        goal: aim,
-        measured,
-    };
-    let figures = vec![
-        figure(
-            "median delay from a release on another proxy to the grant, with notifications, ms",
-            GoalThreshold::Below(100.0),
-            delays[0].0,
-        ),
-        figure(
-            "maximum delay from a release on another proxy to the grant, with polling only, ms",
-            GoalThreshold::Below(MAX_POLLING_DELAY_MS),
-            delays[1].1,
-        ),
+
+    let (notified_median, _) = delays[0];
+    let (_, polling_max) = delays[1];
+    let notified =
+        "median delay from a release on another proxy to the grant, with notifications, ms";
+    let polling =
+        "maximum delay from a release on another proxy to the grant, with polling only, ms";
+    let figures = [
+        GoalMetric {
+            description: notified.to_owned(),
+            goal: GoalThreshold::Below(100.0),
+            measured: notified_median,
+        },
+        GoalMetric {
+            description: polling.to_owned(),
+            goal: GoalThreshold::Below(MAX_POLLING_DELAY_MS),
+            measured: polling_max,
+        },
     ];
     let title = format!(
         "Delay until the next grant after a lock is held for {HOLD:?} and released on another proxy"
@@ -94,12 +100,12 @@ async fn trial(
     [holder, waiter]: &mut [UnaryClient; 2],
     checker: &SafetyChecker,
 ) -> Result<u32, String> {
-    let (to_message, violation) = (
-        |failure: OperationError| failure.message,
-        |violation: SafetyViolation| violation.to_string(),
-    );
+    let to_message = |failure: OperationError| failure.message;
+    let violation = |violation: SafetyViolation| violation.to_string();
+
     let (held, lease) = holder.acquire(NAME).await.map_err(to_message)?;
     checker.record_grant(0, Instant::now(), lease).map_err(violation)?;
+
     let release = async {
         tokio::time::sleep(HOLD).await;
         let at = Instant::now();
@@ -108,6 +114,7 @@ async fn trial(
     let waits = async { waiter.acquire(NAME).await.map(|granted| (granted, Instant::now())) };
     let (released, granted) = tokio::join!(release, waits);
     let ((next, lease), at) = granted.map_err(to_message)?;
+
     checker.record_release(0);
     checker.record_grant(1, at, lease).map_err(violation)?;
     checker.record_release(1);

@@ -93,14 +93,18 @@ impl ContentionReport {
         for table in &self.tables {
             text += &format!("{}\n\n{}\n", table.title, markdown(1, &table.head, &table.rows));
         }
+
         if !self.figures.is_empty() {
             let rows: Vec<Vec<String>> = self.figures.iter().map(GoalMetric::cells).collect();
             text +=
                 &format!("Goals\n\n{}", markdown(1, &["metric", "goal", "measured", ""], &rows));
         }
+
         if self.failures > 0 {
             text += &format!("\n{} FAILURES, including:\n", self.failures);
-            self.failure_examples.iter().for_each(|what| text += &format!("  {what}\n"));
+            for example in &self.failure_examples {
+                text += &format!("  {example}\n");
+            }
         }
         text
     }

@@ -259,21 +259,26 @@ fn hold(text: &str) -> Result<Duration, String> {
     parse_duration_in_range(text, "the hold time", Duration::ZERO, Duration::from_secs(86_400))
 }
 
-fn rates(text: &str) -> Result<RatePlan, String> {
-    let rate = |text: &str| {
-        let rate = text.parse().ok().filter(|rate| (1.0..=10_000_000.0).contains(rate));
-        rate.ok_or_else(|| {
-            format!(
-                "invalid rate {text:?}: expected 1 to 10000000 cycles per second, `find` or \
+fn rate(text: &str) -> Result<f64, String> {
+    let rate = text.parse().ok().filter(|rate| (1.0..=10_000_000.0).contains(rate));
+    rate.ok_or_else(|| {
+        format!(
+            "invalid rate {text:?}: expected 1 to 10000000 cycles per second, `find` or \
                  `find:FIRST`"
-            )
-        })
-    };
+        )
+    })
+}
+
+fn rates(text: &str) -> Result<RatePlan, String> {
     match text.strip_prefix("find") {
         Some("") => Ok(RatePlan::Search(DEFAULT_SEARCH_START_RATE)),
         Some(first) => Ok(RatePlan::Search(rate(first.strip_prefix(':').unwrap_or(first))?)),
         None => Ok(RatePlan::Steps(text.split(',').map(rate).collect::<Result<_, _>>()?)),
     }
+}
+
+fn with_overrun(length: Duration, overrun: Duration) -> Duration {
+    if length.is_zero() { length } else { length + overrun }
 }
 
 impl LoadArgs {
@@ -372,6 +377,7 @@ impl LoadArgs {
         if !self.targets.is_empty() {
             return self.targets.clone();
         }
+
         let mut targets = vec![BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream];
         if !self.has_plain_nodes() {
             // The ACL of such servers usually denies the keys of other lock implementations.
@@ -424,15 +430,17 @@ impl LoadArgs {
     /// Estimates the duration of the run, excluding server startup.
     fn estimated_duration(&self) -> Duration {
         let settings = self.settings();
-        let (targets, clients) = (self.targets().len() as u32, self.clients().len() as u32);
+        let targets = self.targets().len() as u32;
+        let clients = self.clients().len() as u32;
+
         // Each window also waits for the cycles that started just before its end.
         let wait = if self.names.is_contended() { self.wait } else { Duration::ZERO };
-        let with_overrun =
-            |length: Duration| if length.is_zero() { length } else { length + wait + self.hold };
-        let (window, warm_up) =
-            (with_overrun(settings.window), with_overrun(settings.warm_up.max(settings.ramp)));
+        let overrun = wait + self.hold;
+        let window = with_overrun(settings.window, overrun);
+        let warm_up = with_overrun(settings.warm_up.max(settings.ramp), overrun);
+
         let per_target = match (self.fault(), &self.rate) {
-            (Some(fault), _) => (with_overrun(fault.length()) + warm_up) * clients,
+            (Some(fault), _) => (with_overrun(fault.length(), overrun) + warm_up) * clients,
             (None, Some(RatePlan::Steps(rates))) => window * rates.len() as u32 + warm_up,
             (None, Some(RatePlan::Search(_))) => window * ESTIMATED_SEARCH_WINDOWS + warm_up,
             (None, None) => (window * settings.rounds + warm_up) * clients,
@@ -449,7 +457,10 @@ impl LoadArgs {
                 the URL of --cluster"
                 .into());
         }
-        self.targets().into_iter().try_for_each(|target| self.check_target(target))?;
+
+        for target in self.targets() {
+            self.check_target(target)?;
+        }
         if let Some(plan) = self.fault() {
             self.check_fault(&plan)?;
         } else if self.rate.is_some() && self.clients().len() > 1 {
@@ -459,10 +470,12 @@ impl LoadArgs {
                     .into(),
             );
         }
+
         if !self.is_external() {
             return Ok(());
         }
         self.external.check()?;
+
         let length = self.estimated_duration();
         if length <= self.external.at_most {
             return Ok(());
@@ -496,25 +509,26 @@ impl LoadArgs {
     }
 
     fn check_target(&self, target: BenchTarget) -> Result<(), Error> {
+        if self.cluster.is_used() {
+            if target.supports_cluster() {
+                return Ok(());
+            }
+            return Err(format!(
+                "target {} cannot run on a Redis Cluster; remove it from --targets",
+                target.name()
+            )
+            .into());
+        }
+
+        if target.connects_to_nodes() && self.external.any() && self.external.nodes.is_empty() {
+            return Err(format!(
+                "target {} connects directly to the Redis nodes; specify them with --nodes",
+                target.name()
+            )
+            .into());
+        }
+
         let reason = match target {
-            _ if self.cluster.is_used() && target.supports_cluster() => return Ok(()),
-            _ if self.cluster.is_used() => {
-                return Err(format!(
-                    "target {} cannot run on a Redis Cluster; remove it from --targets",
-                    target.name()
-                )
-                .into());
-            }
-            _ if target.connects_to_nodes()
-                && self.external.any()
-                && self.external.nodes.is_empty() =>
-            {
-                return Err(format!(
-                    "target {} connects directly to the Redis nodes; specify them with --nodes",
-                    target.name()
-                )
-                .into());
-            }
             BenchTarget::Rslock | BenchTarget::Bare if !self.has_plain_nodes() => {
                 "the targets rslock and bare need redis:// URLs that contain any password; remove \
                  them from --targets"
@@ -545,13 +559,15 @@ impl LoadArgs {
             );
         }
         if plan.nodes > self.start_nodes.into() {
-            let (nodes, failing) = (self.start_nodes, plan.nodes);
+            let nodes = self.start_nodes;
+            let failing = plan.nodes;
             return Err(format!(
                 "--fault-nodes {failing} exceeds the number of nodes ({nodes}); lower it or raise \
                  --start-nodes"
             )
             .into());
         }
+
         match &self.rate {
             None => Ok(()),
             Some(RatePlan::Steps(rates)) if rates.len() == 1 => Ok(()),

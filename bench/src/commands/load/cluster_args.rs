@@ -146,10 +146,10 @@ impl ClusterArgs {
                  remove them or the URL"
             }
             Some(Some(url)) => {
-                let seeds = ClusterUrl::parse(url, RedisAccess::default())?.seeds;
-                return seeds
-                    .iter()
-                    .try_for_each(|seed| external.check_confirmed(&seed.host, &seed.to_string()));
+                for seed in ClusterUrl::parse(url, RedisAccess::default())?.seeds {
+                    external.check_confirmed(&seed.host, &seed.to_string())?;
+                }
+                return Ok(());
             }
             Some(None) if !external.server.is_empty() => {
                 "the proxies in --server cannot use a temporary cluster; pass their cluster's URL \
@@ -163,6 +163,7 @@ impl ClusterArgs {
             }
             _ => return Ok(()),
         };
+
         Err(reason.into())
     }
 }

@@ -105,12 +105,14 @@ async fn faults(
         }),
         _ => None,
     };
+
     for clients in args.clients() {
         for target in args.targets() {
             if plan.is_temporary() || bench.results.faults.is_empty() {
                 bench.fault(target, servers, clients, plan, rate).await?;
                 continue;
             }
+
             // Killed nodes are not restarted, so each further test needs new servers.
             let servers = args.start_servers()?;
             servers.wait_until_ready().await?;

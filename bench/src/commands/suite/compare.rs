@@ -3,7 +3,7 @@
 use super::SuiteRunner;
 use super::goals::GoalId;
 use crate::Error;
-use crate::driver::aggregate::{cpu_us_per_pair, ratio};
+use crate::driver::aggregate::{cpu_costs, ratio, throughput_ratio};
 use crate::driver::runner::TargetRun;
 use crate::driver::window::WindowResult;
 use crate::servers::BenchServers;
@@ -30,6 +30,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Res
         for target in TARGETS.into_iter().filter(|it| has_counter || *it != BenchTarget::Bare) {
             runs.push(suite.bench.prepare_target(target, servers, clients).await?);
         }
+
         let runs = suite.bench.run_interleaved(runs, clients).await?;
         record_goals(suite, &runs, clients, &suite.bench.processes(servers));
         suite.bench.add_rows(runs, clients, &format!("comparison with {clients} clients"));
@@ -44,11 +45,8 @@ fn record_goals(
     clients: usize,
     processes: &[ServerProcess],
 ) {
-    let windows =
-        |target| runs.iter().find(|run| run.target == target).map_or(&[][..], |run| &run.windows);
-    let rate = |one, other| {
-        ratio(windows(one), windows(other), |window: &WindowResult| Some(window.cycles_per_s()))
-    };
+    let rate = |one, other| throughput_ratio(windows(runs, one), windows(runs, other));
+
     let goals = &mut suite.goals;
     match clients {
         64 => {
@@ -58,19 +56,10 @@ fn record_goals(
             goals.set(GoalId::DirectBare64, rate(BenchTarget::Direct, BenchTarget::Bare));
             goals.set(GoalId::UnaryEtcd64, rate(BenchTarget::Unary, BenchTarget::Etcd));
             goals.set(GoalId::StreamEtcd64, rate(BenchTarget::Stream, BenchTarget::Etcd));
-            let cpu = |target| {
-                let of_window =
-                    move |window: &WindowResult| cpu_us_per_pair(window, target, processes);
-                windows(target)
-                    .iter()
-                    .map(of_window)
-                    .collect::<Option<Vec<f64>>>()
-                    .unwrap_or_default()
-            };
-            goals.set(
-                GoalId::StreamTonicCpu64,
-                ratio(&cpu(BenchTarget::Stream), &cpu(BenchTarget::Tonic), |cpu| Some(*cpu)),
-            );
+            let stream =
+                cpu_costs(windows(runs, BenchTarget::Stream), BenchTarget::Stream, processes);
+            let tonic = cpu_costs(windows(runs, BenchTarget::Tonic), BenchTarget::Tonic, processes);
+            goals.set(GoalId::StreamTonicCpu64, ratio(&stream, &tonic, |cpu| Some(*cpu)));
         }
         256 => {
             goals.set(GoalId::StreamBare256, rate(BenchTarget::Stream, BenchTarget::Bare));
@@ -78,4 +67,8 @@ fn record_goals(
         }
         _ => {}
     }
+}
+
+fn windows<'a>(runs: &'a [TargetRun<'_>], target: BenchTarget) -> &'a [WindowResult] {
+    runs.iter().find(|run| run.target == target).map_or(&[], |run| &run.windows)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::goals::GoalId;
 use super::{CLIENTS, SuiteRunner};
 use crate::Error;
-use crate::driver::aggregate::ratio;
+use crate::driver::aggregate::throughput_ratio;
 use crate::servers::BenchServers;
 use crate::targets::BenchTarget;
 
@@ -22,15 +22,19 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     for (round_trips, goals) in DEPLOYMENTS {
         let servers = BenchServers::start_distant(&args, &round_trips.map(Duration::from_micros))?;
         servers.wait_until_ready().await?;
+
         for (clients, goal) in [1, CLIENTS].into_iter().zip(goals) {
             let mut runs = Vec::new();
             for target in [BenchTarget::Stream, BenchTarget::Rslock] {
                 runs.push(suite.bench.prepare_target(target, &servers, clients).await?);
             }
+
             let runs = suite.bench.run_interleaved(runs, clients).await?;
-            let rates = ratio(&runs[0].windows, &runs[1].windows, |it| Some(it.cycles_per_s()));
-            suite.goals.set(goal, rates);
-            runs.into_iter().for_each(|run| suite.bench.finish_target(run));
+            suite.goals.set(goal, throughput_ratio(&runs[0].windows, &runs[1].windows));
+
+            for run in runs {
+                suite.bench.finish_target(run);
+            }
             suite.bench.check_no_leftover_keys(&servers).await?;
         }
     }

@@ -26,15 +26,18 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         args.quorum_counter = quorum_counter;
         let servers = BenchServers::start_distant(&args, &[ROUND_TRIP; 5])?;
         servers.wait_until_ready().await?;
+
         let run = suite.bench.prepare_target(BenchTarget::Unary, &servers, CLIENTS).await?;
         let run = suite.bench.run_interleaved(vec![run], CLIENTS).await?.remove(0);
+
         let latencies_ms = run.windows.iter().filter_map(|window| window.stats.acquire.mean_ms());
         let round_trips: Vec<f64> =
             latencies_ms.map(|ms| ms / (ROUND_TRIP.as_secs_f64() * 1_000.0)).collect();
-        let (least, most) = min_max(round_trips.iter().copied());
-        suite
-            .goals
-            .set(goal, (!round_trips.is_empty()).then(|| [median(round_trips), least, most]));
+        if !round_trips.is_empty() {
+            let (least, most) = min_max(round_trips.iter().copied());
+            suite.goals.set(goal, Some([median(round_trips), least, most]));
+        }
+
         suite.bench.finish_target(run);
         suite.bench.check_no_leftover_keys(&servers).await?;
     }

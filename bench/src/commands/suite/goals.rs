@@ -414,11 +414,15 @@ pub struct GoalTable(Vec<(GoalId, PerformanceGoal)>);
 
 impl Default for GoalTable {
     fn default() -> Self {
-        let aim = |(key, what, unit, better, floor, aim): GoalDefinition| {
-            let (what, unit) = (what.to_owned(), unit.to_owned());
-            (key, PerformanceGoal { what, unit, better, floor, aim, ..PerformanceGoal::default() })
-        };
-        Self(GOALS.into_iter().map(aim).collect())
+        let mut goals = Vec::new();
+        for (key, what, unit, better, floor, aim) in GOALS {
+            let what = what.to_owned();
+            let unit = unit.to_owned();
+            let goal =
+                PerformanceGoal { what, unit, better, floor, aim, ..PerformanceGoal::default() };
+            goals.push((key, goal));
+        }
+        Self(goals)
     }
 }
 
@@ -426,21 +430,23 @@ impl GoalTable {
     /// Records a goal's median, minimum and maximum measurement. Does nothing for `None`.
     pub fn set(&mut self, key: GoalId, values: Option<[f64; 3]>) {
         let Some([measured, least, most]) = values else { return };
-        if let Some((_, aim)) = self.0.iter_mut().find(|(known, _)| *known == key) {
-            (aim.measured, aim.least, aim.most) = (Some(measured), Some(least), Some(most));
+        if let Some((_, goal)) = self.0.iter_mut().find(|(known, _)| *known == key) {
+            goal.measured = Some(measured);
+            goal.least = Some(least);
+            goal.most = Some(most);
         }
     }
 
     /// Records a goal's single measurement, which has no range.
     pub fn set_single(&mut self, key: GoalId, value: Option<f64>) {
-        if let Some((_, aim)) = self.0.iter_mut().find(|(known, _)| *known == key) {
-            aim.measured = value;
+        if let Some((_, goal)) = self.0.iter_mut().find(|(known, _)| *known == key) {
+            goal.measured = value;
         }
     }
 
     /// Returns the goals in reporting order, for storage in the results.
     pub fn into_results(self) -> Vec<PerformanceGoal> {
-        self.0.into_iter().map(|(_, aim)| aim).collect()
+        self.0.into_iter().map(|(_, goal)| goal).collect()
     }
 }
 

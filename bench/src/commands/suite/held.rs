@@ -5,8 +5,7 @@ use super::long_ttl::{hold, with_long_ttl};
 use super::memory::megabytes;
 use super::{CLIENTS, SuiteRunner};
 use crate::Error;
-use crate::driver::aggregate::ratio;
-use crate::driver::window::WindowResult;
+use crate::driver::aggregate::throughput_ratio;
 use crate::servers::process_stats::proxy_resident_kib;
 use crate::servers::{BenchServers, ClusterSize};
 use crate::targets::BenchTarget;
@@ -31,6 +30,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         hold(&servers, held).await?;
         clusters.push((servers, held));
     }
+
     let mut runs = Vec::new();
     for target in TARGETS {
         for (servers, held) in &clusters {
@@ -40,23 +40,20 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         }
     }
     let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
+
     if suite.args.held >= MIN_HELD_LOCKS_FOR_GOAL {
         for (pair, key) in runs.chunks(2).zip([GoalId::HeldUnary, GoalId::HeldStream]) {
-            suite.goals.set(
-                key,
-                ratio(&pair[1].windows, &pair[0].windows, |window: &WindowResult| {
-                    Some(window.cycles_per_s())
-                }),
-            );
+            suite.goals.set(key, throughput_ratio(&pair[1].windows, &pair[0].windows));
         }
+
         // Both proxies have served the same workload, so the difference is due to the held locks.
-        let memory = |(servers, _): &(BenchServers, u64)| {
-            proxy_resident_kib(&servers.processes()).map(megabytes)
-        };
-        if let [Some(few), Some(many)] = [memory(&clusters[0]), memory(&clusters[1])] {
+        let few = proxy_resident_kib(&clusters[0].0.processes()).map(megabytes);
+        let many = proxy_resident_kib(&clusters[1].0.processes()).map(megabytes);
+        if let (Some(few), Some(many)) = (few, many) {
             suite.goals.set_single(GoalId::HeldMemory, Some(many - few));
         }
     }
+
     suite.bench.add_rows(
         runs,
         CLIENTS,

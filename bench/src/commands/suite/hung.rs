@@ -22,9 +22,10 @@ pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Res
         (BenchTarget::Stream, GoalId::HungStreamRate, GoalId::HungStreamP99),
     ] {
         suite.bench.fault(target, servers, CLIENTS, &plan, None).await?;
+
         let fault = suite.bench.results.faults.last();
-        let (throughput, latency) =
-            (fault.map(|fault| fault.throughput_ratio), fault.map(|fault| fault.p99_ratio));
+        let throughput = fault.map(|fault| fault.throughput_ratio);
+        let latency = fault.map(|fault| fault.p99_ratio);
         suite.goals.set_single(rate, throughput);
         suite.goals.set_single(p99, latency);
     }
@@ -53,9 +54,11 @@ pub async fn measure_long(
     let healthy_phase = HEALTHY_PHASE_LENGTH.min(lasts / 4);
     let plan = hang_one_node(lasts, healthy_phase);
     suite.bench.fault(BenchTarget::Unary, servers, CLIENTS, &plan, None).await?;
+
     let Some(fault) = suite.bench.results.faults.last() else { return Ok(()) };
     suite.goals.set_single(GoalId::HungRate, Some(fault.throughput_ratio));
     suite.goals.set_single(GoalId::HungP99, Some(fault.p99_ratio));
+
     let samples =
         suite.bench.results.timelines.last().map_or(&[][..], |timeline| &timeline.samples);
     let from_s = fault.began_s + healthy_phase.as_secs_f64();

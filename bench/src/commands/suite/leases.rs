@@ -31,6 +31,7 @@ const MIN_LEASES_FOR_GOAL: u64 = 50_000;
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::default())?;
     servers.wait_until_ready().await?;
+
     let count = suite.args.session_leases;
     suite.bench.log(&format!("acquiring {count} locks in {SESSIONS} sessions"));
     let client_count = ACQUIRE_CONCURRENCY.min(count);
@@ -41,18 +42,22 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         LockOptions { ttl: LONG_TTL, wait: Duration::ZERO },
     )
     .await?;
+
     let clients = acquire_all(clients, 0..count, AfterAcquire::Release).await?;
     let before = idle_memory_kib(&servers).await;
     // Keep the clients alive, so that their sessions stay open while memory is measured.
     let clients = acquire_all(clients, 0..count, AfterAcquire::Hold).await?;
     let after = idle_memory_kib(&servers).await;
+
     let clients = acquire_all(clients, count..2 * count, AfterAcquire::Hold).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let slowdown = measure_close_slowdown(suite, &servers, clients, 2 * count).await?;
-    suite.goals.set_single(GoalId::LeasesEnd, (count >= MIN_LEASES_FOR_GOAL).then_some(slowdown));
-    if count >= MIN_LEASES_FOR_GOAL
-        && let (Some(before), Some(after)) = (before, after)
-    {
+
+    if count < MIN_LEASES_FOR_GOAL {
+        return Ok(());
+    }
+    suite.goals.set_single(GoalId::LeasesEnd, Some(slowdown));
+    if let (Some(before), Some(after)) = (before, after) {
         suite.goals.set_single(GoalId::LeaseMemory, Some(bytes_per_lease(before, after, count)));
     }
     Ok(())
@@ -85,6 +90,7 @@ async fn acquire_all(
             Ok::<_, OperationError>(client)
         });
     }
+
     let mut clients = Vec::with_capacity(client_count);
     while let Some(done) = tasks.join_next().await {
         clients.push(done?.map_err(|failure| failure.message)?);

@@ -30,6 +30,7 @@ pub async fn hold(servers: &BenchServers, count: u64) -> Result<(), Error> {
     let options = LockOptions { ttl: LONG_TTL, wait: Duration::ZERO };
     let clients =
         unary::clients::<H2Client>(&servers.proxies(), client_count as usize, options).await?;
+
     let mut tasks = JoinSet::new();
     for (first, mut client) in (0..).zip(clients) {
         tasks.spawn(async move {
@@ -39,6 +40,7 @@ pub async fn hold(servers: &BenchServers, count: u64) -> Result<(), Error> {
             Ok::<_, OperationError>(())
         });
     }
+
     while let Some(done) = tasks.join_next().await {
         done?.map_err(|failure| failure.message)?;
     }

@@ -245,6 +245,7 @@ impl SuiteRunner<'_> {
         if parts.iter().any(|part| standard.contains(part)) {
             self.run_on_default_cluster(parts).await?;
         }
+
         if parts.contains(&SuiteBenchmark::Quorum) {
             quorum_counter::measure(self).await?;
         }
@@ -263,6 +264,7 @@ impl SuiteRunner<'_> {
         if parts.contains(&SuiteBenchmark::Instructions) {
             redis_instructions::measure(self).await?;
         }
+
         if parts.contains(&SuiteBenchmark::Held) {
             held::measure(self).await?;
         }
@@ -286,10 +288,12 @@ impl SuiteRunner<'_> {
         let servers = BenchServers::start(&self.args.servers, Default::default())?;
         servers.wait_until_ready().await?;
         memory::measure_idle(self, &servers).await;
+
         if parts.contains(&SuiteBenchmark::Compare) {
             self.bench.etcd = Some(EtcdServer::start(&self.args.etcd).await?);
         }
         self.bench.record_versions(&self.args.servers, &self.args.etcd, &servers).await;
+
         if parts.contains(&SuiteBenchmark::Compare) {
             compare::measure(self, &servers).await?;
         }

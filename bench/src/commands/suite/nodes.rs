@@ -36,23 +36,27 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         servers.wait_until_ready().await?;
         clusters.push(servers);
     }
+
     let mut runs = Vec::new();
     for target in TARGETS {
         for servers in &clusters {
             runs.push(suite.bench.prepare_target(target, servers, CLIENTS).await?);
         }
     }
+
     // Run rslock as a reference for the current speed of the machine.
     for servers in
         clusters.iter().filter(|servers| servers.urls().len() == usize::from(DEFAULT_NODE_COUNT))
     {
         runs.push(suite.bench.prepare_target(BenchTarget::Rslock, servers, CLIENTS).await?);
     }
+
     let settings = suite.bench.settings.clone();
-    (suite.bench.settings.window, suite.bench.settings.rounds) =
-        (settings.window * WINDOW_FACTOR / SLICES_PER_ROUND, settings.rounds * SLICES_PER_ROUND);
+    suite.bench.settings.window = settings.window * WINDOW_FACTOR / SLICES_PER_ROUND;
+    suite.bench.settings.rounds = settings.rounds * SLICES_PER_ROUND;
     let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
     suite.bench.settings = settings;
+
     if let Some((rslock, runs)) = runs.split_last() {
         for (of_target, key) in
             runs.chunks(NODE_COUNTS.len()).zip([GoalId::NodesUnary, GoalId::NodesStream])
@@ -60,6 +64,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
             suite.goals.set(key, cpu_per_added_node(of_target, rslock));
         }
     }
+
     suite.bench.add_rows(runs, CLIENTS, "1 to 7 nodes");
     for servers in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
@@ -74,20 +79,26 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 fn cpu_per_added_node(runs: &[TargetRun<'_>], rslock: &TargetRun<'_>) -> Option<[f64; 3]> {
     let rounds =
         runs.iter().chain([rslock]).map(|run| run.windows.len()).min()? / SLICES_PER_ROUND as usize;
-    let slope_of = |round| {
-        let point = |run: &TargetRun<'_>| {
-            Some((f64::from(run.setup.nodes), mean_cost_in_round(run, round, proxy_us_per_pair)?))
-        };
-        let speed = REFERENCE_RSLOCK_CPU_US
-            / mean_cost_in_round(rslock, round, |part, processes| {
-                cpu_us_per_pair(part, BenchTarget::Rslock, processes)
-            })?;
-        Some(speed * slope(&runs.iter().map(point).collect::<Option<Vec<_>>>()?)?)
-    };
-    let slopes: Vec<f64> = (0..rounds).filter_map(slope_of).collect();
+    let slopes: Vec<f64> =
+        (0..rounds).filter_map(|round| slope_in_round(runs, rslock, round)).collect();
+
     let (least, most) = min_max(slopes.iter().copied());
     let middle = median(slopes);
     middle.is_finite().then_some([middle, least, most])
+}
+
+fn slope_in_round(runs: &[TargetRun<'_>], rslock: &TargetRun<'_>, round: usize) -> Option<f64> {
+    let rslock_us = mean_cost_in_round(rslock, round, |part, processes| {
+        cpu_us_per_pair(part, BenchTarget::Rslock, processes)
+    })?;
+    let speed = REFERENCE_RSLOCK_CPU_US / rslock_us;
+
+    let mut points = Vec::new();
+    for run in runs {
+        let cost = mean_cost_in_round(run, round, proxy_us_per_pair)?;
+        points.push((f64::from(run.setup.nodes), cost));
+    }
+    Some(speed * slope(&points)?)
 }
 
 /// Returns the mean of `cost` over the slices of one round.
@@ -106,10 +117,9 @@ fn mean_cost_in_round(
 /// equal.
 fn slope(points: &[(f64, f64)]) -> Option<f64> {
     let count = points.len() as f64;
-    let (x, y) = (
-        points.iter().map(|(x, _)| x).sum::<f64>() / count,
-        points.iter().map(|(_, y)| y).sum::<f64>() / count,
-    );
+    let x = points.iter().map(|(x, _)| x).sum::<f64>() / count;
+    let y = points.iter().map(|(_, y)| y).sum::<f64>() / count;
+
     let covariance: f64 = points.iter().map(|(px, py)| (px - x) * (py - y)).sum();
     let variance: f64 = points.iter().map(|(px, _)| (px - x).powi(2)).sum();
     (variance > 0.0).then_some(covariance / variance)

@@ -6,9 +6,7 @@ use super::goals::GoalId;
 use super::long_ttl::{LONG_TTL, hold, with_long_ttl};
 use super::{CLIENTS, SuiteRunner};
 use crate::Error;
-use crate::driver::aggregate::{cpu_us_per_pair, ratio};
-use crate::driver::runner::TargetRun;
-use crate::driver::window::WindowResult;
+use crate::driver::aggregate::{cpu_costs, ratio, throughput_ratio};
 use crate::rpc_client::H2Client;
 use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT};
 use crate::targets::client::{LockClient, LockOptions};
@@ -27,8 +25,11 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         servers.wait_until_ready().await?;
         clusters.push((servers, waiters));
     }
-    let (_, waiting) =
-        (hold(&clusters[2].0, 1).await?, spawn_remote_waiters(&clusters[2].0).await?);
+
+    let (with_waiters, _) = &clusters[2];
+    hold(with_waiters, 1).await?;
+    let waiting = spawn_remote_waiters(with_waiters).await?;
+
     let mut runs = Vec::new();
     for (servers, waiters) in &clusters {
         // Send all load to the first proxy.
@@ -36,25 +37,21 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
             .bench
             .prepare_target_at(BenchTarget::Unary, servers, &[servers.proxy()], CLIENTS)
             .await?;
-        (run.setup.proxies, run.setup.waiters) = (servers.proxies().len() as u32, *waiters);
+        run.setup.proxies = servers.proxies().len() as u32;
+        run.setup.waiters = *waiters;
         runs.push(run);
     }
     let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
     drop(waiting);
-    let (without, with) = (&runs[1], &runs[2]);
-    suite.goals.set(
-        GoalId::ProxiesRate,
-        ratio(&with.windows, &without.windows, |window: &WindowResult| Some(window.cycles_per_s())),
-    );
-    let cpu = |run: &TargetRun<'_>| {
-        let processes = run.servers.processes();
-        let windows = run
-            .windows
-            .iter()
-            .map(|window| cpu_us_per_pair(window, BenchTarget::Unary, &processes));
-        windows.collect::<Option<Vec<f64>>>().unwrap_or_default()
-    };
-    suite.goals.set(GoalId::ProxiesCpu, ratio(&cpu(with), &cpu(without), |cpu| Some(*cpu)));
+
+    let without = &runs[1];
+    let with = &runs[2];
+    suite.goals.set(GoalId::ProxiesRate, throughput_ratio(&with.windows, &without.windows));
+
+    let cpu_with = cpu_costs(&with.windows, BenchTarget::Unary, &with.servers.processes());
+    let cpu_without = cpu_costs(&without.windows, BenchTarget::Unary, &without.servers.processes());
+    suite.goals.set(GoalId::ProxiesCpu, ratio(&cpu_with, &cpu_without, |cpu| Some(*cpu)));
+
     suite.bench.add_rows(runs, CLIENTS, "three proxies");
     for (servers, _) in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;

@@ -3,7 +3,7 @@
 use super::goals::GoalId;
 use super::{CLIENTS, SuiteRunner};
 use crate::Error;
-use crate::driver::aggregate::ratio;
+use crate::driver::aggregate::throughput_ratio;
 use crate::driver::window::WindowResult;
 use crate::servers::BenchServers;
 use crate::servers::redis_admin::RedisCounters;
@@ -16,6 +16,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     args.quorum_counter = true;
     let servers = BenchServers::start(&args, Default::default())?;
     servers.wait_until_ready().await?;
+
     for (target, clients, goal) in [
         (BenchTarget::Unary, 1, GoalId::QuorumUnaryRslock1),
         (BenchTarget::Stream, CLIENTS, GoalId::QuorumStreamRslock64),
@@ -23,8 +24,10 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         let ours = suite.bench.prepare_target(target, &servers, clients).await?;
         let rslock = suite.bench.prepare_target(BenchTarget::Rslock, &servers, clients).await?;
         let runs = suite.bench.run_interleaved(vec![ours, rslock], clients).await?;
-        let (ours, rslock) = (&runs[0].windows, &runs[1].windows);
-        suite.goals.set(goal, ratio(ours, rslock, |window| Some(window.cycles_per_s())));
+
+        let ours = &runs[0].windows;
+        let rslock = &runs[1].windows;
+        suite.goals.set(goal, throughput_ratio(ours, rslock));
         if clients == 1 {
             suite.goals.set(GoalId::QuorumCommands, per_cycle(ours, |redis| redis.commands));
             suite.goals.set(
@@ -32,7 +35,10 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
                 per_cycle(ours, |redis| redis.bytes_in + redis.bytes_out),
             );
         }
-        runs.into_iter().for_each(|run| suite.bench.finish_target(run));
+
+        for run in runs {
+            suite.bench.finish_target(run);
+        }
         suite.bench.check_no_leftover_keys(&servers).await?;
     }
     Ok(())
@@ -41,11 +47,18 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 /// Returns the median, minimum and maximum of a Redis counter per cycle. Returns `None` if no window
 /// has both a cycle and the counters.
 fn per_cycle(windows: &[WindowResult], count: fn(&RedisCounters) -> u64) -> Option<[f64; 3]> {
-    let of_window = |window: &WindowResult| {
-        Some(count(window.redis.as_ref()?) as f64 / window.stats.completed_cycles() as f64)
-    };
-    let values: Vec<f64> =
-        windows.iter().filter_map(of_window).filter(|value| value.is_finite()).collect();
+    let mut values = Vec::new();
+    for window in windows {
+        let Some(redis) = &window.redis else { continue };
+        let value = count(redis) as f64 / window.stats.completed_cycles() as f64;
+        if value.is_finite() {
+            values.push(value);
+        }
+    }
+    if values.is_empty() {
+        return None;
+    }
+
     let (least, most) = min_max(values.iter().copied());
-    (!values.is_empty()).then(|| [median(values), least, most])
+    Some([median(values), least, most])
 }

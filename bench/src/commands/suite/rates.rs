@@ -44,26 +44,20 @@ pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Res
     // Use a longer window to collect enough samples for the 99.9th percentile.
     let window = suite.bench.settings.window;
     suite.bench.settings.window = 4 * window;
-    suite
-        .bench
-        .open_loop(
-            BenchTarget::Unary,
-            servers,
-            &open_loop_settings(RatePlan::Steps(vec![REQUIRED_RATE])),
-        )
-        .await?;
+    let required = open_loop_settings(RatePlan::Steps(vec![REQUIRED_RATE]));
+    suite.bench.open_loop(BenchTarget::Unary, servers, &required).await?;
     suite.bench.settings.window = window;
+
     let step = suite.bench.results.open_loop.last().and_then(|open| open.steps.first());
     suite.goals.set_single(GoalId::Rate5000, step.map(|step| step.acquire.p99_ms));
+
     let targets = [
         (BenchTarget::Unary, (GoalId::OverUnary, GoalId::AfterUnary)),
         (BenchTarget::Stream, (GoalId::OverStream, GoalId::AfterStream)),
     ];
     for (target, keys) in targets {
-        suite
-            .bench
-            .open_loop(target, servers, &open_loop_settings(RatePlan::Search(SEARCH_START_RATE)))
-            .await?;
+        let search = open_loop_settings(RatePlan::Search(SEARCH_START_RATE));
+        suite.bench.open_loop(target, servers, &search).await?;
         overload(suite, servers, target, keys).await?;
     }
     Ok(())
@@ -79,14 +73,10 @@ async fn overload(
     target: BenchTarget,
     keys: (GoalId, GoalId),
 ) -> Result<(), Error> {
-    let saturation_rate = suite
-        .bench
-        .results
-        .open_loop
-        .last()
-        .and_then(|open| open.knee.as_ref())
-        .map(|saturation_rate| saturation_rate.pairs_per_s);
-    let Some(saturation_rate) = saturation_rate else { return Ok(()) };
+    let search = suite.bench.results.open_loop.last();
+    let Some(saturation) = search.and_then(|open| open.knee.as_ref()) else { return Ok(()) };
+    let saturation_rate = saturation.pairs_per_s;
+
     let [before, during] = achieved_rates(
         suite,
         servers,
@@ -96,6 +86,7 @@ async fn overload(
     .await?;
     tokio::time::sleep(RECOVERY_PAUSE).await;
     let [after] = achieved_rates(suite, servers, target, [saturation_rate]).await?;
+
     suite.goals.set_single(keys.0, before.zip(during).map(|(before, during)| during / before));
     suite.goals.set_single(keys.1, before.zip(after).map(|(before, after)| after / before));
     Ok(())
@@ -109,10 +100,9 @@ async fn achieved_rates<const N: usize>(
     target: BenchTarget,
     rates: [f64; N],
 ) -> Result<[Option<f64>; N], Error> {
-    suite
-        .bench
-        .open_loop(target, servers, &open_loop_settings(RatePlan::Steps(rates.to_vec())))
-        .await?;
+    let settings = open_loop_settings(RatePlan::Steps(rates.to_vec()));
+    suite.bench.open_loop(target, servers, &settings).await?;
+
     let steps =
         suite.bench.results.open_loop.last().map(|open| open.steps.as_slice()).unwrap_or_default();
     Ok(std::array::from_fn(|at| {

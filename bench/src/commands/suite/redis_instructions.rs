@@ -34,7 +34,9 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         suite.bench.log("valgrind is not installed, so Redis instructions are not counted");
         return Ok(());
     }
-    let (shorter, longer) = (count(suite, GROUPS[0]).await?, count(suite, GROUPS[1]).await?);
+
+    let shorter = count(suite, GROUPS[0]).await?;
+    let longer = count(suite, GROUPS[1]).await?;
     let cycles = (GROUPS[1] - GROUPS[0]) * u32::from(CYCLES_PER_GROUP);
     suite.goals.set_single(
         GoalId::QuorumCounterInstructions,
@@ -46,7 +48,9 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 /// Returns the instructions of a new server that serves `groups` groups of cycles and exits.
 async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
     let folder = tempfile::tempdir()?;
-    let (socket, output) = (folder.path().join("redis.sock"), folder.path().join("callgrind.out"));
+    let socket = folder.path().join("redis.sock");
+    let output = folder.path().join("callgrind.out");
+
     let mut command = Command::new("valgrind");
     command
         .args(["--quiet", "--tool=callgrind"])
@@ -58,6 +62,7 @@ async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
     let mut server =
         ChildGuard::spawn_server(command.current_dir(folder.path()).stdout(Stdio::null()))?;
     wait_until("start", || socket.exists()).await?;
+
     let address = RedisAddress::parse(&format!("redis+unix://{}", socket.display()))?;
     let connection = RedisNode::new(&address, None, SERVER_TIMEOUT, true).connect().await?;
     connection.probe().await?;
@@ -68,14 +73,17 @@ async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
         numbers: "".into(),
     };
     call(&*connection, &[initialize]).await?;
+
     for _ in 0..groups {
         run_group(&*connection).await?;
     }
+
     nix::sys::signal::kill(
         nix::unistd::Pid::from_raw(server.id().try_into()?),
         nix::sys::signal::Signal::SIGTERM,
     )?;
     wait_until("exit", || server.has_exited()).await?;
+
     let text = std::fs::read_to_string(&output)?;
     let total = text
         .lines()
@@ -85,21 +93,22 @@ async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
 }
 
 async fn run_group(connection: &dyn Connection) -> Result<(), Error> {
-    let cycle = |bucket| {
-        let (key, value) =
-            (Key::from(format!("lock:bench/{bucket}")), LockValue::new(rand::random(), None, None));
-        let acquire = Op::Acquire {
+    let mut acquires = Vec::new();
+    let mut releases = Vec::new();
+    for bucket in 0..CYCLES_PER_GROUP {
+        let key = Key::from(format!("lock:bench/{bucket}"));
+        let value = LockValue::new(rand::random(), None, None);
+        acquires.push(Op::Acquire {
             key: key.clone(),
             value: value.clone(),
             ttl: Ttl::LONGEST,
             bucket: Some(bucket),
-        };
-        (
-            acquire,
-            Op::Release { key, value, wake: Some(ReleaseNotification { sender: "bench".into() }) },
-        )
-    };
-    let (acquires, releases): (Vec<Op>, Vec<Op>) = (0..CYCLES_PER_GROUP).map(cycle).unzip();
+        });
+
+        let wake = Some(ReleaseNotification { sender: "bench".into() });
+        releases.push(Op::Release { key, value, wake });
+    }
+
     call(connection, &acquires).await?;
     call(connection, &releases).await
 }

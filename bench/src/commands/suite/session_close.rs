@@ -39,10 +39,11 @@ pub async fn measure_close_slowdown<S>(
         Ok(())
     };
     let baseline = time_cycles_during(servers, idle).await?;
+
     // Allow a margin, because this node may lack 1% of the leases and other keys are created and
     // deleted concurrently.
-    let (key_threshold, began) =
-        (node.key_count().await?.saturating_sub(leases) + leases / 100 + 10, Instant::now());
+    let key_threshold = node.key_count().await?.saturating_sub(leases) + leases / 100 + 10;
+    let began = Instant::now();
     let end = async {
         drop(sessions);
         while node.key_count().await? > key_threshold {
@@ -57,8 +58,9 @@ pub async fn measure_close_slowdown<S>(
         Ok(())
     };
     let during_close = time_cycles_during(servers, end).await?;
-    let (took, [baseline, during_close]) =
-        (began.elapsed(), [baseline, during_close].map(median_and_longest));
+
+    let took = began.elapsed();
+    let [baseline, during_close] = [baseline, during_close].map(median_and_longest);
     suite.bench.log(&format!(
         "{leases} leases were released in {took:.1?}; another client's cycles took {:.2?} (median) \
          and {:.2?} (max) during that time, and {:.2?} and {:.2?} before",
@@ -81,12 +83,14 @@ async fn time_cycles_during(
     servers: &BenchServers,
     work: impl Future<Output = Result<(), Error>>,
 ) -> Result<Vec<Duration>, Error> {
-    let (proxy, (started_tx, started_rx), (running_tx, running_rx)) =
-        (servers.proxy(), oneshot::channel(), oneshot::channel());
+    let proxy = servers.proxy();
+    let (started_tx, started_rx) = oneshot::channel();
+    let (running_tx, running_rx) = oneshot::channel();
     let caller = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(run_probe_client(proxy, started_tx, running_tx))
     });
+
     // If the client failed to start, awaiting its task below returns the error.
     if started_rx.await.is_ok() {
         work.await?;
@@ -108,6 +112,7 @@ async fn run_probe_client(
     .await?
     .swap_remove(0);
     let _ = started_tx.send(());
+
     let mut times = Vec::new();
     while times.is_empty() || !running_tx.is_closed() {
         let began = Instant::now();

@@ -33,27 +33,29 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::default())?;
     servers.wait_until_ready().await?;
     tokio::time::sleep(SETTLE_TIME).await;
+
     let count = suite.args.sessions;
-    let (proxy, connections) = (servers.proxy(), count.div_ceil(SESSIONS_PER_CONNECTION));
+    let proxy = servers.proxy();
+    let connections = count.div_ceil(SESSIONS_PER_CONNECTION);
     suite.bench.log(&format!(
         "opening {count} sessions on {connections} connections and acquiring one lock in each"
     ));
-    let open = |first: u64| {
-        open_sessions(
-            &proxy,
-            first * SESSIONS_PER_CONNECTION..count.min((first + 1) * SESSIONS_PER_CONNECTION),
-        )
-    };
     let sessions: Vec<Vec<SessionClient>> = stream::iter(0..connections)
-        .map(open)
+        .map(|connection| {
+            let first = connection * SESSIONS_PER_CONNECTION;
+            let end = count.min(first + SESSIONS_PER_CONNECTION);
+            open_sessions(&proxy, first..end)
+        })
         .buffer_unordered(CONNECT_CONCURRENCY)
         .try_collect()
         .await?;
+
     tokio::time::sleep(SETTLE_TIME).await;
     let memory = proxy_resident_kib(&servers.processes()).map(megabytes);
     suite
         .bench
         .log(&format!("proxy memory with all sessions open: {:.0} MB", memory.unwrap_or_default()));
+
     let slowdown = measure_close_slowdown(suite, &servers, sessions, count).await?;
     if count >= MIN_SESSIONS_FOR_GOAL {
         suite.goals.set_single(GoalId::SessionsEnd, Some(slowdown));
@@ -66,8 +68,9 @@ async fn open_sessions(
     proxy: &ServerAddress,
     numbers: std::ops::Range<u64>,
 ) -> Result<Vec<SessionClient>, Error> {
-    let (channel, options) =
-        (proxy.channel().await?, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO });
+    let channel = proxy.channel().await?;
+    let options = LockOptions { ttl: LONG_TTL, wait: Duration::ZERO };
+
     let mut sessions = Vec::new();
     for number in numbers {
         let mut session = SessionClient::open(channel.clone(), options).await?;

@@ -23,6 +23,7 @@ pub async fn compare_thread_counts(suite: &mut SuiteRunner<'_>) -> Result<(), Er
         servers.wait_until_ready().await?;
         clusters.push((servers, threads));
     }
+
     for (target, key) in
         [(BenchTarget::Unary, GoalId::ThreadsUnary), (BenchTarget::Stream, GoalId::ThreadsStream)]
     {
@@ -32,13 +33,16 @@ pub async fn compare_thread_counts(suite: &mut SuiteRunner<'_>) -> Result<(), Er
                 .bench
                 .prepare_target_at(target, servers, &[servers.proxy(), servers.proxy()], CLIENTS)
                 .await?;
-            (run.setup.proxies, run.setup.threads) = (1, *threads);
+            run.setup.proxies = 1;
+            run.setup.threads = *threads;
             runs.push(run);
         }
+
         let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
         suite.goals.set(key, ratio(&costs(&runs[1]), &costs(&runs[0]), |cost| *cost));
         suite.bench.add_rows(runs, CLIENTS, "two proxy threads vs. one");
     }
+
     for (servers, _) in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
     }

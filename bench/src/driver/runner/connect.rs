@@ -31,10 +31,35 @@ impl BenchRunner {
         if target.uses_proxy() {
             self.results.run.unoptimized_proxy |= servers.has_unoptimized_proxy().await;
         }
+
         self.pools_created += 1;
         let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
         let workload =
             ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
+        let driver = self.connect_driver(target, servers, proxies, clients, workload).await?;
+
+        let redis_cluster = servers.redis_cluster().is_some();
+        let setup = ServerSetup {
+            nodes: match target {
+                BenchTarget::Etcd => 0,
+                BenchTarget::SetNx if !redis_cluster => 1,
+                _ => servers.node_count() as u32,
+            },
+            redis_cluster,
+            proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
+            ..ServerSetup::default()
+        };
+        Ok(TargetRun { target, servers, setup, driver, windows: vec![] })
+    }
+
+    async fn connect_driver(
+        &self,
+        target: BenchTarget,
+        servers: &BenchServers,
+        proxies: &[ServerAddress],
+        clients: usize,
+        workload: ClientWorkload,
+    ) -> Result<Box<dyn LoadDriver>, Error> {
         let options = self.settings.options;
         let driver: Box<dyn LoadDriver> = match target {
             BenchTarget::Unary => Box::new(WorkerPool::new(
@@ -85,17 +110,7 @@ impl BenchRunner {
                 Box::new(WorkerPool::new(etcd::clients(etcd, clients).await?, &workload))
             }
         };
-        let redis_cluster = servers.redis_cluster().is_some();
-        let setup = ServerSetup {
-            nodes: match target {
-                BenchTarget::Etcd => 0,
-                BenchTarget::SetNx if !redis_cluster => 1,
-                _ => servers.node_count() as u32,
-            },
-            redis_cluster,
-            proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
-            ..ServerSetup::default()
-        };
-        Ok(TargetRun { target, servers, setup, driver, windows: vec![] })
+
+        Ok(driver)
     }
 }

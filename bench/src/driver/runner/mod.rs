@@ -86,6 +86,7 @@ impl BenchRunner {
             rounds: settings.rounds,
             warm_up_s: settings.warm_up.as_secs_f64(),
         };
+
         let run = results::RunInfo {
             command: std::env::args()
                 .map(|word| mask_passwords(&word))
@@ -98,6 +99,7 @@ impl BenchRunner {
             load,
             ..results::RunInfo::default()
         };
+
         Self {
             settings,
             results: BenchResults { version: results::VERSION, run, ..BenchResults::default() },
@@ -123,20 +125,24 @@ impl BenchRunner {
         servers: &BenchServers,
     ) {
         let mut versions = Vec::new();
-        let mut note = |name: &str, version: Option<String>| {
-            versions
-                .extend(version.map(|version| SoftwareVersion { name: name.to_owned(), version }));
-        };
-        if !servers.has_external_proxies() {
-            note("redlockd", args.program().ok().and_then(|program| version(&program)));
+        if !servers.has_external_proxies()
+            && let Ok(program) = args.program()
+            && let Some(version) = version(&program)
+        {
+            versions.push(SoftwareVersion { name: "redlockd".to_owned(), version });
         }
         if let Some((name, version)) = servers.redis_version().await {
-            note(&name, Some(version));
+            versions.push(SoftwareVersion { name, version });
         }
-        note("rslock", machine::dependency_version("rslock"));
-        if self.etcd.is_some() {
-            note("etcd", etcd::version(etcd));
+        if let Some(version) = machine::dependency_version("rslock") {
+            versions.push(SoftwareVersion { name: "rslock".to_owned(), version });
         }
+        if self.etcd.is_some()
+            && let Some(version) = etcd::version(etcd)
+        {
+            versions.push(SoftwareVersion { name: "etcd".to_owned(), version });
+        }
+
         self.results.run.versions = versions;
     }
 
@@ -226,9 +232,10 @@ impl BenchRunner {
                 self.stop.check()?;
             }
 
-            let rate =
-                |run: &TargetRun| run.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
-            let rates = runs.iter().map(|run| format!("{} {:.0}", run.label(), rate(run)));
+            let rates = runs.iter().map(|run| {
+                let rate = run.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
+                format!("{} {rate:.0}", run.label())
+            });
             self.log(&format!(
                 "{clients} clients, round {round} of {rounds}, cycles/s: {}",
                 rates.collect::<Vec<_>>().join(", ")
@@ -242,22 +249,23 @@ impl BenchRunner {
             .iter()
             .find(|run| run.target == BenchTarget::Rslock)
             .map_or(&[][..], |run| &run.windows);
-        let row = |run: &TargetRun<'_>| {
+
+        let mut rows = Vec::new();
+        for run in runs.iter().filter(|run| !run.windows.is_empty()) {
             let processes = self.processes(run.servers);
             let proxy_rss_kib = proxy_resident_kib(&processes);
-            let (target, setup) = (run.target, &run.setup);
-            RowBuilder {
-                target,
+            let row = RowBuilder {
+                target: run.target,
                 clients,
-                setup,
+                setup: &run.setup,
                 windows: &run.windows,
                 rslock,
                 processes: &processes,
                 proxy_rss_kib,
-            }
-            .build()
-        };
-        runs.iter().filter(|run| !run.windows.is_empty()).map(row).collect()
+            };
+            rows.push(row.build());
+        }
+        rows
     }
 
     /// Adds the result rows and timelines of finished targets to the results.
@@ -312,6 +320,7 @@ impl BenchRunner {
         for target in targets {
             runs.push(self.prepare_target(*target, servers, clients).await?);
         }
+
         let runs = self.run_interleaved(runs, clients).await?;
         self.add_rows(runs, clients, &format!("comparison with {clients} clients"));
         self.check_no_leftover_keys(servers).await

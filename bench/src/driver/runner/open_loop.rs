@@ -100,6 +100,7 @@ impl BenchRunner {
         if length.is_zero() {
             return Ok(());
         }
+
         let to = match &open.rates {
             RatePlan::Steps(rates) => rates.first().copied().unwrap_or_default(),
             RatePlan::Search(first) => *first,
@@ -127,7 +128,8 @@ impl BenchRunner {
         let step = self.rate_step(run, window, rate, open.criteria);
 
         let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
-        let (target, p99) = (run.target.name(), step.acquire.p99_ms);
+        let target = run.target.name();
+        let p99 = step.acquire.p99_ms;
         self.log(&format!(
             "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; \
              {verdict}",

@@ -56,13 +56,11 @@ impl Bar {
 
 /// Draws a bar chart in which all bars start at zero and use the same scale.
 pub fn draw(page: &mut HtmlBuilder, title: &str, bars: &[Bar]) {
-    let max_chars = |text: fn(&Bar) -> &str| {
-        bars.iter().map(|bar| text(bar).chars().count()).max().unwrap_or_default() as f64
-    };
-    let left = 8.0 + MAX_CHAR_WIDTH * max_chars(|bar| &bar.name);
-    let available_width = WIDTH - left - 10.0 - MAX_CHAR_WIDTH * max_chars(|bar| &bar.text);
+    let left = 8.0 + max_text_width(bars, |bar| &bar.name);
+    let available_width = WIDTH - left - 10.0 - max_text_width(bars, |bar| &bar.text);
     let longest = bars.iter().map(Bar::extent).fold(0.0, f64::max);
     let scale = if longest > 0.0 { available_width / longest } else { 0.0 };
+
     let view =
         format!("0 0 {} {}", SvgLength(WIDTH), SvgLength(ROW_HEIGHT * bars.len() as f64 + 4.0));
     page.tag(
@@ -79,13 +77,20 @@ pub fn draw(page: &mut HtmlBuilder, title: &str, bars: &[Bar]) {
     );
 }
 
+fn max_text_width(bars: &[Bar], text: fn(&Bar) -> &str) -> f64 {
+    let chars = bars.iter().map(|bar| text(bar).chars().count()).max().unwrap_or_default();
+    MAX_CHAR_WIDTH * chars as f64
+}
+
 fn draw_bar(svg: &mut HtmlBuilder, bar: &Bar, left: f64, top: f64, scale: f64) {
     let mut x = left;
     for part in &bar.segments {
         let width = part.value * scale;
         svg.tag("g", &[("class", &part.class)], |group| {
             group.leaf("title", &[], &part.tooltip);
-            let (x, top, width) = (SvgLength(x), SvgLength(top), SvgLength(width));
+            let x = SvgLength(x);
+            let top = SvgLength(top);
+            let width = SvgLength(width);
             group.void(
                 "rect",
                 &[
@@ -99,6 +104,7 @@ fn draw_bar(svg: &mut HtmlBuilder, bar: &Bar, left: f64, top: f64, scale: f64) {
         });
         x += width;
     }
+
     if let Some((min, max)) = bar.range {
         let middle = top + BAR_HEIGHT / 2.0;
         draw_line(svg, "whisker", (left + min * scale, middle), (left + max * scale, middle));
@@ -106,5 +112,6 @@ fn draw_bar(svg: &mut HtmlBuilder, bar: &Bar, left: f64, top: f64, scale: f64) {
             draw_line(svg, "whisker", (end, middle - 4.0), (end, middle + 4.0));
         }
     }
+
     label(svg, "start", (left + bar.extent() * scale + 7.0, top + 15.0), &bar.text);
 }

@@ -96,6 +96,7 @@ impl LineChart {
         let left = 10.0 + MAX_CHAR_SIZE.0 * self.y.max_label_chars() as f64;
         let frame = ChartLayout { plot: self, size, left };
         let view = format!("0 0 {} {}", SvgLength(size.width), SvgLength(size.height));
+
         page.tag(
             "svg",
             &[
@@ -108,7 +109,9 @@ impl LineChart {
                 frame.bands(svg);
                 frame.axes(svg);
                 frame.mark(svg);
-                self.lines.iter().for_each(|line| frame.line(svg, line));
+                for line in &self.lines {
+                    frame.line(svg, line);
+                }
             },
         );
     }
@@ -134,7 +137,10 @@ impl ChartLayout<'_> {
     }
 
     fn axes(&self, svg: &mut HtmlBuilder) {
-        let (left, right, bottom) = (self.left, self.size.width - MARGIN_RIGHT, self.bottom());
+        let left = self.left;
+        let right = self.size.width - MARGIN_RIGHT;
+        let bottom = self.bottom();
+
         for (value, text) in &self.plot.y.ticks {
             let y = self.y(*value);
             draw_line(svg, "grid", (left, y), (right, y));
@@ -145,6 +151,7 @@ impl ChartLayout<'_> {
             draw_line(svg, "grid", (x, bottom), (x, bottom + 5.0));
             label(svg, "middle", (x, bottom + 18.0), text);
         }
+
         draw_line(svg, "axis", (left, bottom), (right, bottom));
         label(svg, "start", (2.0, MAX_CHAR_SIZE.1), &self.plot.y.title);
         label(svg, "end", (right, self.size.height - 6.0), &self.plot.x.title);
@@ -153,20 +160,24 @@ impl ChartLayout<'_> {
     /// Returns the x-axis ticks whose labels do not overlap the previous label.
     fn non_overlapping_ticks(&self) -> Vec<&(f64, String)> {
         let mut written_to = f64::NEG_INFINITY;
-        let has_room = |tick: &&(f64, String)| {
-            let (x, half_width) =
-                (self.x(tick.0), tick.1.chars().count() as f64 * MAX_CHAR_SIZE.0 / 2.0);
-            let fits = x - half_width > written_to + MAX_CHAR_SIZE.0;
-            written_to = if fits { x + half_width } else { written_to };
-            fits
-        };
-        self.plot.x.ticks.iter().filter(has_room).collect()
+        let mut ticks = Vec::new();
+        for tick in &self.plot.x.ticks {
+            let x = self.x(tick.0);
+            let half_width = tick.1.chars().count() as f64 * MAX_CHAR_SIZE.0 / 2.0;
+            if x - half_width > written_to + MAX_CHAR_SIZE.0 {
+                written_to = x + half_width;
+                ticks.push(tick);
+            }
+        }
+        ticks
     }
 
     fn bands(&self, svg: &mut HtmlBuilder) {
         for band in &self.plot.bands {
-            let (from, to) = (self.x(band.from), self.x(band.to));
-            let (height, width) = (self.bottom() - MARGIN_TOP, (to - from).max(1.0));
+            let from = self.x(band.from);
+            let to = self.x(band.to);
+            let height = self.bottom() - MARGIN_TOP;
+            let width = (to - from).max(1.0);
             let place: [(&str, &dyn std::fmt::Display); 4] = [
                 ("x", &SvgLength(from)),
                 ("y", &SvgLength(MARGIN_TOP)),
@@ -174,6 +185,7 @@ impl ChartLayout<'_> {
                 ("height", &SvgLength(height)),
             ];
             svg.tag("g", &[("class", &"band")], |group| group.void("rect", &place));
+
             // Place the label at the bottom, because lines are usually higher, and shift it left so
             // that it is not clipped.
             let width = band.label.chars().count() as f64 * MAX_CHAR_SIZE.0;
@@ -196,8 +208,8 @@ impl ChartLayout<'_> {
     fn line(&self, svg: &mut HtmlBuilder, line: &DataSeries) {
         let class = line.style.map_or_else(|| "faint".to_owned(), SeriesStyle::class);
         svg.tag("g", &[("class", &class)], |group| {
-            let joined = |a: &DataPoint, b: &DataPoint| line.gap.is_none_or(|gap| b.x - a.x <= gap);
-            for stretch in line.points.chunk_by(joined) {
+            for stretch in line.points.chunk_by(|a, b| line.gap.is_none_or(|gap| b.x - a.x <= gap))
+            {
                 let places: Vec<String> = stretch
                     .iter()
                     .map(|point| {
@@ -206,14 +218,20 @@ impl ChartLayout<'_> {
                     .collect();
                 group.void("polyline", &[("class", &"line"), ("points", &places.join(" "))]);
             }
-            if let Some(style) = line.style.filter(|_| line.points.len() <= MAX_MARKERS) {
-                line.points.iter().for_each(|point| self.point(group, style, point));
+
+            if line.points.len() <= MAX_MARKERS
+                && let Some(style) = line.style
+            {
+                for point in &line.points {
+                    self.point(group, style, point);
+                }
             }
         });
     }
 
     fn point(&self, svg: &mut HtmlBuilder, style: SeriesStyle, point: &DataPoint) {
-        let (x, y) = (self.x(point.x), self.y(point.y));
+        let x = self.x(point.x);
+        let y = self.y(point.y);
         svg.tag("g", &[("class", &"points")], |group| {
             group.leaf("title", &[], &point.tooltip);
             if let Some((min, max)) = point.range {

@@ -40,6 +40,7 @@ pub fn page(results: &BenchResults) -> String {
             targets.chain(results.open_loop.iter().map(|open| open.target.as_str())),
         ),
     };
+
     let mut markup = HtmlBuilder::default();
     markup.tag("html", &[("lang", &"en")], |html| {
         html.tag("head", &[], |head| {

@@ -8,6 +8,7 @@ pub fn format_integer(number: f64) -> String {
     if !number.is_finite() {
         return MISSING_VALUE.to_owned();
     }
+
     let digits = format!("{:.0}", number.abs());
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {
@@ -16,6 +17,7 @@ pub fn format_integer(number: f64) -> String {
         }
         text.push(digit);
     }
+
     if number < 0.0 && digits != "0" { format!("\u{2212}{text}") } else { text }
 }
 

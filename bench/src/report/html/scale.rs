@@ -41,16 +41,17 @@ impl AxisScale {
     /// Returns the position of a value on the axis, from 0 to 1. Values outside the scale are
     /// clamped.
     pub fn position(self, value: f64) -> f64 {
-        let part = |from: f64, to: f64, value: f64| {
-            if to > from { (value - from) / (to - from) } else { 0.5 }
-        };
         let place = match self {
-            Self::Linear { from, to } => part(from, to, value),
-            Self::Log { from, to } => part(from.ln(), to.ln(), value.max(from).ln()),
-            Self::Nines { to } => part(0.0, nines(to), nines(value.min(to))),
+            Self::Linear { from, to } => fraction(from, to, value),
+            Self::Log { from, to } => fraction(from.ln(), to.ln(), value.max(from).ln()),
+            Self::Nines { to } => fraction(0.0, nines(to), nines(value.min(to))),
         };
         place.clamp(0.0, 1.0)
     }
+}
+
+fn fraction(from: f64, to: f64, value: f64) -> f64 {
+    if to > from { (value - from) / (to - from) } else { 0.5 }
 }
 
 /// Returns the number of nines in a percentile: 1 for 90, 2 for 99 and so on.
@@ -69,7 +70,9 @@ impl ChartAxis {
     pub fn between(title: impl Into<String>, from: f64, to: f64) -> Self {
         let to = if to > from { to } else { from + 1.0 };
         let step = round_step((to - from) / 5.0);
-        let (first, last) = ((from / step).floor(), (to / step - 1e-9).ceil());
+        let first = (from / step).floor();
+        let last = (to / step - 1e-9).ceil();
+
         let ticks: Vec<f64> =
             (0..=(last - first) as u32).map(|number| (first + f64::from(number)) * step).collect();
         let scale = AxisScale::Linear { from: first * step, to: last * step };
@@ -96,12 +99,14 @@ impl ChartAxis {
         let min = values.iter().copied().fold(f64::INFINITY, f64::min);
         let max = values.iter().copied().fold(0.0, f64::max);
         let (min, max) = if values.is_empty() { (0.1, 1.0) } else { (min, max) };
+
         let candidates: Vec<f64> = (-6..9)
             .flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power)))
             .collect();
         let from = candidates.iter().copied().rfind(|value| *value <= min).unwrap_or(min);
         let to =
             candidates.iter().copied().find(|value| *value >= max && *value > from).unwrap_or(max);
+
         let mut ticks: Vec<f64> =
             candidates.into_iter().filter(|value| (from..=to).contains(value)).collect();
         if ticks.len() > 8 {
@@ -114,8 +119,8 @@ impl ChartAxis {
     /// Creates a logarithmic axis with a tick at each of the given values, which must be in
     /// ascending order.
     pub fn log_with_ticks(title: impl Into<String>, values: &[f64]) -> Self {
-        let (from, to) =
-            (values.first().copied().unwrap_or(1.0), values.last().copied().unwrap_or(1.0));
+        let from = values.first().copied().unwrap_or(1.0);
+        let to = values.last().copied().unwrap_or(1.0);
         let ticks = values.iter().map(|value| (*value, format_tick(*value))).collect();
         Self { title: title.into(), scale: AxisScale::Log { from, to }, ticks }
     }

@@ -34,12 +34,12 @@ impl StylePalette {
 
     /// Returns the series style of `target`.
     pub fn for_target(&self, target: &str) -> SeriesStyle {
-        let known = FIXED_STYLE_TARGETS.iter().position(|known| *known == target);
-        let other = || {
-            self.others.iter().position(|other| other == target).unwrap_or_default()
-                + FIXED_STYLE_TARGETS.len()
-        };
-        SeriesStyle(known.unwrap_or_else(other) % STYLE_COUNT)
+        if let Some(index) = FIXED_STYLE_TARGETS.iter().position(|known| *known == target) {
+            return SeriesStyle::from_index(index);
+        }
+
+        let index = self.others.iter().position(|other| other == target).unwrap_or_default();
+        SeriesStyle::from_index(FIXED_STYLE_TARGETS.len() + index)
     }
 }
 

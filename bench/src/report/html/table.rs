@@ -6,16 +6,20 @@ use super::markup::HtmlBuilder;
 pub fn draw(page: &mut HtmlBuilder, columns: &[&str], rows: &[Vec<String>]) {
     page.tag("div", &[("class", &"scroll"), ("tabindex", &"0")], |page| {
         page.tag("table", &[], |table| {
-            table.tag("thead", &[], |head| {
-                head.tag("tr", &[], |row| columns.iter().for_each(|text| row.leaf("th", &[], text)))
-            });
+            table.tag("thead", &[], |head| draw_row(head, "th", columns));
             table.tag("tbody", &[], |body| {
                 for cells in rows {
-                    body.tag("tr", &[], |row| {
-                        cells.iter().for_each(|text| row.leaf("td", &[], text))
-                    });
+                    draw_row(body, "td", cells);
                 }
             });
         });
+    });
+}
+
+fn draw_row(section: &mut HtmlBuilder, cell_tag: &'static str, cells: &[impl AsRef<str>]) {
+    section.tag("tr", &[], |row| {
+        for text in cells {
+            row.leaf(cell_tag, &[], text.as_ref());
+        }
     });
 }

@@ -38,16 +38,19 @@ impl BenchCluster {
         let local = self.local.as_ref().ok_or("cannot inject faults into an external cluster")?;
         let first = context.window_started + plan.when.at;
         let now_s = || context.run_started.elapsed().as_secs_f64();
+
         for (number, &slot) in (0..plan.repeats()).zip(self.url.lock_slots.iter().cycle()) {
             tokio::time::sleep_until(first + plan.every * number).await;
             if number > 0 && first.elapsed() >= plan.when.lasts {
                 (context.log)("skipping the remaining faults, because the recovery took too long");
                 break;
             }
+
             self.sample().await?;
             let began_s = now_s();
             let (old, old_address) = primary_of(local, slot).await?;
             self.apply(local, plan, slot, old).await?;
+
             // Until the members agree, the old primary can still claim the slot.
             local.run(|cluster| cluster.wait_until_stable()).await?;
             let (new, new_address) = primary_of(local, slot).await?;
@@ -56,16 +59,18 @@ impl BenchCluster {
                 FaultKind::KillPrimary => format!("{old_address} killed, {new_address} took over"),
                 _ => format!("planned failover from {old_address} to {new_address}"),
             };
+
             let recovery = recover(local, new, context.proxies).await;
             let fault = ShardFault {
                 kind: plan.kind,
                 what: what.clone(),
                 target: context.target.to_owned(),
                 began_s,
-                recovered_s: recovery.is_ok().then(now_s),
+                recovered_s: if recovery.is_ok() { Some(now_s()) } else { None },
             };
             self.meter.lock().await.record_fault(&old_address, fault);
             recovery.map_err(|error| format!("no recovery after a fault ({what}): {error}"))?;
+
             self.sample().await?;
             (context.log)(&format!("{began_s:.1} s: {what}; recovered at {:.1} s", now_s()));
         }
@@ -109,22 +114,27 @@ impl BenchCluster {
     ) -> Result<(), Error> {
         if !lag.is_zero() {
             // A wrong password prevents the replicas from reconnecting. Open links are unaffected.
-            let cut_replicas = move |cluster: &mut RedisCluster| {
-                set_replication_password(cluster, primary, "wrong")?;
-                cluster.command(primary, &["CLIENT", "KILL", "TYPE", "replica"])
-            };
-            local.run(cut_replicas).await?;
+            local
+                .run(move |cluster| {
+                    set_replication_password(cluster, primary, "wrong")?;
+                    cluster.command(primary, &["CLIENT", "KILL", "TYPE", "replica"])
+                })
+                .await?;
+
             // The primary's counters die with it, so read them as late as the lag allows.
             let kill_at = Instant::now() + lag;
             tokio::time::sleep(lag.saturating_sub(LAST_SAMPLE_LEAD)).await;
             self.sample().await?;
             tokio::time::sleep_until(kill_at).await;
         }
-        let kill = move |cluster: &mut RedisCluster| {
-            cluster.kill(primary);
-            set_replication_password(cluster, primary, "")
-        };
-        local.run(kill).await?;
+
+        local
+            .run(move |cluster| {
+                cluster.kill(primary);
+                set_replication_password(cluster, primary, "")
+            })
+            .await?;
+
         primary_of(local, slot).await?;
         self.sample().await?;
         local.run(move |cluster| cluster.restart(primary)).await
@@ -133,11 +143,12 @@ impl BenchCluster {
 
 /// Returns the index and the address of the member that serves `slot`. Waits for one.
 async fn primary_of(local: &LocalCluster, slot: u16) -> Result<(usize, String), Error> {
-    let find = move |cluster: &mut RedisCluster| {
-        let member = cluster.primary_of(slot)?;
-        Ok((member, cluster.members()[member].address().to_string()))
-    };
-    local.run(find).await
+    local
+        .run(move |cluster| {
+            let member = cluster.primary_of(slot)?;
+            Ok((member, cluster.members()[member].address().to_string()))
+        })
+        .await
 }
 
 /// Waits until every proxy uses the member `primary` and reports all nodes as up.
@@ -146,11 +157,8 @@ async fn recover(
     primary: usize,
     proxies: &[ServerAddress],
 ) -> Result<(), Error> {
-    let run_id = move |cluster: &mut RedisCluster| {
-        let info = cluster.command(primary, &["INFO", "server"])?.concat();
-        Ok(redis::InfoDict::new(&info).get::<String>("run_id").unwrap_or_default())
-    };
-    let run_id = local.run(run_id).await?;
+    let info = local.run(move |cluster| cluster.command(primary, &["INFO", "server"])).await?;
+    let run_id: String = redis::InfoDict::new(&info.concat()).get("run_id").unwrap_or_default();
     for address in proxies {
         proxy::wait_until_using(address, &run_id).await?;
     }
@@ -170,7 +178,8 @@ fn set_replication_password(
     except: usize,
     password: &str,
 ) -> Result<(), DevError> {
-    (0..cluster.members().len()).filter(|member| *member != except).try_for_each(|member| {
-        cluster.command(member, &["CONFIG", "SET", "masterauth", password]).map(drop)
-    })
+    for member in (0..cluster.members().len()).filter(|member| *member != except) {
+        cluster.command(member, &["CONFIG", "SET", "masterauth", password])?;
+    }
+    Ok(())
 }

@@ -39,10 +39,13 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts the cluster, and waits until its members agree.
     pub fn start(program: Option<&Path>, layout: ClusterLayout) -> Result<Self, Error> {
-        let (program, pids) = (program.map(Path::to_owned), Arc::<Mutex<Vec<u32>>>::default());
-        let ((jobs, queue), (started, outcome)) = (mpsc::channel::<Option<Job>>(), mpsc::channel());
+        let program = program.map(Path::to_owned);
+        let pids = Arc::<Mutex<Vec<u32>>>::default();
+        let (jobs, queue) = mpsc::channel::<Option<Job>>();
+        let (started, outcome) = mpsc::channel();
+
         let current_pids = pids.clone();
-        let serve = move || {
+        let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(move || {
             let timeout = layout.node_timeout.as_millis().to_string();
             let options = |_| vec!["--cluster-node-timeout".to_owned(), timeout.clone()];
             let cluster =
@@ -51,18 +54,15 @@ impl LocalCluster {
                 Ok(cluster) => cluster,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            let publish_pids = |cluster: &RedisCluster| {
-                *current_pids.lock().unwrap_or_else(PoisonError::into_inner) =
-                    cluster.members().iter().map(Server::pid).collect();
-            };
-            publish_pids(&cluster);
+
+            publish_pids(&cluster, &current_pids);
             drop(started.send(Ok(cluster.url())));
             while let Ok(Some(job)) = queue.recv() {
                 job(&mut cluster);
-                publish_pids(&cluster);
+                publish_pids(&cluster, &current_pids);
             }
-        };
-        let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(serve)?;
+        })?;
+
         let url = outcome.recv().map_err(|_| THREAD_ENDED)??;
         Ok(Self { url, pids, jobs, thread: Some(thread) })
     }
@@ -87,6 +87,11 @@ impl LocalCluster {
         self.jobs.send(Some(job)).map_err(|_| THREAD_ENDED)?;
         Ok(result.await.map_err(|_| THREAD_ENDED)??)
     }
+}
+
+fn publish_pids(cluster: &RedisCluster, pids: &Mutex<Vec<u32>>) {
+    *pids.lock().unwrap_or_else(PoisonError::into_inner) =
+        cluster.members().iter().map(Server::pid).collect();
 }
 
 impl Drop for LocalCluster {

@@ -43,7 +43,10 @@ impl ShardMeter {
     }
 
     fn update_layout(&mut self, layout: Vec<Shard>, lock_slots: &[u16]) {
-        self.shards.iter_mut().for_each(|shard| shard.result.lock_slots.clear());
+        for shard in &mut self.shards {
+            shard.result.lock_slots.clear();
+        }
+
         for current in layout {
             let members = || current.replicas.iter().chain([&current.primary]);
             let known = self
@@ -54,6 +57,7 @@ impl ShardMeter {
                 self.shards.push(MeteredShard::default());
                 self.shards.len() - 1
             });
+
             let shard = &mut self.shards[index];
             for address in members() {
                 shard.members.entry(address.clone()).or_default();
@@ -84,11 +88,13 @@ impl MeteredShard {
         let Some(before) = self.members.insert(address, Some(now.clone())).flatten() else {
             return;
         };
+
         // A restarted member counts from zero.
         let before = match before.run_id == now.run_id {
             true => before,
             false => ServerUsage { commands: 0, cpu_s: 0.0, ..now.clone() },
         };
+
         let cpu_s = (now.cpu_s - before.cpu_s).max(0.0);
         if before.is_primary {
             *self.result.commands.get_or_insert(0) += now.commands.saturating_sub(before.commands);

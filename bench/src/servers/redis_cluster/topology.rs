@@ -104,32 +104,40 @@ pub fn member_address(host: &str, port: u16) -> String {
 
 /// Groups the ranges of a `CLUSTER SLOTS` response by primary. An empty host means `own_host`.
 fn parse_shards(ranges: &[Vec<Value>], own_host: &str) -> Option<Vec<Shard>> {
-    let number = |value: &Value| match value {
-        Value::Int(number) => u16::try_from(*number).ok(),
-        _ => None,
-    };
-    let address = |member: &Value| {
-        let [host, port, ..] = member.as_sequence()? else { return None };
-        let host = match host {
-            Value::BulkString(host) if !host.is_empty() => str::from_utf8(host).ok()?,
-            _ => own_host,
-        };
-        Some(member_address(host, number(port)?))
-    };
     let mut shards: Vec<Shard> = Vec::new();
     for range in ranges {
         let [first, last, primary, replicas @ ..] = &range[..] else { return None };
-        let (slots, primary) = (number(first)?..=number(last)?, address(primary)?);
+        let slots = parse_number(first)?..=parse_number(last)?;
+        let primary = parse_member(primary, own_host)?;
+
         match shards.iter_mut().find(|shard| shard.primary == primary) {
             Some(shard) => shard.slots.push(slots),
             None => {
-                let replicas = replicas.iter().filter_map(address).collect();
+                let replicas =
+                    replicas.iter().filter_map(|replica| parse_member(replica, own_host)).collect();
                 shards.push(Shard { primary, replicas, slots: vec![slots] });
             }
         }
     }
+
     shards.sort_by_key(|shard| shard.slots.iter().map(|range| *range.start()).min());
     Some(shards)
+}
+
+fn parse_number(value: &Value) -> Option<u16> {
+    match value {
+        Value::Int(number) => u16::try_from(*number).ok(),
+        _ => None,
+    }
+}
+
+fn parse_member(member: &Value, own_host: &str) -> Option<String> {
+    let [host, port, ..] = member.as_sequence()? else { return None };
+    let host = match host {
+        Value::BulkString(host) if !host.is_empty() => str::from_utf8(host).ok()?,
+        _ => own_host,
+    };
+    Some(member_address(host, parse_number(port)?))
 }
 
 #[cfg(test)]

@@ -15,20 +15,15 @@ const PROCESS_KINDS: [(&str, &str); 4] =
 
 impl HtmlReport<'_> {
     pub(in super::super) fn cpu(&self, page: &mut HtmlBuilder) {
-        let measured = |rows: Vec<_>| {
-            rows.into_iter()
-                .filter(|row: &&ClosedLoopResult| row.cpu_us_per_pair.is_some())
-                .collect::<Vec<_>>()
-        };
-        let by_clients: Vec<_> = self
-            .by_clients()
-            .into_iter()
-            .map(|(number, rows)| (number, measured(rows)))
-            .filter(|(_, rows)| !rows.is_empty())
-            .collect();
+        let mut by_clients = self.by_clients();
+        for (_, rows) in &mut by_clients {
+            rows.retain(|row| row.cpu_us_per_pair.is_some());
+        }
+        by_clients.retain(|(_, rows)| !rows.is_empty());
         if by_clients.is_empty() {
             return;
         }
+
         heading(
             page,
             "CPU",
@@ -78,6 +73,7 @@ fn bar(row: &ClosedLoopResult) -> Bar {
         let tip = format!("{}, {name}: {} \u{b5}s", row.target, format_significant(figure));
         Some(BarSegment { class: (*class).to_owned(), value: figure, tooltip: tip })
     });
+
     let text = format_significant(row.cpu_us_per_pair.unwrap_or_default());
     Bar { name: row.target.clone(), segments: parts.collect(), range: None, text }
 }

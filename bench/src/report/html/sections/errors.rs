@@ -11,19 +11,11 @@ use super::heading;
 
 impl HtmlReport<'_> {
     pub(in super::super) fn errors(&self, page: &mut HtmlBuilder) {
-        let failures = failures(self.results).into_iter();
-        let cells = |(place, error): (String, &ErrorCount)| {
-            vec![
-                place,
-                error.kind.clone(),
-                format_integer(error.count as f64),
-                error.example.clone(),
-            ]
-        };
-        let rows: Vec<Vec<String>> = failures.map(cells).collect();
+        let rows: Vec<Vec<String>> = failures(self.results).into_iter().map(cells).collect();
         if rows.is_empty() {
             return;
         }
+
         heading(
             page,
             "Errors",
@@ -33,4 +25,8 @@ impl HtmlReport<'_> {
             table::draw(page, &["measurement", "category", "count", "first error"], &rows)
         });
     }
+}
+
+fn cells((place, error): (String, &ErrorCount)) -> Vec<String> {
+    vec![place, error.kind.clone(), format_integer(error.count as f64), error.example.clone()]
 }

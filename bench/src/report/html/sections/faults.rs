@@ -18,6 +18,7 @@ impl HtmlReport<'_> {
         if self.results.faults.is_empty() {
             return;
         }
+
         let description = "Client throughput and latency during a node fault. Each ratio is the \
             value during the fault divided by the mean of the values before and after it.";
         heading(page, "Faults", description);
@@ -32,10 +33,13 @@ impl HtmlReport<'_> {
         if results.is_empty() {
             return;
         }
+
         heading(page, "Shards", "The work and the faults of each shard during the whole run.");
         let rows: Vec<_> = results.iter().map(shards::cells).collect();
         table::draw(page, &shards::COLUMNS, &rows);
-        shards::fault_lines(results).iter().for_each(|line| page.leaf("p", &[], line));
+        for line in shards::fault_lines(results) {
+            page.leaf("p", &[], line);
+        }
     }
 }
 
@@ -59,6 +63,7 @@ fn fault_summary(page: &mut HtmlBuilder, fault: &FaultResult) {
         line.text(", acquire p99 ");
         line.leaf("strong", &[], format_args!("{}\u{d7}", format_ratio(Some(fault.p99_ratio))));
     });
+
     let phases = [
         ("before", Some(&fault.before)),
         ("during", Some(&fault.during)),

@@ -13,6 +13,7 @@ impl HtmlReport<'_> {
         if aims.is_empty() {
             return;
         }
+
         heading(
             page,
             "Performance goals",
@@ -22,35 +23,36 @@ impl HtmlReport<'_> {
             page.tag("table", &[], |table| {
                 table.tag("thead", &[], |head| {
                     head.tag("tr", &[], |row| {
-                        ["", "required", "goal", "measured", ""]
-                            .iter()
-                            .for_each(|text| row.leaf("th", &[], text));
+                        for text in ["", "required", "goal", "measured", ""] {
+                            row.leaf("th", &[], text);
+                        }
                     });
                 });
-                table.tag("tbody", &[], |body| aims.iter().for_each(|goal| goal_row(body, goal)));
+                table.tag("tbody", &[], |body| {
+                    for goal in aims {
+                        goal_row(body, goal);
+                    }
+                });
             });
         });
     }
 }
 
-fn goal_row(body: &mut HtmlBuilder, goal: &PerformanceGoal) {
-    let format_value = |number: f64| {
-        if goal.unit.is_empty() {
-            format_ratio(Some(number))
-        } else {
-            with_unit(number, &goal.unit)
-        }
-    };
+fn value_text(goal: &PerformanceGoal, number: f64) -> String {
+    if goal.unit.is_empty() { format_ratio(Some(number)) } else { with_unit(number, &goal.unit) }
+}
+
+fn bound_text(goal: &PerformanceGoal, bound: Option<f64>) -> String {
+    let Some(bound) = bound else { return MISSING_VALUE.to_owned() };
     let operator = match goal.better {
         GoalDirection::Higher => "\u{2265}",
         GoalDirection::Lower => "\u{2264}",
     };
-    let bound = |bound: Option<f64>| {
-        bound.map_or_else(
-            || MISSING_VALUE.to_owned(),
-            |bound| format!("{operator} {}", format_value(bound)),
-        )
-    };
+    format!("{operator} {}", value_text(goal, bound))
+}
+
+fn goal_row(body: &mut HtmlBuilder, goal: &PerformanceGoal) {
+    let format_value = |number| value_text(goal, number);
     let (class, verdict) = match goal.verdict() {
         GoalStatus::GoalMet if goal.aim.is_none() => ("good-text", "\u{2713} met"),
         GoalStatus::GoalMet => ("good-text", "\u{2713} goal met"),
@@ -59,10 +61,11 @@ fn goal_row(body: &mut HtmlBuilder, goal: &PerformanceGoal) {
         GoalStatus::Missed => ("bad-text", "\u{2717} missed"),
         GoalStatus::NotMeasured => ("no-text", "not measured"),
     };
+
     body.tag("tr", &[], |row| {
         row.leaf("td", &[], &goal.what);
-        row.leaf("td", &[], bound(goal.floor));
-        row.leaf("td", &[], bound(goal.aim));
+        row.leaf("td", &[], bound_text(goal, goal.floor));
+        row.leaf("td", &[], bound_text(goal, goal.aim));
         row.tag("td", &[], |cell| {
             cell.text(goal.measured.map_or_else(|| MISSING_VALUE.to_owned(), format_value));
             if let (Some(least), Some(most)) = (goal.least, goal.most) {

@@ -12,12 +12,12 @@ use super::{figure, heading, plots};
 
 impl HtmlReport<'_> {
     pub(in super::super) fn latency(&self, page: &mut HtmlBuilder) {
-        let counted = |rows: &[&ClosedLoopResult]| rows.iter().any(|row| row.latency.count > 0);
-        let by_clients: Vec<_> =
-            self.by_clients().into_iter().filter(|(_, rows)| counted(rows)).collect();
+        let mut by_clients = self.by_clients();
+        by_clients.retain(|(_, rows)| rows.iter().any(|row| row.latency.count > 0));
         if by_clients.is_empty() {
             return;
         }
+
         let description = "Time from the start of the acquire to the end of the release, by \
             percentile. At the 99th percentile, 1% of the cycles took longer.";
         heading(page, "Latency", description);
@@ -33,15 +33,17 @@ impl HtmlReport<'_> {
 
     fn percentiles(&self, number: u32, rows: &[&ClosedLoopResult]) -> LineChart {
         let rows = || rows.iter().filter(|row| row.latency.count > 0);
-        let line = |row: &&ClosedLoopResult| {
+        let mut lines = Vec::new();
+        for row in rows() {
             let style = Some(self.palette.for_target(&row.target));
-            DataSeries { style, points: points(&row.target, &row.latency), gap: None }
-        };
+            lines.push(DataSeries { style, points: points(&row.target, &row.latency), gap: None });
+        }
+
         LineChart {
             title: format!("Latency by percentile, {}", clients(number)),
             x: ChartAxis::percentiles(),
             y: ChartAxis::log("ms", rows().flat_map(|row| curve(&row.latency)).map(|(_, ms)| ms)),
-            lines: rows().map(line).collect(),
+            lines,
             bands: Vec::new(),
             mark: None,
         }
@@ -65,16 +67,13 @@ fn curve(latency: &LatencySummary) -> Vec<(f64, f64)> {
 }
 
 fn points(target: &str, latency: &LatencySummary) -> Vec<DataPoint> {
-    let tooltip = |percentile: f64, ms: f64| {
-        format!("{target}: {percentile} % within {} ms", format_significant(ms))
-    };
     let points = curve(latency).into_iter();
     points
         .map(|(percentile, ms)| DataPoint {
             x: percentile,
             y: ms,
             range: None,
-            tooltip: tooltip(percentile, ms),
+            tooltip: format!("{target}: {percentile} % within {} ms", format_significant(ms)),
         })
         .collect()
 }

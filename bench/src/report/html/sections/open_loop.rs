@@ -17,6 +17,7 @@ impl HtmlReport<'_> {
         if self.results.open_loop.is_empty() {
             return;
         }
+
         let description = "Cycles start at a fixed average rate, whether or not earlier cycles \
             have finished. Latency is measured from the scheduled start time, so it includes \
             queueing delay.";
@@ -37,33 +38,11 @@ impl HtmlReport<'_> {
                 saturation_summary(open)
             ));
         });
+
         if open.steps.len() > 1 {
-            plots(page, |page| {
-                figure(
-                    page,
-                    "Achieved throughput",
-                    "completed cycles/s; the dashed line is the offered rate",
-                    |page| {
-                        self.throughput_plot(open).draw(page, SMALL);
-                    },
-                );
-                figure(
-                    page,
-                    "Latency by offered rate",
-                    "from the scheduled start to the end of the release",
-                    |page| {
-                        latency(open).draw(page, SMALL);
-                        super::legend(
-                            page,
-                            PERCENTILES
-                                .iter()
-                                .enumerate()
-                                .map(|(number, (name, _))| (*name, percentile_style(number))),
-                        );
-                    },
-                );
-            });
+            plots(page, |page| self.open_loop_figures(page, open));
         }
+
         table::draw(
             page,
             &[
@@ -82,37 +61,68 @@ impl HtmlReport<'_> {
         );
     }
 
+    fn open_loop_figures(&self, page: &mut HtmlBuilder, open: &OpenLoopResult) {
+        figure(
+            page,
+            "Achieved throughput",
+            "completed cycles/s; the dashed line is the offered rate",
+            |page| {
+                self.throughput_plot(open).draw(page, SMALL);
+            },
+        );
+
+        figure(
+            page,
+            "Latency by offered rate",
+            "from the scheduled start to the end of the release",
+            |page| {
+                latency(open).draw(page, SMALL);
+                super::legend(
+                    page,
+                    PERCENTILES
+                        .iter()
+                        .enumerate()
+                        .map(|(number, (name, _))| (*name, percentile_style(number))),
+                );
+            },
+        );
+    }
+
     fn throughput_plot(&self, open: &OpenLoopResult) -> LineChart {
-        let point = |step: &RateStepResult| {
+        let mut achieved = Vec::new();
+        let mut ideal = Vec::new();
+        for step in &open.steps {
             let tooltip = format!(
                 "achieved {} of {} offered cycles/s",
                 format_integer(step.achieved_per_s),
                 format_integer(step.offered_per_s)
             );
-            DataPoint { x: step.offered_per_s, y: step.achieved_per_s, range: None, tooltip }
-        };
-        let ideal_point = |step: &RateStepResult| DataPoint {
-            x: step.offered_per_s,
-            y: step.offered_per_s,
-            ..DataPoint::default()
-        };
+            achieved.push(DataPoint {
+                x: step.offered_per_s,
+                y: step.achieved_per_s,
+                range: None,
+                tooltip,
+            });
+            ideal.push(DataPoint {
+                x: step.offered_per_s,
+                y: step.offered_per_s,
+                ..DataPoint::default()
+            });
+        }
+
         let steps = open.steps.iter();
         LineChart {
             title: format!("{}: achieved throughput by offered rate", open.target),
             x: offered_rate_axis(open),
             y: ChartAxis::from_zero(
                 "achieved cycles/s",
-                steps.clone().flat_map(|step| [step.achieved_per_s, step.offered_per_s]),
+                steps.flat_map(|step| [step.achieved_per_s, step.offered_per_s]),
             ),
             lines: vec![
-                DataSeries {
-                    style: None,
-                    points: steps.clone().map(ideal_point).collect(),
-                    gap: None,
-                },
+                DataSeries { style: None, points: ideal, gap: None },
                 DataSeries {
                     style: Some(self.palette.for_target(&open.target)),
-                    points: steps.map(point).collect(),
+                    points: achieved,
                     gap: None,
                 },
             ],
@@ -140,21 +150,20 @@ fn offered_rate_axis(open: &OpenLoopResult) -> ChartAxis {
 }
 
 fn latency(open: &OpenLoopResult) -> LineChart {
-    let line = |(number, (name, of)): (usize, &(&str, LatencyGetter))| {
-        let point = |step: &RateStepResult| {
+    let mut lines = Vec::new();
+    for (number, (name, of)) in PERCENTILES.iter().enumerate() {
+        let mut points = Vec::new();
+        for step in &open.steps {
             let tooltip = format!(
                 "{name} at {} cycles/s: {} ms",
                 format_integer(step.offered_per_s),
                 format_significant(of(step))
             );
-            DataPoint { x: step.offered_per_s, y: of(step), range: None, tooltip }
-        };
-        DataSeries {
-            style: Some(percentile_style(number)),
-            points: open.steps.iter().map(point).collect(),
-            gap: None,
+            points.push(DataPoint { x: step.offered_per_s, y: of(step), range: None, tooltip });
         }
-    };
+        lines.push(DataSeries { style: Some(percentile_style(number)), points, gap: None });
+    }
+
     LineChart {
         title: format!("{}: latency by offered rate", open.target),
         x: offered_rate_axis(open),
@@ -162,19 +171,15 @@ fn latency(open: &OpenLoopResult) -> LineChart {
             "ms",
             open.steps.iter().flat_map(|step| PERCENTILES.map(|(_, of)| of(step))),
         ),
-        lines: PERCENTILES.iter().enumerate().map(line).collect(),
+        lines,
         bands: Vec::new(),
         mark: saturation_marker(open),
     }
 }
 
 fn saturation_marker(open: &OpenLoopResult) -> Option<(f64, String)> {
-    open.knee.as_ref().map(|saturation_summary| {
-        (
-            saturation_summary.pairs_per_s,
-            format!("saturation: {}", format_integer(saturation_summary.pairs_per_s)),
-        )
-    })
+    let rate = open.knee.as_ref()?.pairs_per_s;
+    Some((rate, format!("saturation: {}", format_integer(rate))))
 }
 
 fn saturation_summary(open: &OpenLoopResult) -> String {
@@ -185,7 +190,9 @@ fn saturation_summary(open: &OpenLoopResult) -> String {
         || "every tested rate was sustained".to_owned(),
         |rate| format!("{} cycles/s was not sustained", format_integer(rate)),
     );
-    let (at, p99) = (format_integer(point.pairs_per_s), format_significant(point.p99_ms));
+
+    let at = format_integer(point.pairs_per_s);
+    let p99 = format_significant(point.p99_ms);
     format!(
         "The highest sustained rate is {at} cycles/s, with an acquire p99 of {p99} ms; {beyond}. A \
          rate is sustained if {}.",

@@ -27,6 +27,7 @@ impl HtmlReport<'_> {
         if self.results.rows.is_empty() {
             return;
         }
+
         let description = "Commands and network traffic per acquire/release cycle, summed over all \
             Redis servers, and the distribution of cycles among the clients. A fairness index of 1 \
             means that all clients completed the same number of cycles.";
@@ -36,8 +37,10 @@ impl HtmlReport<'_> {
 }
 
 fn cells(row: &ClosedLoopResult) -> Vec<String> {
-    let (redis, fairness) = (row.redis.as_ref(), row.fairness);
+    let redis = row.redis.as_ref();
+    let fairness = row.fairness;
     let pairs = |number: Option<u64>| format_optional(number.map(|number| number as f64));
+
     vec![
         format!("{}{}", row.target, setup(&row.setup)),
         format_integer(f64::from(row.clients)),

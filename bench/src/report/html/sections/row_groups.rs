@@ -11,9 +11,11 @@ impl HtmlReport<'_> {
     /// setup with both nodes and proxies, because some targets use neither.
     pub(super) fn main_setup(&self) -> Option<&ServerSetup> {
         let rows = &self.results.rows;
-        let count = |setup: &ServerSetup| rows.iter().filter(|row| row.setup == *setup).count();
-        let weight = |setup: &&ServerSetup| (setup.nodes > 0 && setup.proxies > 0, count(setup));
-        rows.iter().rev().map(|row| &row.setup).max_by_key(weight)
+        rows.iter().rev().map(|row| &row.setup).max_by_key(|setup| {
+            let has_servers = setup.nodes > 0 && setup.proxies > 0;
+            let row_count = rows.iter().filter(|row| row.setup == **setup).count();
+            (has_servers, row_count)
+        })
     }
 
     /// Returns the rows of the main comparison.
@@ -49,11 +51,12 @@ impl HtmlReport<'_> {
 /// Returns whether `setup` is comparable with `standard`. A node or proxy count of zero matches any
 /// count, because some targets use no nodes or no proxy.
 fn matches_setup(setup: &ServerSetup, standard: &ServerSetup) -> bool {
-    let matches = |own: u32, standard: u32| own == standard || own == 0;
+    let same_nodes = setup.nodes == standard.nodes || setup.nodes == 0;
+    let same_proxies = setup.proxies == standard.proxies || setup.proxies == 0;
     let same_options = (setup.held, setup.waiters, setup.threads)
         == (standard.held, standard.waiters, standard.threads)
         && !setup.all_on;
-    same_options && matches(setup.nodes, standard.nodes) && matches(setup.proxies, standard.proxies)
+    same_options && same_nodes && same_proxies
 }
 
 /// Returns the distinct targets of `rows`, in order of first appearance.
@@ -69,24 +72,31 @@ pub(super) fn targets<'a>(rows: &[&'a ClosedLoopResult]) -> Vec<&'a str> {
 
 /// Returns a human-readable description of a server setup, such as "5 nodes, 1 proxy".
 pub(super) fn setup_text(setup: &ServerSetup) -> String {
-    let many = |number: u64, one: &str, more: &str| {
-        (number > 0).then(|| {
-            format!("{} {}", format_integer(number as f64), if number == 1 { one } else { more })
-        })
-    };
-    let parts = [
-        many(setup.nodes.into(), "node", "nodes"),
-        setup.redis_cluster.then(|| "Redis Cluster".to_owned()),
-        many(setup.proxies.into(), "proxy", "proxies"),
-        many(setup.threads.into(), "thread", "threads"),
-        setup.all_on.then(|| "access control, audit log and tracing enabled".to_owned()),
-        many(setup.held, "other lock held", "other locks held"),
-        many(
-            setup.waiters.into(),
-            "waiter at each of the other proxies",
-            "waiters at each of the other proxies",
-        ),
-    ];
-    let named: Vec<String> = parts.into_iter().flatten().collect();
+    let mut named = Vec::new();
+    named.extend(quantity(setup.nodes.into(), "node", "nodes"));
+    if setup.redis_cluster {
+        named.push("Redis Cluster".to_owned());
+    }
+    named.extend(quantity(setup.proxies.into(), "proxy", "proxies"));
+    named.extend(quantity(setup.threads.into(), "thread", "threads"));
+    if setup.all_on {
+        named.push("access control, audit log and tracing enabled".to_owned());
+    }
+    named.extend(quantity(setup.held, "other lock held", "other locks held"));
+    named.extend(quantity(
+        setup.waiters.into(),
+        "waiter at each of the other proxies",
+        "waiters at each of the other proxies",
+    ));
+
     if named.is_empty() { "no nodes or proxies recorded".to_owned() } else { named.join(", ") }
+}
+
+fn quantity(number: u64, singular: &str, plural: &str) -> Option<String> {
+    let noun = match number {
+        0 => return None,
+        1 => singular,
+        _ => plural,
+    };
+    Some(format!("{} {noun}", format_integer(number as f64)))
 }

@@ -21,6 +21,16 @@ struct SetupDimension {
     other_settings: fn(ServerSetup) -> ServerSetup,
 }
 
+impl SetupDimension {
+    /// Returns whether the rows differ at most in this dimension.
+    fn are_comparable(&self, one: &ClosedLoopResult, other: &ClosedLoopResult) -> bool {
+        one.target == other.target
+            && one.clients == other.clients
+            && (self.other_settings)(one.setup.clone())
+                == (self.other_settings)(other.setup.clone())
+    }
+}
+
 const DIMENSIONS: [SetupDimension; 5] = [
     SetupDimension {
         caption: "threads",
@@ -57,16 +67,23 @@ struct SetupSeries<'a> {
 
 impl HtmlReport<'_> {
     pub(in super::super) fn setups(&self, page: &mut HtmlBuilder) {
-        let (groups, others) = (self.groups(), self.other_rows());
+        let groups = self.groups();
+        let others = self.other_rows();
         if others.is_empty() {
             return;
         }
+
         heading(
             page,
             "Other setups",
             "The same workload with different numbers of threads, nodes, proxies or held locks.",
         );
-        plots(page, |page| groups.iter().for_each(|group| self.group(page, group)));
+        plots(page, |page| {
+            for group in &groups {
+                self.group(page, group);
+            }
+        });
+
         let rows: Vec<_> = others.into_iter().map(cells).collect();
         let heads = [
             "setup",
@@ -86,16 +103,7 @@ impl HtmlReport<'_> {
         let mut groups: Vec<SetupSeries<'_>> = Vec::new();
         for dimension in &DIMENSIONS {
             for row in &self.results.rows {
-                let alike = |other: &ClosedLoopResult| {
-                    let rest = |row: &ClosedLoopResult| {
-                        (
-                            row.target.clone(),
-                            row.clients,
-                            (dimension.other_settings)(row.setup.clone()),
-                        )
-                    };
-                    rest(other) == rest(row)
-                };
+                let alike = |other: &ClosedLoopResult| dimension.are_comparable(other, row);
                 let is_known = groups
                     .iter()
                     .any(|group| std::ptr::eq(group.dimension, dimension) && alike(group.rows[0]));
@@ -111,13 +119,16 @@ impl HtmlReport<'_> {
     }
 
     fn group(&self, page: &mut HtmlBuilder, SetupSeries { dimension, rows }: &SetupSeries<'_>) {
-        let (first, style) = (rows[0], self.palette.for_target(&rows[0].target));
+        let first = rows[0];
+        let style = self.palette.for_target(&rows[0].target);
         let name = |row: &ClosedLoopResult| format_integer((dimension.number)(&row.setup) as f64);
-        let throughput = |row: &&ClosedLoopResult| {
+
+        let mut bars = Vec::new();
+        for row in rows {
             let bar =
                 Bar::single(&name(row), style, row.pairs_per_s, format_integer(row.pairs_per_s));
-            Bar { range: Some((row.pairs_per_s_least, row.pairs_per_s_most)), ..bar }
-        };
+            bars.push(Bar { range: Some((row.pairs_per_s_least, row.pairs_per_s_most)), ..bar });
+        }
         let caption = format!(
             "Throughput by {}: {}, {}",
             dimension.caption,
@@ -125,13 +136,15 @@ impl HtmlReport<'_> {
             clients(first.clients)
         );
         figure(page, &caption, "cycles/s; whiskers show the minimum and maximum", |page| {
-            bar_chart::draw(page, &caption, &rows.iter().map(throughput).collect::<Vec<_>>());
+            bar_chart::draw(page, &caption, &bars);
         });
-        let proxy = |row: &&ClosedLoopResult| {
-            let us = row.cpu.proxy_us_per_pair?;
-            Some(Bar::single(&name(row), style, us, format_significant(us)))
-        };
-        let bars: Vec<Bar> = rows.iter().filter_map(proxy).collect();
+
+        let mut bars = Vec::new();
+        for row in rows {
+            if let Some(us) = row.cpu.proxy_us_per_pair {
+                bars.push(Bar::single(&name(row), style, us, format_significant(us)));
+            }
+        }
         if bars.len() > 1 {
             let caption = format!(
                 "Proxy CPU time by {}: {}, {}",

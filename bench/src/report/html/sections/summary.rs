@@ -28,6 +28,7 @@ impl HtmlReport<'_> {
                 line.text(format_args!("; {} cores, {}", machine.cores, machine.cpu_model));
             }
         });
+
         if let Some(warning) = build_warning(run.optimized, run.unoptimized_proxy) {
             page.leaf("div", &[("class", &"verdict bad")], warning.trim_end());
         }
@@ -48,18 +49,15 @@ impl HtmlReport<'_> {
         let checks = &self.results.checks;
         let count = |number: u64| format_integer(number as f64);
         let class = if checks.violation_count() == 0 { "verdict good" } else { "verdict bad" };
+
+        let headline = match checks.violation_count() {
+            0 if checks.grants == 0 => "No grants were checked for safety violations.".to_owned(),
+            0 => "\u{2713} No safety violations were detected under load.".to_owned(),
+            broken => format!("\u{2717} Safety violations detected: {}", count(broken)),
+        };
+
         page.tag("div", &[("class", &class)], |verdict| {
-            verdict.leaf(
-                "strong",
-                &[],
-                match checks.violation_count() {
-                    0 if checks.grants == 0 => {
-                        "No grants were checked for safety violations.".to_owned()
-                    }
-                    0 => "\u{2713} No safety violations were detected under load.".to_owned(),
-                    broken => format!("\u{2717} Safety violations detected: {}", count(broken)),
-                },
-            );
+            verdict.leaf("strong", &[], headline);
             verdict.text(format_args!(
                 " Checked {} grants of {} locks: {} overlapping leases; {} of {} fencing tokens \
                  did not increase; {} invalid responses; {} leftover keys in {} node scans.",
@@ -72,6 +70,7 @@ impl HtmlReport<'_> {
                 count(checks.keys_left),
                 count(checks.servers_swept),
             ));
+
             if checks.set_nx_grants > 0 {
                 verdict.text(format_args!(
                     " Counted separately: set-nx gave {} double grants in {} grants.",
@@ -79,13 +78,12 @@ impl HtmlReport<'_> {
                     count(checks.set_nx_grants),
                 ));
             }
+
             if !checks.lies.is_empty() {
                 verdict.tag("ul", &[], |list| {
-                    checks
-                        .lies
-                        .iter()
-                        .take(MAX_VIOLATIONS_SHOWN)
-                        .for_each(|violation| list.leaf("li", &[], violation));
+                    for violation in checks.lies.iter().take(MAX_VIOLATIONS_SHOWN) {
+                        list.leaf("li", &[], violation);
+                    }
                 });
             }
         });
@@ -93,9 +91,11 @@ impl HtmlReport<'_> {
 
     /// Writes the section that describes the machine, the software versions and the workload.
     pub(in super::super) fn methodology(&self, page: &mut HtmlBuilder) {
-        let (run, load) = (&self.results.run, &self.results.run.load);
+        let run = &self.results.run;
+        let load = &self.results.run.load;
         let machine = &run.machine;
         heading(page, "Measurement method", "");
+
         let versions: Vec<String> = run
             .versions
             .iter()
@@ -146,12 +146,14 @@ impl HtmlReport<'_> {
                 ),
             ),
         ];
+
         page.tag("dl", &[], |list| {
             for (name, value) in &fields {
                 list.leaf("dt", &[], name);
                 list.leaf("dd", &[], value);
             }
         });
+
         page.leaf(
             "p",
             &[("class", &"soft")],

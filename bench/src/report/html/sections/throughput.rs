@@ -21,6 +21,7 @@ impl HtmlReport<'_> {
             "Throughput",
             &format!("Acquire/release cycles per second with {}.", setup_text(setup)),
         );
+
         plots(page, |page| {
             if self.by_clients().len() > 1 {
                 figure(
@@ -33,6 +34,7 @@ impl HtmlReport<'_> {
                     },
                 );
             }
+
             for (number, rows) in self.by_clients() {
                 let caption = format!("Comparison with {}", clients(number));
                 figure(
@@ -49,6 +51,7 @@ impl HtmlReport<'_> {
                 );
             }
         });
+
         table::draw(
             page,
             &[
@@ -68,12 +71,18 @@ impl HtmlReport<'_> {
     }
 
     fn plot_by_clients(&self, rows: &[&ClosedLoopResult]) -> LineChart {
-        let line = |target: &str| {
+        let mut lines = Vec::new();
+        for target in targets(rows) {
             let mut points: Vec<DataPoint> =
                 rows.iter().filter(|row| row.target == target).map(|row| point(row)).collect();
             points.sort_by(|a, b| a.x.total_cmp(&b.x));
-            DataSeries { style: Some(self.palette.for_target(target)), points, gap: None }
-        };
+            lines.push(DataSeries {
+                style: Some(self.palette.for_target(target)),
+                points,
+                gap: None,
+            });
+        }
+
         let numbers: Vec<f64> =
             self.by_clients().iter().map(|(clients, _)| f64::from(*clients)).collect();
         LineChart {
@@ -83,7 +92,7 @@ impl HtmlReport<'_> {
                 "cycles/s",
                 rows.iter().flat_map(|row| [row.pairs_per_s, row.pairs_per_s_most]),
             ),
-            lines: targets(rows).into_iter().map(line).collect(),
+            lines,
             bands: Vec::new(),
             mark: None,
         }

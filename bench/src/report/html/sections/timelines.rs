@@ -29,15 +29,18 @@ impl TimelineGroup<'_> {
     fn has_fault(&self) -> bool {
         self.timelines.iter().any(|timeline| !timeline.marks.is_empty())
     }
+
+    fn values(&self, of: SampleGetter) -> impl Iterator<Item = f64> {
+        self.timelines.iter().flat_map(move |timeline| timeline.samples.iter().filter_map(of))
+    }
 }
 
 impl HtmlReport<'_> {
     /// Plots the timelines that contain an injected fault.
     pub(super) fn fault_timelines(&self, page: &mut HtmlBuilder) {
-        self.timeline_groups()
-            .iter()
-            .filter(|group| group.has_fault())
-            .for_each(|group| self.draw_timeline_group(page, group));
+        for group in self.timeline_groups().iter().filter(|group| group.has_fault()) {
+            self.draw_timeline_group(page, group);
+        }
     }
 
     /// Writes the section with the timelines that the fault section does not show.
@@ -50,10 +53,13 @@ impl HtmlReport<'_> {
         if shown.is_empty() {
             return;
         }
+
         let description = "Each target runs only during its own measurement windows and is idle in \
             between. Times are relative to the start of the benchmark.";
         heading(page, "Timelines", description);
-        shown.into_iter().for_each(|group| self.draw_timeline_group(page, group));
+        for group in shown {
+            self.draw_timeline_group(page, group);
+        }
     }
 
     fn timeline_groups(&self) -> Vec<TimelineGroup<'_>> {
@@ -75,9 +81,8 @@ impl HtmlReport<'_> {
         let throughput: SampleGetter = |sample| Some(sample.pairs_per_s);
         let p99: SampleGetter = |sample| sample.p99_ms;
         let memory: SampleGetter = |sample| sample.proxy_rss_kib.map(|kib| kib_to_mib(kib as f64));
-        let values = |of: SampleGetter| {
-            group.timelines.iter().flat_map(move |timeline| timeline.samples.iter().filter_map(of))
-        };
+        let values = |of| group.values(of);
+
         self.plot_over_time(
             page,
             group,
@@ -106,28 +111,34 @@ impl HtmlReport<'_> {
         of: SampleGetter,
         y: ChartAxis,
     ) {
-        let line = |timeline: &&Timeline| DataSeries {
+        let lines = group.timelines.iter().map(|timeline| DataSeries {
             style: Some(self.palette.for_target(&timeline.target)),
             points: downsample(timeline, of),
             gap: Some(timeline.interval_s.max(spacing(timeline)) * GAP_FACTOR),
-        };
-        let samples = || group.timelines.iter().flat_map(|timeline| &timeline.samples);
-        let ends = samples().map(|sample| sample.at_s);
+        });
+
+        let samples = group.timelines.iter().flat_map(|timeline| &timeline.samples);
+        let ends = samples.map(|sample| sample.at_s);
         let begins = group
             .timelines
             .iter()
             .filter_map(|timeline| Some(timeline.samples.first()?.at_s - timeline.interval_s));
-        let (from, to) = (begins.fold(f64::INFINITY, f64::min).max(0.0), ends.fold(0.0, f64::max));
+        let from = begins.fold(f64::INFINITY, f64::min).max(0.0);
+        let to = ends.fold(0.0, f64::max);
+
         let plot = LineChart {
             title: format!("{what} over time: {}", group.title),
             x: ChartAxis::span("seconds since the start of the benchmark", from, to),
             y,
-            lines: group.timelines.iter().map(line).collect(),
+            lines: lines.collect(),
             bands: bands(group, to),
             mark: None,
         };
-        let one = group.timelines.first().filter(|_| group.timelines.len() == 1);
-        let description = one.map_or("", |timeline| timeline.target.as_str());
+
+        let description = match group.timelines[..] {
+            [only] => only.target.as_str(),
+            _ => "",
+        };
         figure(page, &format!("{what}: {}", group.title), description, |page| {
             plot.draw_wide(page);
             self.legend(page, group.timelines.iter().map(|timeline| timeline.target.as_str()));
@@ -141,6 +152,7 @@ fn bands(group: &TimelineGroup<'_>, to: f64) -> Vec<FaultBand> {
     let mut marks: Vec<_> = group.timelines.iter().flat_map(|timeline| &timeline.marks).collect();
     marks.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
     marks.dedup();
+
     let mut bands: Vec<FaultBand> = Vec::new();
     let mut open: Vec<usize> = Vec::new();
     for mark in marks {
@@ -174,12 +186,12 @@ fn downsample(timeline: &Timeline, of: SampleGetter) -> Vec<DataPoint> {
     let chunks = timeline.samples.chunks(samples_per_point(timeline));
     let points = chunks.filter_map(|samples| {
         let values: Vec<f64> = samples.iter().filter_map(of).collect();
-        let (last, count) = (samples.last()?, values.len() as f64);
-        (count > 0.0).then(|| DataPoint {
-            x: last.at_s,
-            y: values.iter().sum::<f64>() / count,
-            ..DataPoint::default()
-        })
+        if values.is_empty() {
+            return None;
+        }
+
+        let mean = values.iter().sum::<f64>() / values.len() as f64;
+        Some(DataPoint { x: samples.last()?.at_s, y: mean, ..DataPoint::default() })
     });
     points.collect()
 }
