@@ -176,6 +176,15 @@ mod tests {
     }
 
     #[test]
+    fn valkey_urls_need_the_confirmation_of_their_host() {
+        for url in ["valkey://r1", "valkeys://r1:6380?ssl_cert_reqs=none"] {
+            let error = external_args(&[], &[url], &["r2"]).check().unwrap_err().to_string();
+            assert!(error.contains("--yes-load r1 to confirm"), "{error}");
+            assert!(external_args(&[], &[url], &["r1"]).check().is_ok(), "{url}");
+        }
+    }
+
+    #[test]
     fn invalid_urls_are_rejected() {
         for (server, nodes) in [
             ("redis://r1", "redis://r1"),

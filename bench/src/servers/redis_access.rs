@@ -51,8 +51,9 @@ impl RedisAccess {
 
     /// Returns whether `url` alone suffices for a connection, without TLS.
     pub fn is_plain(&self, url: &str) -> bool {
+        let scheme = url.split_once("://").map(|(scheme, _)| scheme);
         self.password.is_none()
-            && (url.starts_with("redis://") || url.starts_with("redis+cluster://"))
+            && matches!(scheme, Some("redis" | "valkey" | "redis+cluster" | "valkey+cluster"))
     }
 
     /// Connects and logs in. `timeout` applies to that, and to each response.
@@ -126,5 +127,21 @@ fn with_remedy(error: io::Error) -> io::Error {
     match tls_error::remedy(&text, &TLS_FLAGS) {
         Some(remedy) => io::Error::other(format!("{text}; {remedy}")),
         None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valkey_urls_are_plain_unless_they_use_tls() {
+        let access = RedisAccess::default();
+        for url in ["valkey://h", "valkey+cluster://a,b"] {
+            assert!(access.is_plain(url), "{url}");
+        }
+        for url in ["valkeys://h?ssl_cert_reqs=none", "valkeys+cluster://a,b"] {
+            assert!(!access.is_plain(url), "{url}");
+        }
     }
 }

@@ -16,6 +16,8 @@ use crate::servers::redis_admin::{QUERY_TIMEOUT, RedisAdminClient};
 pub struct ClusterUrl {
     /// The start of a member's URL: the scheme, and any `user:password@` part as written.
     url_prefix: String,
+    /// The end of a member's URL: a query with the cluster's TLS option, or nothing.
+    url_suffix: &'static str,
     pub access: RedisAccess,
     /// The primaries in the latest response, which are queried if all seeds are down.
     known_primaries: Arc<Mutex<Vec<String>>>,
@@ -43,7 +45,9 @@ impl ClusterUrl {
     /// Parses the URL as the proxy does. Errors never quote it.
     pub fn parse(url: &str, mut access: RedisAccess) -> Result<Self, Error> {
         let invalid = |why: &str| format!("invalid --cluster URL: {why}");
-        let Some((scheme @ ("redis" | "rediss"), rest)) = url.split_once("+cluster://") else {
+        let Some((scheme @ ("redis" | "rediss" | "valkey" | "valkeys"), rest)) =
+            url.split_once("+cluster://")
+        else {
             return Err(invalid("it must start with redis+cluster:// or rediss+cluster://").into());
         };
         let nodes = RedisAddress::parse_nodes(url).map_err(|why| invalid(&why))?;
@@ -55,13 +59,23 @@ impl ClusterUrl {
 
         let credentials = rest.rfind('@').map_or("", |at| &rest[..=at]);
         let url_prefix = format!("{scheme}://{credentials}");
+        let url_suffix =
+            if nodes[0].options().skips_verification { "?ssl_cert_reqs=none" } else { "" };
+
         access.seed_hosts = seeds.iter().map(|seed| seed.host.clone()).collect();
-        Ok(Self { url_prefix, access, known_primaries: Arc::default(), seeds, lock_slots: slots })
+        Ok(Self {
+            url_prefix,
+            url_suffix,
+            access,
+            known_primaries: Arc::default(),
+            seeds,
+            lock_slots: slots,
+        })
     }
 
-    /// Returns a URL with the cluster's credentials for the member at `address`.
+    /// Returns a URL with the cluster's credentials and TLS option for the member at `address`.
     pub fn member_url(&self, address: &str) -> String {
-        format!("{}{address}", self.url_prefix)
+        format!("{}{address}{}", self.url_prefix, self.url_suffix)
     }
 
     /// Returns the shards in slot order, as reported by the first member that responds.
@@ -153,6 +167,20 @@ mod tests {
         .unwrap();
         assert_eq!(url.member_url("c:1"), "rediss://u:secret@c:1");
         assert_eq!((url.seeds.len(), url.lock_slots), (2, vec![1, 2, 3]));
+    }
+
+    #[test]
+    fn members_get_the_scheme_and_the_tls_option_of_the_url() {
+        for (cluster, member) in [
+            ("valkey+cluster://a", "valkey://c:1"),
+            ("valkeys+cluster://a?ssl_cert_reqs=required", "valkeys://c:1"),
+            ("valkeys+cluster://a?ssl_cert_reqs=none", "valkeys://c:1?ssl_cert_reqs=none"),
+            ("rediss+cluster://a?slots=1,2,3#insecure", "rediss://c:1?ssl_cert_reqs=none"),
+        ] {
+            let url = ClusterUrl::parse(cluster, RedisAccess::default()).unwrap();
+            assert_eq!(url.member_url("c:1"), member);
+            assert_eq!(url.seeds[0].host, "a");
+        }
     }
 
     #[test]
