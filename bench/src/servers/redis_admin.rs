@@ -220,6 +220,8 @@ pub fn mask_passwords(text: &str) -> String {
         Some((userinfo, rest)) if place > 0 && userinfo.contains(':') => {
             format!("{}:***@{rest}", userinfo.split(':').next().unwrap_or_default())
         }
+        // `redis-cli` reads `redis://PASSWORD@host` as a password.
+        Some((_, rest)) if place > 0 => format!("***@{rest}"),
         _ => part.to_owned(),
     });
     masked.collect::<Vec<_>>().join("://")
@@ -251,6 +253,7 @@ mod tests {
     #[test]
     fn passwords_are_not_shown() {
         assert_eq!(mask_passwords("redis://u:secret@h:1/0"), "redis://u:***@h:1/0");
+        assert_eq!(mask_passwords("redis://secret@h"), "redis://***@h");
         assert_eq!(mask_passwords("redis://h:1"), "redis://h:1");
         let list = "--nodes=redis://:s3cret@r1,redis://r2:1,redis://u:s3:c,r/e@t@r3";
         assert_eq!(mask_passwords(list), "--nodes=redis://:***@r1,redis://r2:1,redis://u:***@r3");

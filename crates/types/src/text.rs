@@ -87,7 +87,8 @@ pub fn entries(list: &str) -> Vec<&str> {
 
 /// Returns the byte offset at which the first entry ends, in a list with no URL after that entry.
 fn first_entry_end(list: &str) -> usize {
-    if without_margin(list).starts_with("redis+unix://") {
+    let scheme = without_margin(list).split_once("://").map(|(scheme, _)| scheme);
+    if matches!(scheme, Some("redis+unix" | "valkey+unix")) {
         let url = list.trim_end_matches(|last: char| last == ',' || last.is_whitespace());
         return url.len();
     }
@@ -235,6 +236,7 @@ mod tests {
                 vec!["redis://a:1", "redis://b", "redis://c", "redis://d"],
             ),
             (" redis+unix:///a b ; redis://:p; w@c", vec!["redis+unix:///a b", "redis://:p; w@c"]),
+            ("valkey+unix:///a,b", vec!["valkey+unix:///a,b"]),
             ("a b://c; d", vec!["a b://c; d"]),
             ("r1,r2,http://r3", vec!["r1", "r2", "http://r3"]),
             ("\u{feff}a@b,c", vec!["a@b", "c"]),
