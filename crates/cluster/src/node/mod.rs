@@ -46,6 +46,7 @@ mod server_info;
 pub(crate) mod settings_in_use;
 mod slot_commands;
 pub mod socket;
+mod socket_state;
 mod stream;
 pub mod subscription;
 pub mod tcp_connect;
@@ -216,7 +217,8 @@ pub trait PubSubConnection: Send + Sync {
     fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>>;
 }
 
-/// A Redis pub/sub channel on which nodes publish lock events (protocol section 5).
+/// A Redis pub/sub channel on which nodes publish lock events
+/// (`docs/design/protocol/wait-queues.md`, "Wake-ups").
 ///
 /// Lock keys are hashed onto 256 wake channels and 256 watch channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -357,10 +359,13 @@ impl ServerInfo {
                     .to_owned(),
             );
         }
-        self.loading.then(|| {
-            "the server is still loading its data from disk; retrying until it has finished"
-                .to_owned()
-        })
+        if self.loading {
+            return Some(
+                "the server is still loading its data from disk; retrying until it has finished"
+                    .to_owned(),
+            );
+        }
+        None
     }
 }
 

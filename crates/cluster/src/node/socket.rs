@@ -1,30 +1,23 @@
 //! The command connection to a Redis server.
 //!
-//! The calling task reads and writes the socket itself. Concurrent calls read their replies in the
-//! order in which their commands were sent.
+//! The calling task reads and writes the socket itself, through `SocketState`.
 //!
 //! A client library would add a task and two queues, and allocate a value for every argument and
 //! reply entry. With one call for every few locks, that costs more than all the locking logic. This
 //! module never reconnects, retries or times out; [`super::link`] does that.
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
 use redlockd_engine::membership_record::ANONYMOUS;
 use rustls::ClientConfig;
-use tokio::io::AsyncWrite;
-use tokio_util::io::poll_read_buf;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -37,6 +30,7 @@ use super::pipeline::{CommandTransport, PipelinePlanner};
 use super::resp::{self, RespReply, format_error};
 use super::secret_mask::SecretMask;
 use super::server_info::{SETTINGS, field, parse_info, settings};
+use super::socket_state::SocketState;
 use super::stream::{self, AsyncStream};
 use super::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo,
@@ -44,15 +38,6 @@ use super::{
 };
 use crate::task::spawn_boxed;
 use crate::tls::nodes::describe_io_error;
-
-/// The buffer space that is reserved before each read.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
-
-/// The maximum buffer capacity that is retained between calls.
-const MAX_RETAINED_BYTES: usize = 256 * 1024;
-
-/// The maximum number of unexpected bytes to quote in an error message.
-const MAX_QUOTED_BYTES: usize = 200;
 
 /// A command connection to a Redis server over TCP, TLS or a Unix socket.
 pub struct RedisConnection {
@@ -77,25 +62,6 @@ pub struct RedisConnection {
     _end_on_drop: DropGuard,
 }
 
-struct SocketState {
-    socket: Box<dyn AsyncStream>,
-    secrets: SecretMask,
-    outgoing: Vec<u8>,
-    sent: usize,
-    incoming: BytesMut,
-    /// One entry per round trip that awaits its replies, oldest first.
-    ///
-    /// The oldest reads the socket and notices if the connection closes. The others store their
-    /// waker here until their turn.
-    in_flight: VecDeque<Option<Waker>>,
-    /// The number of finished round trips, which is also the sequence number of the oldest one in
-    /// flight.
-    finished: u64,
-    close_reason: Option<Arc<str>>,
-    /// The waker of the task that waits for the connection to close.
-    close_waker: Option<Waker>,
-}
-
 impl RedisConnection {
     /// Connects to a Redis server, authenticates and selects the database.
     ///
@@ -110,6 +76,7 @@ impl RedisConnection {
         let tls = tls.map(|tls| address.adapt_tls(tls));
         let socket = stream::connect(&address.endpoint(), tls, tcp_user_timeout).await;
         let (socket, peer) = socket.map_err(|error| closed(&error))?;
+
         let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
         Ok(Self {
             peer,
@@ -127,17 +94,18 @@ impl RedisConnection {
     ) where
         Opening: Future<Output = Result<Self, ConnectionError>> + Send,
     {
-        let (Transport::Tcp { host, .. }, Some(peer)) = (&address.endpoint(), self.peer) else {
-            return;
-        };
+        let Transport::Tcp { host, .. } = address.endpoint() else { return };
+        let Some(peer) = self.peer else { return };
         if host.parse::<IpAddr>().is_ok() {
             return;
         }
-        let (host, info, state) = (host.clone(), self.info.clone(), self.state.clone());
+
+        let info = self.info.clone();
+        let state = self.state.clone();
         self.dns_watch = Some(AbortOnDropHandle::new(spawn_boxed(async move {
             dns_watch::moved(&host, peer, || field(info.get()?, "run_id").map(Arc::from), open)
                 .await;
-            lock(&state).close(format!("{host} now resolves to another server than {peer}").into());
+            state.lock().close(format!("{host} now resolves to another server than {peer}").into());
         })));
     }
 
@@ -148,26 +116,14 @@ impl RedisConnection {
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
-        let state = SocketState {
-            socket,
-            secrets: SecretMask::default(),
-            outgoing: Vec::new(),
-            sent: 0,
-            incoming: BytesMut::new(),
-            in_flight: VecDeque::new(),
-            finished: 0,
-            close_reason: None,
-            close_waker: None,
-        };
-        let (state, calls) = (Arc::new(Mutex::new(state)), tokio::sync::Mutex::new(()));
         let ended = CancellationToken::new();
         let slot = address.options().slot.map(|slot| GatewaySlot::new(slot, &scripts));
         let mut planner = PipelinePlanner::new(scripts, is_lock_node);
         planner.is_sharded = slot.is_some();
 
         let socket = Self {
-            state,
-            calls,
+            state: Arc::new(Mutex::new(SocketState::new(socket))),
+            calls: tokio::sync::Mutex::new(()),
             planner,
             slot,
             backlog_ttl: Mutex::default(),
@@ -217,8 +173,7 @@ impl RedisConnection {
     pub(super) fn into_stream(self) -> (Box<dyn AsyncStream>, SecretMask) {
         let state =
             Arc::into_inner(self.state).expect("nothing waits for a new connection to close");
-        let SocketState { socket, secrets, .. } = state.into_inner();
-        (socket, secrets)
+        state.into_inner().into_stream()
     }
 
     /// Fails all current and later round trips.
@@ -227,7 +182,7 @@ impl RedisConnection {
     }
 
     fn state(&self) -> MutexGuard<'_, SocketState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Sends `AUTH` and `SELECT`, if the address requires them. Returns the accepted password.
@@ -248,20 +203,23 @@ impl RedisConnection {
         if address.database > 0 {
             commands.push(vec!["SELECT", &database]);
         }
-        let write =
-            |out: &mut Vec<u8>| commands.iter().for_each(|words| resp::write_command(out, words));
-        let answers = self.exchange(commands.len(), write).await?;
-        match answers.into_iter().find_map(Result::err) {
-            Some(error) => {
-                let hint = address.login_hint().filter(|_| error.starts_with("WRONGPASS"));
-                let error = format_error(&error);
-                Err(ConnectionError::Closed(match hint {
-                    Some(hint) => format!("{error} ({hint})").into(),
-                    None => error,
-                }))
+
+        let replies = self.exchange(commands.len(), |out| {
+            for words in &commands {
+                resp::write_command(out, words);
             }
-            None => Ok(password.unwrap_or_default().into()),
+        });
+        let Some(error) = replies.await?.into_iter().find_map(Result::err) else {
+            return Ok(password.unwrap_or_default().into());
+        };
+
+        let mut message = format_error(&error);
+        if let Some(hint) = address.login_hint()
+            && error.starts_with("WRONGPASS")
+        {
+            message = format!("{message} ({hint})").into();
         }
+        Err(ConnectionError::Closed(message))
     }
 
     /// Reads the server's identity, role and settings.
@@ -275,17 +233,16 @@ impl RedisConnection {
         let _call = self.calls.lock().await;
         let answers = self.exchange(1 + SETTINGS.len(), |out| {
             resp::write_command(out, &["INFO"]);
-            SETTINGS
-                .iter()
-                .for_each(|setting| resp::write_command(out, &["CONFIG", "GET", setting]));
+            for setting in SETTINGS {
+                resp::write_command(out, &["CONFIG", "GET", setting]);
+            }
         });
         let mut answers = answers.await?.into_iter();
+
         let info = match answers.next() {
             Some(Ok(RespValue::Bytes(info))) => {
                 let info = String::from_utf8_lossy(&info);
-                info.lines()
-                    .map(|state| text::visible(state).into_owned() + "\n")
-                    .collect::<String>()
+                info.lines().map(|line| text::visible(line).into_owned() + "\n").collect::<String>()
             }
             Some(Err(error)) => return Err(ConnectionError::Server(format_error(&error))),
             _ => {
@@ -294,6 +251,7 @@ impl RedisConnection {
                 ));
             }
         };
+
         let (settings, backlog_ttl) = settings(answers);
         *self.backlog_ttl.lock() = backlog_ttl;
         let mut probe = parse_info(&info, settings)?;
@@ -304,10 +262,12 @@ impl RedisConnection {
                     .into(),
             ));
         }
+
         probe.cluster &= !serves_slot;
         probe.run_id = self.planner.bind_run_id(probe.run_id);
         self.planner.on_probe(&probe);
         self.info.get_or_init(|| info.clone());
+
         if probe.unusable_reason().is_none() {
             self.planner.monitor.on_info(&info)?;
         }
@@ -322,30 +282,6 @@ impl CommandTransport for RedisConnection {
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> impl Future<Output = Result<Vec<RespReply>, ConnectionError>> + Send {
         self.state.exchange(commands, write)
-    }
-}
-
-impl CommandTransport for Arc<Mutex<SocketState>> {
-    async fn exchange(
-        &self,
-        commands: usize,
-        write: impl FnOnce(&mut Vec<u8>) + Send,
-    ) -> Result<Vec<RespReply>, ConnectionError> {
-        let sequence = self.lock().begin(write).map_err(ConnectionError::Closed)?;
-        let mut cancel_guard = CloseOnCancel { state: self, finished: false };
-        let mut answers = Vec::with_capacity(commands);
-        let outcome =
-            poll_fn(|context| self.lock().poll_answers(context, sequence, commands, &mut answers))
-                .await;
-        cancel_guard.finished = true;
-        match outcome {
-            Ok(()) => Ok(answers),
-            // A server often sends an error before it closes the connection. Prefer that as the
-            // reason.
-            Err(why) => Err(ConnectionError::Closed(
-                answers.into_iter().find_map(Result::err).map_or(why, |error| format_error(&error)),
-            )),
-        }
     }
 }
 
@@ -430,181 +366,7 @@ impl Connection for RedisConnection {
 
     fn closed(&self) -> BoxFuture<'static, Arc<str>> {
         let state = self.state.clone();
-        Box::pin(poll_fn(move |context| lock(&state).poll_closed(context)))
-    }
-}
-
-fn lock(state: &Mutex<SocketState>) -> MutexGuard<'_, SocketState> {
-    state.lock()
-}
-
-/// A guard that closes the connection if a call is dropped. Otherwise the next call would read the
-/// dropped call's reply.
-struct CloseOnCancel<'a> {
-    state: &'a Mutex<SocketState>,
-    finished: bool,
-}
-
-impl Drop for CloseOnCancel<'_> {
-    fn drop(&mut self) {
-        if !self.finished {
-            lock(self.state)
-                .close("the Redis connection was closed because a call was cancelled before its reply arrived".into());
-        }
-    }
-}
-
-impl SocketState {
-    /// Buffers the commands of a round trip, and returns its sequence number.
-    fn begin(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<u64, Arc<str>> {
-        if let Some(why) = &self.close_reason {
-            return Err(why.clone());
-        }
-        self.outgoing.drain(..std::mem::take(&mut self.sent));
-        self.outgoing.shrink_to(MAX_RETAINED_BYTES);
-        write(&mut self.outgoing);
-        let sequence = self.finished + self.in_flight.len() as u64;
-        self.in_flight.push_back(None);
-        Ok(sequence)
-    }
-
-    fn poll_answers(
-        &mut self,
-        context: &mut Context<'_>,
-        sequence: u64,
-        commands: usize,
-        answers: &mut Vec<RespReply>,
-    ) -> Poll<Result<(), Arc<str>>> {
-        if let Some(why) = &self.close_reason {
-            return Poll::Ready(Err(why.clone()));
-        }
-        if let position @ 1.. = (sequence - self.finished) as usize {
-            self.in_flight[position] = Some(context.waker().clone());
-            // After a write error, the oldest round trip fails and closes the connection.
-            let _ = self.poll_send(context);
-            return Poll::Pending;
-        }
-        let outcome = match ready!(self.poll_exchange(context, commands, answers)) {
-            Ok(()) => {
-                // Trailing data would be mistaken for the reply to the next call.
-                if self.in_flight.len() == 1 && !self.incoming.is_empty() {
-                    self.close(self.unexpected_data_error());
-                }
-                Ok(())
-            }
-            Err(why) => {
-                self.close(why.clone());
-                Err(why)
-            }
-        };
-        self.in_flight.pop_front();
-        self.finished += 1;
-        if let Some(next) = self.in_flight.front_mut().and_then(Option::take) {
-            next.wake();
-        }
-        // The calling task needs no wake-up, because it polls for a close after its reply.
-        if let Some(close_waker) =
-            self.close_waker.take_if(|close_waker| !close_waker.will_wake(context.waker()))
-        {
-            close_waker.wake();
-        }
-        Poll::Ready(outcome)
-    }
-
-    fn poll_exchange(
-        &mut self,
-        context: &mut Context<'_>,
-        commands: usize,
-        answers: &mut Vec<RespReply>,
-    ) -> Poll<Result<(), Arc<str>>> {
-        let sent = self.poll_send(context);
-        // Read even if the write is incomplete: the server may have sent an error before closing.
-        while answers.len() < commands {
-            match resp::read(&self.incoming)? {
-                Some((answer, length)) => {
-                    self.incoming.advance(length);
-                    answers.push(answer.map_err(|error| self.secrets.apply(&error).into()));
-                }
-                None => match (self.poll_receive(context), &sent) {
-                    (Poll::Ready(received), _) => received?,
-                    (Poll::Pending, Poll::Ready(Err(error))) => {
-                        return Poll::Ready(Err(error.to_string().into()));
-                    }
-                    (Poll::Pending, _) => return Poll::Pending,
-                },
-            }
-        }
-        // The unsent bytes belong to later round trips, if there are any.
-        if self.in_flight.len() > 1 {
-            Poll::Ready(Ok(()))
-        } else {
-            sent.map_err(|error| error.to_string().into())
-        }
-    }
-
-    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.sent < self.outgoing.len() {
-            match ready!(
-                Pin::new(&mut self.socket).poll_write(context, &self.outgoing[self.sent..])
-            )? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.sent += written,
-            }
-        }
-        Pin::new(&mut self.socket).poll_flush(context)
-    }
-
-    /// Reads at least one byte. Fails if the connection has closed.
-    fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Arc<str>>> {
-        if self.incoming.is_empty() && self.incoming.capacity() > MAX_RETAINED_BYTES {
-            self.incoming = BytesMut::new();
-        }
-        self.incoming.reserve(READ_BUFFER_BYTES);
-        match ready!(poll_read_buf(Pin::new(&mut self.socket), context, &mut self.incoming)) {
-            Ok(0) => Poll::Ready(Err("connection closed by the Redis server".into())),
-            Ok(_) => Poll::Ready(Ok(())),
-            Err(error) => Poll::Ready(Err(describe_io_error(&error))),
-        }
-    }
-
-    fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<Arc<str>> {
-        if let Some(why) = &self.close_reason {
-            return Poll::Ready(why.clone());
-        }
-        if !self
-            .close_waker
-            .as_ref()
-            .is_some_and(|close_waker| close_waker.will_wake(context.waker()))
-        {
-            self.close_waker = Some(context.waker().clone());
-        }
-        if !self.in_flight.is_empty() {
-            return Poll::Pending;
-        }
-        let why = match ready!(self.poll_receive(context)) {
-            Err(why) => why,
-            Ok(()) => self.unexpected_data_error(),
-        };
-        self.close(why.clone());
-        Poll::Ready(why)
-    }
-
-    fn unexpected_data_error(&self) -> Arc<str> {
-        let data = &self.incoming[..self.incoming.len().min(MAX_QUOTED_BYTES)];
-        format!(
-            "the Redis server sent unexpected data: {}",
-            self.secrets.apply(String::from_utf8_lossy(data).trim_end()).escape_debug()
-        )
-        .into()
-    }
-
-    fn close(&mut self, why: Arc<str>) {
-        self.close_reason.get_or_insert(why);
-        self.in_flight
-            .iter_mut()
-            .chain([&mut self.close_waker])
-            .filter_map(Option::take)
-            .for_each(Waker::wake);
+        Box::pin(poll_fn(move |context| state.lock().poll_closed(context)))
     }
 }
 
