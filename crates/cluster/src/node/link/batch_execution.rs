@@ -74,9 +74,9 @@ impl NodeLink {
     pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
         if mutant!("error-is-refusal") {
             let refusal = Reply::Other(StoredLock::default());
-            batch
-                .iter()
-                .for_each(|entry| entry.reply_to.on_reply(self.index, refusal.clone(), None));
+            for entry in batch {
+                entry.reply_to.on_reply(self.index, refusal.clone(), None);
+            }
         }
         self.fail_batch(batch, &NodeErrorKind::ServerError(error), true);
     }
@@ -107,7 +107,7 @@ impl NodeLink {
         if mutant!("release-is-not-sent-again") {
             return;
         }
-        self.mailbox.requeue(batch.into_iter().filter_map(QueuedOp::into_release).collect());
+        self.queue.requeue(batch.into_iter().filter_map(QueuedOp::into_release).collect());
     }
 
     /// Handles a batch that the server rejected as a whole, and retries the lock releases in it.
@@ -208,19 +208,20 @@ impl NodeLink {
         closed: &mut BoxFuture<'static, Arc<str>>,
         ops: &[&Op],
     ) -> Result<BatchReplies, ConnectionError> {
-        let was_up = self.mailbox.reach() == Reachability::Up;
-        let on_timeout = || {
+        let was_up = self.queue.reach() == Reachability::Up;
+        self.apply_data_loss_policy(connection);
+        let call = connection.call(ops, BatchRoundTripLimit::OneRoundTrip);
+        let call = self.wait_for(call, self.env.now(), || {
             if was_up {
                 self.set_reach(Reachability::Silent);
             }
-        };
-        self.apply_data_loss_policy(connection);
-        let call = connection.call(ops, BatchRoundTripLimit::OneRoundTrip);
+        });
         let (stage, outcome) = tokio::select! {
             biased;
-            finished = self.wait_for(call, self.env.now(), on_timeout) => finished,
+            finished = call => finished,
             why = closed => return Err(ConnectionError::Closed(why)),
         };
+
         if was_up
             && stage == CallTimeoutState::Overdue
             && !matches!(outcome, Err(ConnectionError::Closed(_)))
@@ -240,26 +241,30 @@ impl NodeLink {
         batch: Arc<Vec<QueuedOp>>,
         sent_at: Instant,
     ) -> Result<BatchReplies, ConnectionError> {
-        let on_timeout = || {
-            self.fail_batch(&batch, &NodeErrorKind::Timeout(self.timing.call), true);
-            // One pause of the server delays all overlapping calls, but counts as one timeout.
-            if self.is_up() {
-                self.consecutive_timeouts.fetch_add(1, Ordering::Relaxed);
-            }
-            self.set_reach(Reachability::Silent);
-        };
         let ops: Vec<&Op> = batch.iter().map(|entry| &*entry.op).collect();
         self.apply_data_loss_policy(connection);
         if self.is_data_loss_check_due(&ops, sent_at) {
             connection.request_data_loss_check();
         }
+
         let call = connection.call_overlapping(&ops, self.round_trip_limit(&ops));
-        let (stage, outcome) = self.wait_for(call, sent_at, on_timeout).await;
+        let (stage, outcome) = self.wait_for(call, sent_at, || self.on_call_timeout(&batch)).await;
+
         if !matches!(outcome, Err(ConnectionError::Closed(_))) {
             self.record_response(stage);
         }
         self.report_evictions(connection, sent_at);
         outcome
+    }
+
+    fn on_call_timeout(&self, batch: &[QueuedOp]) {
+        self.fail_batch(batch, &NodeErrorKind::Timeout(self.timing.call), true);
+
+        // One pause of the server delays all overlapping calls, but counts as one timeout.
+        if self.is_up() {
+            self.consecutive_timeouts.fetch_add(1, Ordering::Relaxed);
+        }
+        self.set_reach(Reachability::Silent);
     }
 
     /// Reports the evictions that the connection's `INFO` replies have revealed.
@@ -282,9 +287,8 @@ impl NodeLink {
     /// Returns whether a call with `ops` must check for data loss. If so, restarts the interval.
     fn is_data_loss_check_due(&self, ops: &[&Op], now: Instant) -> bool {
         let last_check = &mut self.state().last_check;
-        let grants = |op: &&Op| op.granted_ttl().is_some() || matches!(op, Op::Tokens { .. });
         let is_due = last_check.is_none_or(|last| now >= last + DATA_LOSS_CHECK_INTERVAL)
-            && ops.iter().any(grants);
+            && ops.iter().any(|op| op.granted_ttl().is_some() || matches!(op, Op::Tokens { .. }));
         if is_due {
             *last_check = Some(now);
         }
@@ -303,24 +307,30 @@ impl NodeLink {
     ) -> (CallTimeoutState, Result<BatchReplies, ConnectionError>) {
         let mut deadline = sent_at + self.timing.call;
         let mut stage = CallTimeoutState::Fresh;
+
         loop {
             // Biased, so that a reply that has arrived wins over an expired timer.
             tokio::select! {
                 biased;
                 outcome = &mut call => return (stage, outcome),
-                () = self.env.sleep_until(deadline) => match stage {
-                    CallTimeoutState::Fresh if self.env.now() > deadline + STALL_GRACE => {
-                        (stage, deadline) = (CallTimeoutState::Stalled, self.env.now() + STALL_GRACE);
-                    }
-                    CallTimeoutState::Fresh | CallTimeoutState::Stalled => {
-                        on_timeout();
-                        (stage, deadline) = (CallTimeoutState::Overdue, sent_at + self.timing.replace);
-                    }
-                    CallTimeoutState::Overdue => {
-                        let timeout = self.describe_timeout(self.timing.replace);
-                        return (stage, Err(ConnectionError::Closed(format!("the node did not respond for {timeout}; reconnecting").into())));
-                    }
-                },
+                () = self.env.sleep_until(deadline) => {}
+            }
+
+            match stage {
+                CallTimeoutState::Fresh if self.env.now() > deadline + STALL_GRACE => {
+                    stage = CallTimeoutState::Stalled;
+                    deadline = self.env.now() + STALL_GRACE;
+                }
+                CallTimeoutState::Fresh | CallTimeoutState::Stalled => {
+                    on_timeout();
+                    stage = CallTimeoutState::Overdue;
+                    deadline = sent_at + self.timing.replace;
+                }
+                CallTimeoutState::Overdue => {
+                    let timeout = self.describe_timeout(self.timing.replace);
+                    let why = format!("the node did not respond for {timeout}; reconnecting");
+                    return (stage, Err(ConnectionError::Closed(why.into())));
+                }
             }
         }
     }

@@ -79,6 +79,7 @@ impl NetworkLatency {
         if calls >= MAX_CALLS || operations > MAX_BATCH {
             return None;
         }
+
         // At most one immediate call per millisecond of latency, which bounds the rate of calls.
         let immediate = self.round_trip().as_millis().min(MAX_IMMEDIATE_CALLS.into());
         Some(if (calls as u128) < immediate {
@@ -133,6 +134,7 @@ fn order_of(op: &Op) -> OrderingConstraint {
     if let Operation::AddTombstones { .. } | Operation::Identity { .. } = op.view() {
         return OrderingConstraint::Any;
     }
+
     match op {
         // Token requests from different proxies have no order either.
         Op::Tokens { .. } | Op::Replication { .. } => OrderingConstraint::Any,

@@ -56,6 +56,7 @@ impl NodeLink {
         let Err(why) = self.send_batches(connection, &mut open).await;
         self.is_distant.store(false, Ordering::Relaxed);
         self.state().in_flight = 0;
+
         // The remaining replies must not count, because the reason may be a failover.
         drop(open.calls);
         let unanswered: Vec<QueuedOp> =
@@ -77,6 +78,7 @@ impl NodeLink {
         }
         self.set_reach(Reachability::Up);
         self.must_reconnect.store(false, Ordering::Relaxed);
+
         let mut next_probe = self.env.sleep_until(self.env.now());
         let mut latency = NetworkLatency::new(self.env.now());
         loop {
@@ -87,17 +89,20 @@ impl NodeLink {
             let next_batch = async {
                 match is_distant {
                     true => self.next_overlapping_batch(&open.sent, &latency).await,
-                    false => self.mailbox.next_batch(MAX_BATCH).await,
+                    false => self.queue.next_batch(MAX_BATCH).await,
                 }
             };
+
             tokio::select! {
                 biased;
                 (index, result) = first_finished(&mut open.calls) => {
-                    let (sent_at, now) = (open.sent[index].sent_at, self.env.now());
+                    let sent_at = open.sent[index].sent_at;
+                    let now = self.env.now();
                     self.finish_call(open, index, result, now)?;
                     if open.sent.is_empty() {
                         self.recover(connection, &mut closed, std::mem::take(&mut open.rejected)).await?;
                     }
+
                     if self.must_reconnect.load(Ordering::Relaxed) {
                         return Err("the other nodes report that a newer server has replaced this node; reconnecting to \
                              resolve its hostname again".into());
@@ -114,17 +119,26 @@ impl NodeLink {
                     }
                     next_probe = self.queue_probe();
                 }
-                mut batch = next_batch, if may_send => {
-                    if self.withholds_renewals.load(Ordering::Relaxed) {
-                        self.refuse_renewals(&mut batch);
-                    }
-                    let (entries, sent_at) = (Arc::new(batch), self.env.now());
-                    self.state().in_flight += entries.len();
-                    open.calls.push(Box::pin(self.call(connection, entries.clone(), sent_at)));
-                    open.sent.push(SentBatch { entries, sent_at });
-                }
+                batch = next_batch, if may_send => self.start_call(connection, open, batch),
             }
         }
+    }
+
+    fn start_call<'a>(
+        &'a self,
+        connection: &'a dyn Connection,
+        open: &mut UnfinishedBatches<'a>,
+        mut batch: Vec<QueuedOp>,
+    ) {
+        if self.withholds_renewals.load(Ordering::Relaxed) {
+            self.refuse_renewals(&mut batch);
+        }
+
+        let entries = Arc::new(batch);
+        let sent_at = self.env.now();
+        self.state().in_flight += entries.len();
+        open.calls.push(Box::pin(self.call(connection, entries.clone(), sent_at)));
+        open.sent.push(SentBatch { entries, sent_at });
     }
 
     /// Delivers the result of the call at `index`, and removes its batch from those in flight.
@@ -146,10 +160,12 @@ impl NodeLink {
             (Ok(replies), batch) => self.check_identity(&batch.entries, replies, batch.sent_at)?,
             (Err(_), _) => false,
         };
+
         drop(open.calls.remove(index));
         let batch = open.sent.remove(index);
         self.state().in_flight -= batch.entries.len();
         self.record_round_trip(batch.entries.len(), batch.sent_at, now);
+
         match result {
             Ok(replies) => self.deliver(&batch.entries, replies, batch.sent_at, now),
             Err(error) => {
@@ -157,6 +173,7 @@ impl NodeLink {
                 open.rejected.append(&mut batch.into_entries());
             }
         }
+
         if has_identity {
             self.store_identity_if_due(now);
         }
@@ -175,23 +192,28 @@ impl NodeLink {
         sent: &[SentBatch],
         latency: &NetworkLatency,
     ) -> Vec<QueuedOp> {
-        let Some(latest) = sent.last() else { return self.mailbox.next_batch(MAX_BATCH).await };
+        let Some(latest) = sent.last() else { return self.queue.next_batch(MAX_BATCH).await };
         let operations = sent.iter().map(|batch| batch.entries.len()).sum();
         let Some(pause) = latency.pause(sent.len(), operations) else { return pending().await };
         if latest.sent_at + pause > self.env.now() {
             self.env.sleep_until(latest.sent_at + pause).await;
         }
+
         loop {
-            self.mailbox.wait_for_len(1).await;
+            self.queue.wait_for_len(1).await;
             // Let the other ready tasks add their operations to this batch.
             tokio::task::yield_now().await;
+
             let keys = KeysInFlight::of(
                 sent.iter().flat_map(|batch| batch.entries.iter()).map(|entry| &*entry.op),
             );
-            let ignores_keys = mutant!("batches-overlap-on-one-key");
-            match keys.and_then(|keys| {
-                self.mailbox.take_if_all(MAX_BATCH, |op| keys.allows(op) || ignores_keys)
-            }) {
+            let Some(keys) = keys else { return pending().await };
+            let batch = if mutant!("batches-overlap-on-one-key") {
+                self.queue.take_if_all(MAX_BATCH, |_| true)
+            } else {
+                self.queue.take_if_all(MAX_BATCH, |op| keys.allows(op))
+            };
+            match batch {
                 None => return pending().await,
                 // All its entries were cancelled.
                 Some(batch) if batch.is_empty() => {}

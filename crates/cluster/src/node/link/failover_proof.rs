@@ -1,5 +1,5 @@
 //! Queries the demoted primary of a slot node for the proof that its failover has lost nothing
-//! (protocol section 13).
+//! (`docs/design/protocol/topologies.md`, "Slot nodes").
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,19 +31,20 @@ impl NodeLink {
         if !membership.update(|view, _| view.accepts_failover_proof()) {
             return Ok(false);
         }
+
         let deadline = self.env.now() + PROOF_TIMEOUT;
-        let report = async |server: Option<Arc<str>>| {
-            let sent = membership.elapsed(self.env.now());
-            let info = connection.slot_server_info(server).await?;
-            ReplicationReport::parse(&info, sent, membership.elapsed(self.env.now()))
-        };
         while let Some(record) = MembershipRecord::parse(&text) {
-            let new = self.call_before_use(async { Ok(report(None).await) }).await?;
+            let new = self
+                .call_before_use(async {
+                    Ok(self.read_replication(membership, connection, None).await)
+                })
+                .await?;
             let Some(new) = new.filter(|new| new.may_succeed(&record)) else { break };
+
             let old = tokio::select! {
                 biased;
                 () = self.env.sleep_until(deadline) => break,
-                old = report(Some(record.run_id)) => old,
+                old = self.read_replication(membership, connection, Some(record.run_id)) => old,
             };
             let change = old.and_then(|old| {
                 membership
@@ -52,11 +53,13 @@ impl NodeLink {
             if change.is_none() {
                 self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await;
             }
+
             // An empty call reads the record, which shows another proxy's proof.
             let op = change.map(|change| Op::Record { key: RECORD_KEY.into(), change });
             let batch = Vec::from_iter(&op);
             let call = connection.call(&batch, BatchRoundTripLimit::OneRoundTrip);
             let replies = self.call_before_use(call).await?;
+
             match replies.replies.first() {
                 Some(Reply::Yes) => {
                     self.observer.on_lossless_failover();
@@ -69,5 +72,18 @@ impl NodeLink {
             text = replies.record;
         }
         Ok(false)
+    }
+
+    /// Reads the replication state of the connected server, or of its predecessor with the `run_id`
+    /// in `server`.
+    async fn read_replication(
+        &self,
+        membership: &MembershipHandle,
+        connection: &dyn Connection,
+        server: Option<Arc<str>>,
+    ) -> Option<ReplicationReport> {
+        let sent = membership.elapsed(self.env.now());
+        let info = connection.slot_server_info(server).await?;
+        ReplicationReport::parse(&info, sent, membership.elapsed(self.env.now()))
     }
 }

@@ -85,8 +85,11 @@ impl NodeLink {
     ) -> Result<(), Reachability> {
         let Some(membership) = self.identity_checker() else { return Ok(()) };
         let server = ConnectedServer::new(connection, &self.address, &probe.run_id);
-        let config_epoch = connection.placement().and_then(|placement| placement.config_epoch);
-        let config_epoch = config_epoch.filter(|_| !mutant!("sentinel-epoch-is-ignored"));
+        let mut config_epoch = connection.placement().and_then(|placement| placement.config_epoch);
+        if mutant!("sentinel-epoch-is-ignored") {
+            config_epoch = None;
+        }
+
         let mut update = IdentityUpdate::default();
         let (reading, replies) = loop {
             let sent = self.env.now();
@@ -94,12 +97,16 @@ impl NodeLink {
                 self.call_before_use(server.exchange(connection, &update)).await?;
             let has_epoch = update.config_epoch.is_some() && update.expected == reading.text;
             update = IdentityUpdate::default();
+
             let checked = membership.on_identity(&reading, sent);
             self.identity.state.lock().is_refused =
                 checked.as_ref().is_err_and(IdentityError::is_wrong_server);
             match checked {
                 Ok(()) if has_epoch || config_epoch.is_none() => break (reading, replies),
-                Ok(()) => (update.expected, update.config_epoch) = (reading.text, config_epoch),
+                Ok(()) => {
+                    update.expected = reading.text;
+                    update.config_epoch = config_epoch;
+                }
                 Err(error) => {
                     if let IdentityError::OtherMajority { .. } = error {
                         self.test_last_endpoint(membership).await;
@@ -112,8 +119,10 @@ impl NodeLink {
                 }
             }
         };
+
         *self.identity.state.lock() =
             IdentityCheckState { server, config_epoch, ..IdentityCheckState::default() };
+
         let Some(record) = reading.record else { return Ok(()) };
         let is_moved = record.run_id != probe.run_id;
         let is_proven = is_moved
@@ -154,7 +163,9 @@ impl NodeLink {
     /// Records a failed connection attempt. A refused server keeps its reading.
     pub(super) fn on_open_failed(&self, reach: &Reachability) {
         self.identity.state.lock().is_refused &= matches!(reach, Reachability::Unfit(_));
-        if let Some(membership) = self.identity_checker().filter(|_| !self.has_wrong_server()) {
+        if let Some(membership) = self.identity_checker()
+            && !self.has_wrong_server()
+        {
             membership.update(|view, node| view.on_connect_failed(node));
         }
     }
@@ -165,16 +176,19 @@ impl NodeLink {
         if self.identity.is_pending.swap(true, Ordering::Relaxed) {
             return;
         }
+
         let mut update = membership.due_identity_update(now);
         {
             let mut state = self.identity.state.lock();
             if state.refreshed_at.is_none_or(|at| now >= at + REFRESH_INTERVAL) {
                 update.in_use = membership.own_in_use_entries(self.timing.look);
-                state.refreshed_at = (!update.in_use.is_empty()).then_some(now);
+                state.refreshed_at = if update.in_use.is_empty() { None } else { Some(now) };
             }
-            (update.config_epoch, state.has_written) = (state.config_epoch, update.new.is_some());
+            update.config_epoch = state.config_epoch;
+            state.has_written = update.new.is_some();
         }
-        self.mailbox.post(identity::operation(&update), self.identity.clone(), now);
+
+        self.queue.post(identity::operation(&update), self.identity.clone(), now);
     }
 
     /// Checks the identity in the replies to `batch`, and returns whether there was one. After
@@ -188,6 +202,7 @@ impl NodeLink {
         if !self.identity.is_pending.load(Ordering::Relaxed) {
             return Ok(false);
         }
+
         let index = batch.iter().position(|it| matches!(it.op.view(), Operation::Identity { .. }));
         let reading =
             index.and_then(|at| self.identity.state.lock().server.decode(replies, at).ok());
@@ -199,9 +214,11 @@ impl NodeLink {
 
     /// Stores the identity without waiting for the next probe, unless the last check tried that.
     pub(super) fn store_identity_if_due(&self, now: Instant) {
-        let is_due = |it: &MembershipHandle| it.due_identity_update(now).new.is_some();
         let has_written = self.identity.state.lock().has_written;
-        if !has_written && self.identity_checker().is_some_and(is_due) {
+        if !has_written
+            && let Some(membership) = self.identity_checker()
+            && membership.due_identity_update(now).new.is_some()
+        {
             self.queue_identity_check(now);
         }
     }

@@ -40,7 +40,7 @@ pub use loss_history::LossHistory;
 /// The default maximum number of operations queued for one node.
 ///
 /// This is slightly more than twice the default limit of in-flight requests.
-const MAILBOX_CAPACITY: usize = 32_768;
+const QUEUE_CAPACITY: usize = 32_768;
 
 /// The extra time to wait for a reply if the proxy process was paused when the timeout expired.
 ///
@@ -87,7 +87,7 @@ impl LinkConfig {
             replace: second.max(4 * call),
             release_lives: longest_ttl,
             look: second,
-            places: MAILBOX_CAPACITY,
+            places: QUEUE_CAPACITY,
         }
     }
 }
@@ -179,7 +179,7 @@ pub struct NodeLink {
     index: NodeIndex,
     address: Arc<str>,
     node: Box<dyn Node>,
-    mailbox: OperationQueue,
+    queue: OperationQueue,
     timing: LinkConfig,
     env: Arc<dyn Env>,
     observer: Box<dyn LinkObserver>,
@@ -219,8 +219,10 @@ impl ReplyHandler for MembershipUpdateHandler {
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {
         self.in_flight.store(false, Ordering::Relaxed);
         // Probe now to read the current record. After an error, wait for the regular probe.
-        if let Reply::Yes | Reply::Absent = reply {
-            self.membership.iter().for_each(MembershipHandle::request_probe);
+        if let Reply::Yes | Reply::Absent = reply
+            && let Some(membership) = &self.membership
+        {
+            membership.request_probe();
         }
     }
 }
@@ -254,25 +256,24 @@ impl NodeLink {
         observer: Box<dyn LinkObserver>,
         membership: Option<MembershipHandle>,
     ) -> Self {
-        let mailbox = OperationQueue::new(index, timing.places, timing.release_lives);
+        let queue = OperationQueue::new(index, timing.places, timing.release_lives);
         let change = Arc::new(MembershipUpdateHandler {
             in_flight: AtomicBool::new(false),
             membership: membership.clone(),
         });
-        let (state, subscription, consecutive_timeouts) =
-            (Mutex::default(), Subscription::default(), AtomicU32::new(0));
+
         Self {
             index,
             address,
             node,
-            mailbox,
+            queue,
             timing,
             env,
             observer,
             membership,
-            state,
-            subscription,
-            consecutive_timeouts,
+            state: Mutex::default(),
+            subscription: Subscription::default(),
+            consecutive_timeouts: AtomicU32::new(0),
             failed_calls: AtomicU32::new(0),
             change,
             writes: Arc::default(),
@@ -324,7 +325,7 @@ impl NodeLink {
 
     /// Queues an operation for this node. See [`OperationQueue::post`].
     pub fn post(&self, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
-        self.mailbox.post(op, reply_to, now);
+        self.queue.post(op, reply_to, now);
     }
 
     /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
@@ -335,7 +336,7 @@ impl NodeLink {
         reply_to: Arc<dyn ReplyHandler>,
         now: Instant,
     ) -> Option<QueuePermit> {
-        self.mailbox.post_acquire(op, reply_to, now)
+        self.queue.post_acquire(op, reply_to, now)
     }
 
     /// Queues an operation, using the queue space that `permit` has reserved. See
@@ -347,7 +348,7 @@ impl NodeLink {
         reply_to: Arc<dyn ReplyHandler>,
         now: Instant,
     ) {
-        self.mailbox.post_reserved(permit, op, reply_to, now);
+        self.queue.post_reserved(permit, op, reply_to, now);
     }
 
     /// Returns a snapshot of the node's current state.
@@ -361,23 +362,25 @@ impl NodeLink {
             .as_ref()
             .map(|membership| membership.clock(now, wall_us))
             .unwrap_or_default();
+
         let state = self.state();
         let since = state
             .last_reply
             .zip(state.probed)
-            .map(|(heard, probed)| heard - probed)
+            .map(|(replied, probed)| replied - probed)
             .unwrap_or_default();
+
         LinkStatus {
             vote_status,
             clock,
             votes_lost: state.votes_lost,
-            reach: self.mailbox.reach(),
+            reach: self.queue.reach(),
             probe: state
                 .probe
                 .clone()
                 .map(|probe| ServerInfo { uptime: probe.uptime + since, ..probe }),
             round_trip: state.round_trip,
-            queued: self.mailbox.len(),
+            queued: self.queue.len(),
             in_flight: state.in_flight,
             restarts: state.restarts,
             refuses: self.writes.refused(),
@@ -386,12 +389,12 @@ impl NodeLink {
 
     /// Returns whether no operation is queued or in flight.
     pub fn is_idle(&self) -> bool {
-        self.mailbox.is_idle()
+        self.queue.is_idle()
     }
 
     /// Returns whether the node is connected and responding.
     pub fn is_up(&self) -> bool {
-        self.mailbox.reach() == Reachability::Up
+        self.queue.reach() == Reachability::Up
     }
 
     /// Returns whether the server's latency is so high that batches are sent without waiting for
@@ -484,13 +487,13 @@ impl NodeLink {
 
     fn set_reach(&self, reach: Reachability) {
         let now = self.env.now();
-        if self.mailbox.reach() != reach {
+        if self.queue.reach() != reach {
             self.observer.on_reach(&reach);
-            self.membership
-                .iter()
-                .for_each(|membership| membership.on_reach(reach == Reachability::Up, now));
+            if let Some(membership) = &self.membership {
+                membership.on_reach(reach == Reachability::Up, now);
+            }
         }
-        self.mailbox.set_reach(reach, now);
+        self.queue.set_reach(reach, now);
     }
 
     /// Connects to the node and sends it the queued operations, reconnecting with backoff after a
@@ -511,10 +514,14 @@ impl NodeLink {
                     self.set_reach(reach);
                 }
             }
+
             // The server that the node has left may now be that of another node.
-            if self.primary().is_some() {
-                self.membership.iter().for_each(MembershipHandle::forget_server);
+            if self.primary().is_some()
+                && let Some(membership) = &self.membership
+            {
+                membership.forget_server();
             }
+
             failures += 1;
             let pause = RECONNECT_BACKOFF.delay(failures, self.env.random());
             self.env.sleep_until(self.env.now() + pause).await;
@@ -542,7 +549,7 @@ impl NodeLink {
             () = idle => {}
         }
         let why = "the proxy has reloaded its node addresses; retry";
-        self.mailbox.set_reach(Reachability::Down(why.into()), self.env.now());
+        self.queue.set_reach(Reachability::Down(why.into()), self.env.now());
     }
 
     async fn probe_requested(&self) {
@@ -556,33 +563,33 @@ impl NodeLink {
     /// ones are due.
     fn queue_probe(&self) -> BoxFuture<'static, ()> {
         let now = self.env.now();
-        if let Some(op) =
-            self.writes.due(now, self.membership.is_some() || self.writes.tests_acquires(), || {
-                self.env.secret()
-            })
-        {
-            self.mailbox.post(op, self.writes.clone(), now);
+        let is_periodic = self.membership.is_some() || self.writes.tests_acquires();
+        if let Some(op) = self.writes.due(now, is_periodic, || self.env.secret()) {
+            self.queue.post(op, self.writes.clone(), now);
         }
+
         let Some(membership) = &self.membership else {
             return self.env.sleep_until(now + self.timing.look);
         };
-        self.mailbox.post(
+        self.queue.post(
             Op::Replication { key: RECORD_KEY.into() },
             Arc::new(DiscardReplyHandler),
             now,
         );
         if membership.may_be_new() {
-            self.mailbox.post(
+            self.queue.post(
                 Op::Inspect { key: COUNTERS_KEY.into() },
                 Arc::new(TokenCounterCheckHandler(membership.clone())),
                 now,
             );
         }
+
         membership.review();
         self.queue_identity_check(now);
         for op in self.announcer.due(now, self.timing.look, membership.settings_in_use()) {
-            self.mailbox.post(op, Arc::new(DiscardReplyHandler), now);
+            self.queue.post(op, Arc::new(DiscardReplyHandler), now);
         }
+
         let pause = if membership.has_recovering_nodes() {
             self.timing.look.min(RECOVERY_PROBE_INTERVAL)
         } else {

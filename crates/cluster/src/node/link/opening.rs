@@ -33,20 +33,29 @@ impl NodeLink {
                 Err(Reachability::Down(format!("the Redis connection attempt timed out after {timeout}").into()))
             }
         };
+
         // An unreachable slot may have moved to a primary of its own.
-        if opened.is_err() && self.state().is_slot {
-            self.membership.iter().for_each(|it| it.update(|view, node| view.on_slot(node, false)));
+        if opened.is_err()
+            && self.state().is_slot
+            && let Some(membership) = &self.membership
+        {
+            membership.update(|view, node| view.on_slot(node, false));
         }
         let (connection, probe) = opened?;
+
         // The eviction check writes, so it waits until the server's cluster and policy are known.
         connection.tolerate_evictions(true);
-        self.membership
-            .iter()
-            .for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
-        connection.placement().map_or(Ok(()), |placement| self.validate_placement(placement))?;
+        if let Some(membership) = &self.membership {
+            membership.on_backlog_ttl(connection.backlog_ttl());
+        }
+
+        if let Some(placement) = connection.placement() {
+            self.validate_placement(placement)?;
+        }
         self.validate_server(&probe, self.env.now() - started)?;
         self.verify_identity(&*connection, &probe).await?;
         self.register_server(&probe)?;
+
         connection.on_accepted();
         self.report_evictions(&*connection, started);
         Ok(connection)
@@ -55,6 +64,7 @@ impl NodeLink {
     fn validate_placement(&self, placement: &DiscoveredPrimary) -> Result<(), Reachability> {
         self.state().primary = Some(placement.primary.clone());
         self.state().is_slot = placement.is_slot;
+
         let is_shared = matches!(placement.problem, Some(HashSlotProblem::SharedPrimary { .. }));
         if let Some(membership) = &self.membership {
             membership.update(|view, node| match placement.is_slot {
@@ -62,6 +72,7 @@ impl NodeLink {
                 false => view.on_discovered(node),
             });
         }
+
         match placement.problem {
             None => Ok(()),
             Some(problem) if problem.is_temporary() => {
@@ -80,9 +91,11 @@ impl NodeLink {
                 state.losses.on_new_process();
             }
             state.probe = Some(probe.clone());
-            (state.probed, state.last_reply) = (Some(self.env.now()), None);
+            state.probed = Some(self.env.now());
+            state.last_reply = None;
             restarted
         };
+
         // A refused server is tried again about once a second, which must not fill the log.
         if restarted || !self.has_wrong_server() {
             self.observer.on_probe(probe, took, restarted);
@@ -101,16 +114,16 @@ impl NodeLink {
     /// Passes the server to the membership view, unless another node is the same server.
     fn register_server(&self, probe: &ServerInfo) -> Result<(), Reachability> {
         let now = self.env.now();
-        match self.membership.as_ref().and_then(|membership| membership.on_connected(&self.address, probe, now)) {
-            Some(duplicate) => Err(Reachability::Unfit(
-                format!(
-                    "this node is the same server as {duplicate} (run_id {}) and would vote twice; list each server \
-                     only once",
-                    probe.run_id
-                )
-                .into(),
-            )),
-            None => Ok(()),
-        }
+        let Some(membership) = &self.membership else { return Ok(()) };
+        let Some(duplicate) = membership.on_connected(&self.address, probe, now) else {
+            return Ok(());
+        };
+
+        let why = format!(
+            "this node is the same server as {duplicate} (run_id {}) and would vote twice; list \
+             each server only once",
+            probe.run_id
+        );
+        Err(Reachability::Unfit(why.into()))
     }
 }

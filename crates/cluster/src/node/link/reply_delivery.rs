@@ -29,8 +29,9 @@ impl NodeLink {
 
     pub(super) fn record_round_trip(&self, operations: usize, sent_at: Instant, now: Instant) {
         self.observer.on_call(operations, now - sent_at);
-        let mut known = self.state();
-        (known.round_trip, known.last_reply) = (Some(now - sent_at), Some(now));
+        let mut state = self.state();
+        state.round_trip = Some(now - sent_at);
+        state.last_reply = Some(now);
 
         let micros = u32::try_from((now - sent_at).as_micros()).unwrap_or(u32::MAX);
         self.round_trip_us.store(micros, Ordering::Relaxed);
@@ -49,18 +50,22 @@ impl NodeLink {
         now: Instant,
     ) {
         let eligibility = self.evaluate_batch(&replies, sent_at, now);
-        let heard = ReplyMetadata {
+        let metadata = ReplyMetadata {
             time: replies.time,
             sent: sent_at,
             vote: eligibility.vote.as_ref().ok().copied(),
         };
+
         for (entry, mut reply) in batch.iter().zip(replies.replies) {
             if let Some(status) = eligibility.rejection(&entry.op, entry.reply_to.is_half()) {
-                if let (VoteStatus::Elsewhere, Some(membership)) = (status, &self.membership) {
+                if let VoteStatus::Elsewhere = status
+                    && let Some(membership) = &self.membership
+                {
                     membership.on_routing_mismatch();
                 }
                 reply = self.discard_vote(&entry.op, reply, status);
             }
+
             if let Reply::Unknown(why) = &reply {
                 let is_expected = eligibility.vote.is_err() && lacks_counters(&why.kind);
                 self.observer.on_error(if is_expected { "no_vote" } else { why.kind.label() });
@@ -71,7 +76,8 @@ impl NodeLink {
             if let Reply::Released { heard: None } = &reply {
                 self.observer.on_error("not_published");
             }
-            entry.reply_to.on_reply(self.index, reply, Some(heard));
+
+            entry.reply_to.on_reply(self.index, reply, Some(metadata));
         }
     }
 
@@ -84,6 +90,7 @@ impl NodeLink {
         // A downgraded lease is confirmed with its value, so that the reply shows its mode.
         let confirms_downgraded = matches!(op, Op::Renew { .. } | Op::Adopt { .. })
             && matches!(&reply, Reply::Other(stored) if stored.sharers > 0);
+
         match reply {
             _ if confirms_downgraded => Reply::Unknown(NodeError { kind, may_have_landed: true }),
             Reply::HandedOver { released, number, no_vote } => {
@@ -109,17 +116,7 @@ impl NodeLink {
     /// Fails the operations in `batch` that could extend a stored lease, and removes them.
     pub(super) fn refuse_renewals(&self, batch: &mut Vec<QueuedOp>) {
         let Some(membership) = &self.membership else { return };
-        let extends = |entry: &mut QueuedOp| {
-            matches!(
-                *entry.op,
-                Op::Renew { .. }
-                    | Op::Adopt { .. }
-                    | Op::Half { .. }
-                    | Op::Prolong { ttl: Some(_), .. }
-                    | Op::Swap { ttl: Some(_), .. }
-            )
-        };
-        for entry in batch.extract_if(.., extends) {
+        for entry in batch.extract_if(.., |entry| may_extend_lease(&entry.op)) {
             let kind = NodeErrorKind::NoVote(membership.vote_status(self.env.now()));
             self.observer.on_error(kind.label());
             let error = NodeError { kind, may_have_landed: false };
@@ -147,10 +144,29 @@ impl NodeLink {
         };
         let eligibility = membership.on_batch(replies, sent_at, now);
         self.must_reconnect.store(eligibility.must_reconnect, Ordering::Relaxed);
+
         let no_vote = eligibility.vote.as_ref().err();
         let withholds =
             no_vote.is_some() && membership.update(|view, node| view.withholds_renewals(node));
         self.withholds_renewals.store(withholds, Ordering::Relaxed);
+        self.record_vote_status(no_vote);
+
+        if eligibility.is_unsettled
+            && !self.change.in_flight.load(Ordering::Relaxed)
+            && let Some(change) = membership.due_change(now, || self.env.secret())
+        {
+            self.change.in_flight.store(true, Ordering::Relaxed);
+            self.queue.post(
+                Op::Record { key: RECORD_KEY.into(), change },
+                self.change.clone(),
+                now,
+            );
+        }
+        eligibility
+    }
+
+    /// Stores the reason why the node cannot vote, and reports it if its kind has changed.
+    fn record_vote_status(&self, no_vote: Option<&VoteStatus>) {
         let changed = {
             let mut known = self.state();
             let same = match (&known.no_vote, no_vote) {
@@ -163,21 +179,10 @@ impl NodeLink {
             known.no_vote = no_vote.cloned();
             !same
         };
+
         if changed {
             self.observer.on_vote_status(no_vote.unwrap_or(&VoteStatus::Votes));
         }
-        if eligibility.is_unsettled
-            && !self.change.in_flight.load(Ordering::Relaxed)
-            && let Some(change) = membership.due_change(now, || self.env.secret())
-        {
-            self.change.in_flight.store(true, Ordering::Relaxed);
-            self.mailbox.post(
-                Op::Record { key: RECORD_KEY.into(), change },
-                self.change.clone(),
-                now,
-            );
-        }
-        eligibility
     }
 
     pub(super) fn fail_batch(
@@ -193,6 +198,17 @@ impl NodeLink {
             entry.reply_to.on_reply(self.index, Reply::Unknown(why), None);
         }
     }
+}
+
+fn may_extend_lease(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Renew { .. }
+            | Op::Adopt { .. }
+            | Op::Half { .. }
+            | Op::Prolong { ttl: Some(_), .. }
+            | Op::Swap { ttl: Some(_), .. }
+    )
 }
 
 /// Returns whether the node has no fencing token counters, which it gets when it joins the cluster.

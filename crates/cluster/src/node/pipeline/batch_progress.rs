@@ -7,8 +7,8 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
 
 use super::{
-    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner,
-    RoundTripCommands, ScriptEvalMode, has_other_identity, is_plain_set,
+    LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner, RoundTripCommands,
+    STATE_READS, ScriptEvalMode, has_other_identity, is_plain_set,
 };
 use crate::node::acquire_transaction::{self, AcquireResult, bucket_of};
 use crate::node::lua_scripts::{
@@ -68,7 +68,7 @@ impl<'a> BatchProgress<'a> {
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        for (indexes, by) in &self.round_trip.free {
+        for (indexes, eval_mode) in &self.round_trip.free {
             let releases = self.ops(indexes);
             let args = lua_scripts::encode_releases(
                 &releases,
@@ -77,11 +77,12 @@ impl<'a> BatchProgress<'a> {
             write_script(
                 out,
                 &self.planner.scripts.free,
-                *by,
+                *eval_mode,
                 releases.iter().map(|op| &**op.key()),
                 &args,
             );
         }
+
         if self.round_trip.is_transaction {
             resp::write_command(out, &["MULTI"]);
         }
@@ -89,31 +90,11 @@ impl<'a> BatchProgress<'a> {
         if self.round_trip.is_transaction {
             acquire_transaction::write_end(out);
         }
-        if let Some((steps, by)) = &self.round_trip.script {
-            let operations = self.script_operations(steps);
-            let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
-            let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &operations);
-            if !self.planner.is_lock_node
-                && let Some(replid) = self
-                    .planner
-                    .monitor
-                    .replid
-                    .get()
-                    .filter(|_| !mutant!("counter-ignores-replication-id"))
-            {
-                lua_scripts::bind_counter(&mut args, replid);
-            }
-            if self.planner.is_opaque() {
-                lua_scripts::mark_opaque(&mut args);
-            }
-            write_script(
-                out,
-                &self.planner.scripts.batch,
-                *by,
-                lua_scripts::keys(&operations),
-                &args,
-            );
+
+        if let Some((steps, eval_mode)) = &self.round_trip.script {
+            self.write_batch_script(out, steps, *eval_mode);
         }
+
         if self.round_trip.reads_state {
             let [record, block] = HEAD_KEYS;
             if self.planner.is_lock_node {
@@ -124,7 +105,41 @@ impl<'a> BatchProgress<'a> {
             resp::write_command(out, &["TIME"]);
             resp::write_command(out, &["PUBSUB", "NUMSUB", WATCHERS, WAITERS]);
         }
-        self.round_trip.info_ops.iter().for_each(|_| resp::write_command(out, &["INFO"]));
+        for _ in &self.round_trip.info_ops {
+            resp::write_command(out, &["INFO"]);
+        }
+    }
+
+    fn write_batch_script(
+        &self,
+        out: &mut Vec<u8>,
+        steps: &[LuaOperationIndex],
+        eval_mode: ScriptEvalMode,
+    ) {
+        let operations = self.script_operations(steps);
+        let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
+        let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &operations);
+
+        let mut replid = self.planner.monitor.replid.get();
+        if mutant!("counter-ignores-replication-id") {
+            replid = None;
+        }
+        if !self.planner.is_lock_node
+            && let Some(replid) = replid
+        {
+            lua_scripts::bind_counter(&mut args, replid);
+        }
+        if self.planner.is_opaque() {
+            lua_scripts::mark_opaque(&mut args);
+        }
+
+        write_script(
+            out,
+            &self.planner.scripts.batch,
+            eval_mode,
+            lua_scripts::keys(&operations),
+            &args,
+        );
     }
 
     fn ops(&self, indexes: &[usize]) -> Vec<&'a Op> {
@@ -132,12 +147,12 @@ impl<'a> BatchProgress<'a> {
     }
 
     fn script_operations(&self, steps: &[LuaOperationIndex]) -> Vec<LuaScriptOperation<'_>> {
-        let operation = |step: &LuaOperationIndex| match step {
+        let operations = steps.iter().map(|step| match step {
             LuaOperationIndex::Run(index) => LuaScriptOperation::Run(self.batch[*index]),
             LuaOperationIndex::PublishGrant(index) => LuaScriptOperation::Tell(self.batch[*index]),
             LuaOperationIndex::Raise(index) => LuaScriptOperation::Run(&self.raises[*index].1),
-        };
-        steps.iter().map(operation).collect()
+        });
+        operations.collect()
     }
 
     /// Processes the responses of one round trip, and plans the next one if it is needed.
@@ -147,65 +162,75 @@ impl<'a> BatchProgress<'a> {
     ) -> Result<(), ConnectionError> {
         let round_trip = std::mem::take(&mut self.round_trip);
         let mut answers = answers.into_iter();
-        let mut next = || {
-            answers.next().unwrap_or_else(|| {
-                Err("the Redis server sent fewer replies than the pipeline had commands".into())
-            })
-        };
+
         let mut retries = Vec::new();
-        for (indexes, by) in round_trip.free {
-            retries.extend(self.process_releases(indexes, by, next())?);
+        for (indexes, eval_mode) in round_trip.free {
+            retries.extend(self.process_releases(indexes, eval_mode, next_reply(&mut answers))?);
         }
+
         if round_trip.is_transaction {
             let acquires = &self.batch[round_trip.sets.clone()];
-            let answers = std::iter::repeat_with(&mut next)
+            let answers = std::iter::repeat_with(|| next_reply(&mut answers))
                 .take(acquire_transaction::command_count(acquires));
             let results = acquire_transaction::decode(&self.planner.counting, acquires, answers)?;
-            retries.extend(
-                round_trip
-                    .sets
-                    .clone()
-                    .zip(results)
-                    .filter_map(|(index, result)| self.process_counted(index, result)),
-            );
+            for (index, result) in round_trip.sets.clone().zip(results) {
+                if let Some(retry) = self.process_counted(index, result) {
+                    retries.push(retry);
+                }
+            }
         } else {
-            retries.extend(
-                round_trip.sets.clone().filter_map(|index| self.process_set(index, next())),
-            );
-        }
-        if let Some((steps, by)) = round_trip.script {
-            retries.extend(self.process_script(steps, by, next())?);
-        }
-        if round_trip.reads_state {
-            self.process_state([next(), next(), next()])?;
-            // Watchers have subscribed since the last call, possibly before the SETs ran.
-            if self.planner.has_watchers.load(Ordering::Relaxed) {
-                retries.extend(
-                    round_trip
-                        .sets
-                        .filter(|index| {
-                            matches!(self.replies[*index], Some(Reply::Yes | Reply::Counted { .. }))
-                        })
-                        .map(LuaOperationIndex::PublishGrant),
-                );
+            for index in round_trip.sets.clone() {
+                if let Some(retry) = self.process_set(index, next_reply(&mut answers)) {
+                    retries.push(retry);
+                }
             }
         }
-        for index in round_trip.info_ops {
-            self.replies[index] = Some(match next() {
-                Ok(RespValue::Bytes(info)) => {
-                    let info = String::from_utf8_lossy(&info);
-                    self.planner.monitor.on_info(&info)?;
-                    Reply::Replication(parse_replication(&info))
-                }
-                Ok(other) => server_error(format!("unexpected reply to INFO: {other:?}")),
-                Err(error) => server_error(error.to_string()),
-            });
+
+        if let Some((steps, eval_mode)) = round_trip.script {
+            retries.extend(self.process_script(steps, eval_mode, next_reply(&mut answers))?);
         }
+
+        if round_trip.reads_state {
+            self.process_state([
+                next_reply(&mut answers),
+                next_reply(&mut answers),
+                next_reply(&mut answers),
+            ])?;
+            // Watchers have subscribed since the last call, possibly before the SETs ran.
+            if self.planner.has_watchers.load(Ordering::Relaxed) {
+                for index in round_trip.sets {
+                    if let Some(Reply::Yes | Reply::Counted { .. }) = self.replies[index] {
+                        retries.push(LuaOperationIndex::PublishGrant(index));
+                    }
+                }
+            }
+        }
+
+        for index in round_trip.info_ops {
+            self.replies[index] = Some(self.process_info(next_reply(&mut answers))?);
+        }
+
         if !retries.is_empty() {
-            let by = self.round_trip.script.take().map_or(ScriptEvalMode::Hash, |(_, by)| by);
-            self.round_trip.script = Some((retries, by));
+            let eval_mode = self
+                .round_trip
+                .script
+                .take()
+                .map_or(ScriptEvalMode::Hash, |(_, eval_mode)| eval_mode);
+            self.round_trip.script = Some((retries, eval_mode));
         }
         Ok(())
+    }
+
+    fn process_info(&self, reply: RespReply) -> Result<Reply, ConnectionError> {
+        Ok(match reply {
+            Ok(RespValue::Bytes(info)) => {
+                let info = String::from_utf8_lossy(&info);
+                self.planner.monitor.on_info(&info)?;
+                Reply::Replication(parse_replication(&info))
+            }
+            Ok(other) => server_error(format!("unexpected reply to INFO: {other:?}")),
+            Err(error) => server_error(error.to_string()),
+        })
     }
 
     /// Processes the reply of the Lua script that releases locks.
@@ -214,7 +239,7 @@ impl<'a> BatchProgress<'a> {
     fn process_releases(
         &mut self,
         indexes: Vec<usize>,
-        by: ScriptEvalMode,
+        eval_mode: ScriptEvalMode,
         answer: RespReply,
     ) -> Result<Vec<LuaOperationIndex>, ConnectionError> {
         match answer {
@@ -222,17 +247,17 @@ impl<'a> BatchProgress<'a> {
                 self.planner.release_script_cached.store(true, Ordering::Relaxed);
                 let replies = script_replies::decode_free(&self.ops(&indexes), raw)
                     .map_err(ConnectionError::Server)?;
-                indexes
-                    .into_iter()
-                    .zip(replies)
-                    .for_each(|(index, reply)| self.replies[index] = Some(reply));
+                for (index, reply) in indexes.into_iter().zip(replies) {
+                    self.replies[index] = Some(reply);
+                }
                 Ok(Vec::new())
             }
-            Err(error) if is_script_missing(&error, by) => {
+            Err(error) if is_script_missing(&error, eval_mode) => {
                 self.planner.release_script_cached.store(false, Ordering::Relaxed);
                 self.round_trip.free.push((indexes, ScriptEvalMode::Text));
                 Ok(Vec::new())
             }
+
             // Redis checks key permissions before it runs a script. Retry each release separately,
             // so that one forbidden key does not fail the others.
             Err(error)
@@ -243,7 +268,7 @@ impl<'a> BatchProgress<'a> {
                     _ => self
                         .round_trip
                         .free
-                        .extend(indexes.into_iter().map(|index| (vec![index], by))),
+                        .extend(indexes.into_iter().map(|index| (vec![index], eval_mode))),
                 }
                 Ok(Vec::new())
             }
@@ -304,6 +329,7 @@ impl<'a> BatchProgress<'a> {
             (AcquireResult::NotSet, _) => return Some(LuaOperationIndex::Run(index)),
             (AcquireResult::Failed(error), _) => (server_error(error), None),
         };
+
         self.replies[index] = Some(reply);
         next
     }
@@ -314,7 +340,7 @@ impl<'a> BatchProgress<'a> {
     fn process_script(
         &mut self,
         steps: Vec<LuaOperationIndex>,
-        by: ScriptEvalMode,
+        eval_mode: ScriptEvalMode,
         answer: RespReply,
     ) -> Result<Vec<LuaOperationIndex>, ConnectionError> {
         match answer {
@@ -323,25 +349,9 @@ impl<'a> BatchProgress<'a> {
                     script_replies::decode(&self.script_operations(&steps), entries)
                         .map_err(ConnectionError::Server)?;
                 for (step, reply) in steps.into_iter().zip(replies) {
-                    match (step, reply) {
-                        (LuaOperationIndex::PublishGrant(_), _)
-                        | (LuaOperationIndex::Raise(_), Reply::Yes) => {}
-                        (LuaOperationIndex::Raise(raise), reply) => {
-                            let error = format!(
-                                "cannot raise the fencing counter above earlier tokens: {reply:?}"
-                            );
-                            self.replies[self.raises[raise].0] = Some(server_error(error));
-                        }
-                        (LuaOperationIndex::Run(index), reply) => {
-                            if let (Some(bucket), Reply::Counted { .. }) =
-                                (bucket_of(self.batch[index]), &reply)
-                            {
-                                self.planner.counting.lock().mark_initialized(bucket);
-                            }
-                            self.replies[index] = Some(reply);
-                        }
-                    }
+                    self.store_script_reply(step, reply);
                 }
+
                 self.record_snapshot(MembershipSnapshot {
                     round_trip: self.sequence,
                     record,
@@ -350,7 +360,7 @@ impl<'a> BatchProgress<'a> {
                 })?;
                 Ok(Vec::new())
             }
-            Err(error) if is_script_missing(&error, by) => {
+            Err(error) if is_script_missing(&error, eval_mode) => {
                 self.round_trip.script = Some((Vec::new(), ScriptEvalMode::Text));
                 // The script is resent even without steps, because it also reads the node's state.
                 Ok(steps)
@@ -362,22 +372,37 @@ impl<'a> BatchProgress<'a> {
         }
     }
 
+    fn store_script_reply(&mut self, step: LuaOperationIndex, reply: Reply) {
+        match (step, reply) {
+            (LuaOperationIndex::PublishGrant(_), _) | (LuaOperationIndex::Raise(_), Reply::Yes) => {
+            }
+            (LuaOperationIndex::Raise(raise), reply) => {
+                let error =
+                    format!("cannot raise the fencing counter above earlier tokens: {reply:?}");
+                self.replies[self.raises[raise].0] = Some(server_error(error));
+            }
+            (LuaOperationIndex::Run(index), reply) => {
+                if let (Some(bucket), Reply::Counted { .. }) =
+                    (bucket_of(self.batch[index]), &reply)
+                {
+                    self.planner.counting.lock().mark_initialized(bucket);
+                }
+                self.replies[index] = Some(reply);
+            }
+        }
+    }
+
     fn process_state(
         &mut self,
-        [heads, time, listeners]: [RespReply; LOOK],
+        [heads, time, listeners]: [RespReply; STATE_READS],
     ) -> Result<(), ConnectionError> {
-        let text = |raw: Option<&RespValue>| match raw {
-            Some(RespValue::Bytes(text)) => str::from_utf8(text)
-                .map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from),
-            // A key of another type counts as a missing record.
-            _ => "".into(),
-        };
         let (record, block) = match heads {
-            Ok(RespValue::List(heads)) => (text(heads.first()), text(heads.get(1))),
+            Ok(RespValue::List(heads)) => (stored_text(heads.first()), stored_text(heads.get(1))),
             Ok(_) => Default::default(),
             Err(error) if error.starts_with("WRONGTYPE") => Default::default(),
             Err(error) => return Err(ConnectionError::Server(resp::format_error(&error))),
         };
+
         let time = match time {
             Ok(RespValue::List(words)) => script_replies::time(&mut words.into_iter()),
             Ok(_) => None,
@@ -392,6 +417,7 @@ impl<'a> BatchProgress<'a> {
             block,
             time,
         })?;
+
         // As in `listeners.lua`: without PUBSUB permission, assume waiters and watchers.
         let (has_watchers, has_waiters) = match &listeners {
             Ok(RespValue::List(list)) => match list[..] {
@@ -432,6 +458,7 @@ impl<'a> BatchProgress<'a> {
             let refused = acquires.any(|(_, reply)| matches!(reply, Reply::Other(_)));
             self.planner.refused.store(refused, Ordering::Relaxed);
         }
+
         match (self.state, replies) {
             (Some(snapshot), Some(replies)) => {
                 self.planner.check_order(&snapshot)?;
@@ -445,9 +472,25 @@ impl<'a> BatchProgress<'a> {
     }
 }
 
+fn next_reply(answers: &mut impl Iterator<Item = RespReply>) -> RespReply {
+    answers.next().unwrap_or_else(|| {
+        Err("the Redis server sent fewer replies than the pipeline had commands".into())
+    })
+}
+
+fn stored_text(value: Option<&RespValue>) -> Arc<str> {
+    match value {
+        Some(RespValue::Bytes(text)) => {
+            str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
+        }
+        // A key of another type counts as a missing record.
+        _ => "".into(),
+    }
+}
+
 /// Returns whether `EVALSHA` failed because the server has not cached the script.
-fn is_script_missing(error: &str, by: ScriptEvalMode) -> bool {
-    by == ScriptEvalMode::Hash && error.starts_with("NOSCRIPT")
+fn is_script_missing(error: &str, eval_mode: ScriptEvalMode) -> bool {
+    eval_mode == ScriptEvalMode::Hash && error.starts_with("NOSCRIPT")
 }
 
 /// Encodes each lock acquire in `sets` as a Redis `SET NX PX` command.
@@ -456,21 +499,26 @@ fn is_script_missing(error: &str, by: ScriptEvalMode) -> bool {
 ///
 /// The encoded options are reused while the TTL stays the same.
 fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
-    let over_anything = mutant!("set-over-whatever-is-there");
-    let (mut tail, mut tail_is_for) = (Vec::new(), None);
+    let mut head = b"*6\r\n$3\r\nSET\r\n";
+    let mut condition: &[u8] = b"$2\r\nNX\r\n";
+    if mutant!("set-over-whatever-is-there") {
+        head = b"*5\r\n$3\r\nSET\r\n";
+        condition = b"";
+    }
+
+    let mut tail = Vec::new();
+    let mut tail_is_for = None;
     for op in sets {
         let Op::Acquire { key, value, ttl, bucket } = op else { continue };
         if tail_is_for != Some(*ttl) {
-            (tail, tail_is_for) = (Vec::new(), Some(*ttl));
-            tail.extend_from_slice(if over_anything { b"" } else { b"$2\r\nNX\r\n" });
+            tail_is_for = Some(*ttl);
+            tail.clear();
+            tail.extend_from_slice(condition);
             resp::write_bulk_string(&mut tail, b"PX");
             resp::write_number(&mut tail, ttl.as_millis());
         }
-        out.extend_from_slice(if over_anything {
-            b"*5\r\n$3\r\nSET\r\n"
-        } else {
-            b"*6\r\n$3\r\nSET\r\n"
-        });
+
+        out.extend_from_slice(head);
         resp::write_bulk_string(out, key.as_bytes());
         resp::write_bulk_string(out, value.as_str().as_bytes());
         out.extend_from_slice(&tail);
@@ -483,20 +531,24 @@ fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
 fn write_script<'k>(
     out: &mut Vec<u8>,
     script: &Script,
-    by: ScriptEvalMode,
+    eval_mode: ScriptEvalMode,
     keys: impl Iterator<Item = &'k str> + Clone,
     args: &[ScriptArg<'_>],
 ) {
-    let (command, name) = match by {
+    let (command, name) = match eval_mode {
         ScriptEvalMode::Hash => ("EVALSHA", &*script.hash),
         ScriptEvalMode::Text => ("EVAL", script.text),
     };
+
     let count = keys.clone().count();
     resp::write_array_header(out, 3 + count + args.len());
     resp::write_bulk_string(out, command.as_bytes());
     resp::write_bulk_string(out, name.as_bytes());
     resp::write_number(out, count as u64);
-    keys.for_each(|key| resp::write_bulk_string(out, key.as_bytes()));
+    for key in keys {
+        resp::write_bulk_string(out, key.as_bytes());
+    }
+
     for arg in args {
         match arg {
             ScriptArg::Text(text) => resp::write_bulk_string(out, text.as_bytes()),

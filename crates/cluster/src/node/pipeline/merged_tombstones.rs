@@ -22,13 +22,12 @@ pub(super) struct MergedTombstones<'a> {
 impl<'a> MergedTombstones<'a> {
     /// Merges the tombstones of `batch`. Returns `None` if there is nothing to merge.
     pub(super) fn of(batch: &'a [&'a Op]) -> Option<Self> {
-        let is_run = |one: &&Op, next: &&Op| {
-            tombstone(one).is_some_and(|one| tombstone(next).is_some_and(|next| one.ms == next.ms))
-        };
-        batch
-            .windows(2)
-            .any(|pair| is_run(&pair[0], &pair[1]))
-            .then(|| Self { runs: batch.chunk_by(is_run).map(|run| (run, merge(run))).collect() })
+        if !batch.windows(2).any(|pair| can_merge(pair[0], pair[1])) {
+            return None;
+        }
+
+        let runs = batch.chunk_by(|one, next| can_merge(one, next));
+        Some(Self { runs: runs.map(|run| (run, merge(run))).collect() })
     }
 
     /// Returns the operations to send.
@@ -64,6 +63,10 @@ fn tombstone(op: &Op) -> Option<Tombstone<'_>> {
         }
         _ => None,
     }
+}
+
+fn can_merge(one: &Op, next: &Op) -> bool {
+    tombstone(one).is_some_and(|one| tombstone(next).is_some_and(|next| one.ms == next.ms))
 }
 
 /// Returns the operation that replaces `run`, or `None` if the run has a single operation.

@@ -11,10 +11,11 @@
 //! 3. the rest, as one call of `batch.lua`.
 //!
 //! After the `SET`s, the pipeline reads the membership record and `TIME`, which every vote needs
-//! (protocol section 6), and the subscriber counts. A whole recovery can happen between two
-//! commands of a pipeline, so the results of the first two parts count only if the record has the
-//! same incarnation ID as when this connection last read it. Those parts are not used until the
-//! connection has read a record that shows no recovery.
+//! (`docs/design/protocol/membership.md`, "Which votes count"), and the subscriber counts.
+//!
+//! A whole recovery can happen between two commands of a pipeline, so the results of the first two
+//! parts count only if the record has the same incarnation ID as when this connection last read it.
+//! Those parts are not used until the connection has read a record that shows no recovery.
 //!
 //! Most calls end there. A second round trip runs the batch script in four cases:
 //!
@@ -106,18 +107,16 @@ pub struct PipelinePlanner {
 impl PipelinePlanner {
     /// Creates the planner for a new connection.
     pub fn new(scripts: Arc<Scripts>, is_lock_node: bool) -> Self {
-        let [has_watchers, has_waiters, refused, release_script_cached] =
-            std::array::from_fn(|_| AtomicBool::new(false));
         Self {
             scripts,
             is_lock_node,
             monitor: DataLossDetector::default(),
             is_only_node: AtomicBool::new(false),
             is_sharded: false,
-            has_watchers,
-            has_waiters,
-            refused,
-            release_script_cached,
+            has_watchers: AtomicBool::new(false),
+            has_waiters: AtomicBool::new(false),
+            refused: AtomicBool::new(false),
+            release_script_cached: AtomicBool::new(false),
             counting: Mutex::default(),
             round_trips: AtomicU64::new(0),
             newest_snapshot: Mutex::new(None),
@@ -179,33 +178,44 @@ impl PipelinePlanner {
         let merged = MergedTombstones::of(batch);
         let merged_batch = merged.as_ref().map(MergedTombstones::batch);
         let batch = merged_batch.as_deref().unwrap_or(batch);
+
         let previous = self.newest_snapshot.lock().as_ref().map(|snapshot| snapshot.record.clone());
-        let previous = previous.filter(|record| !is_recovering(record));
-        let first = self.first_round_trip(
-            batch,
-            limit,
-            previous.is_some() || !self.is_lock_node || mutant!("record-is-read-only-afterwards"),
-        );
-        let has_unchecked_commands = !first.free.is_empty() || !first.sets.is_empty();
-        let previous = previous
-            .filter(|_| has_unchecked_commands && !mutant!("record-is-read-only-afterwards"));
+        let mut previous = previous.filter(|record| !is_recovering(record));
+        let mut has_reading = previous.is_some() || !self.is_lock_node;
+        if mutant!("record-is-read-only-afterwards") {
+            has_reading = true;
+            previous = None;
+        }
+
+        let first = self.first_round_trip(batch, limit, has_reading);
+        // The batch script reads the record atomically with its operations, so only other commands
+        // need the comparison with the previous record.
+        if first.free.is_empty() && first.sets.is_empty() {
+            previous = None;
+        }
+
         let mut call = BatchProgress::new(self, batch, first);
         let is_check_requested = self.monitor.take_check_request();
         while let commands @ 1.. = call.start_round_trip() {
             let sections = self.monitor.sections(is_check_requested);
-            let write = |out: &mut Vec<u8>| {
-                call.write(out);
-                sections.iter().for_each(|section| resp::write_command(out, &["INFO", section]));
-            };
-            let mut answers = wire.exchange(commands + sections.len(), write).await?;
+            let mut answers = wire
+                .exchange(commands + sections.len(), |out| {
+                    call.write(out);
+                    for section in sections {
+                        resp::write_command(out, &["INFO", section]);
+                    }
+                })
+                .await?;
             for _ in sections {
                 self.monitor.on_section(answers.pop().unwrap_or(Ok(RespValue::Nil)))?;
             }
             call.process_replies(answers)?;
         }
+
         if self.monitor.needs_eviction_check() {
             Box::pin(self.check_evictions(wire)).await?;
         }
+
         let mut replies = call.finish()?;
         if previous.is_some_and(|previous| has_rejoined(&previous, &replies.record)) {
             return Err(ConnectionError::Server(MEMBERSHIP_CHANGED.into()));
@@ -213,6 +223,7 @@ impl PipelinePlanner {
         if let Some(merged) = &merged {
             replies.replies = merged.split_replies(replies.replies);
         }
+
         // The check that found the evictions can be that of an overlapping call.
         if self.monitor.invalidations() != invalidations
             && let Some(record) = MembershipRecord::parse(&replies.record)
@@ -220,14 +231,8 @@ impl PipelinePlanner {
             replies.record =
                 MembershipRecord { run_id: EVICTED.into(), ..record }.to_string().into();
         }
-        for reply in &replies.replies {
-            // The server has been demoted. Its hostname may already resolve to the new primary.
-            if let Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(error), .. }) = reply
-                && error.contains("READONLY You can't write")
-            {
-                return Err(ConnectionError::Closed(error.clone()));
-            }
-        }
+
+        check_not_demoted(&replies)?;
         Ok(replies)
     }
 
@@ -263,14 +268,8 @@ impl PipelinePlanner {
     ) -> RoundTripCommands {
         let is_opaque = self.is_opaque();
         let has_reading = has_reading && !is_opaque;
-        let releases =
-            batch.iter().take_while(|op| has_reading && matches!(op, Op::Release { .. })).count();
-        let told = batch[..releases].iter().find_map(|op| lua_scripts::sender(op));
-        // The release script takes a single sender ID.
-        let releases = batch[..releases]
-            .iter()
-            .take_while(|op| lua_scripts::sender(op).is_none_or(|identity| Some(identity) == told))
-            .count();
+        let releases = if has_reading { count_fast_releases(batch) } else { 0 };
+
         let has_watchers = self.has_watchers.load(Ordering::Relaxed);
         let may_use_set = limit == BatchRoundTripLimit::RoundTrips
             && !has_watchers
@@ -284,31 +283,35 @@ impl PipelinePlanner {
             (0, false)
         };
         let sets = releases..releases + sets;
+
         // The release script expects the releases without a wake-up first.
         let mut indexes: Vec<usize> = (0..releases).collect();
         if batch[..releases].iter().any(|op| lua_scripts::sender(op).is_none()) {
             indexes.sort_by_key(|at| lua_scripts::sender(batch[*at]).is_some());
         }
-        let by = if self.release_script_cached.load(Ordering::Relaxed) {
+        let eval_mode = if self.release_script_cached.load(Ordering::Relaxed) {
             ScriptEvalMode::Hash
         } else {
             ScriptEvalMode::Text
         };
-        let free = if releases > 0 { vec![(indexes, by)] } else { Vec::new() };
-        let (told, rest): (Vec<usize>, Vec<usize>) = (sets.end..batch.len())
+        let free = if releases > 0 { vec![(indexes, eval_mode)] } else { Vec::new() };
+
+        let (info_ops, rest): (Vec<usize>, Vec<usize>) = (sets.end..batch.len())
             .partition(|index| matches!(batch[*index], Op::Replication { .. }));
         let rest: Vec<LuaOperationIndex> = rest.into_iter().map(LuaOperationIndex::Run).collect();
-        let look = !batch.is_empty()
+        let reads_state = !batch.is_empty()
             && !is_opaque
             && !changes_record
             && (has_watchers || !sets.is_empty() || rest.is_empty());
+        let needs_script = !rest.is_empty() || !reads_state;
+
         RoundTripCommands {
             free,
-            script: (!rest.is_empty() || !look).then_some((rest, ScriptEvalMode::Hash)),
+            script: if needs_script { Some((rest, ScriptEvalMode::Hash)) } else { None },
             sets,
             is_transaction,
-            reads_state: look,
-            info_ops: told,
+            reads_state,
+            info_ops,
         }
     }
 
@@ -322,18 +325,44 @@ impl PipelinePlanner {
         {
             return (0, true);
         }
+
         let others = ops.iter().filter(|op| !is_plain_set(op));
         let rest: FxHashSet<&str> = others.flat_map(|op| op.keys()).map(|key| &**key).collect();
         // A refused SET is retried after the rest of the batch, so none of the rest may use its
         // key.
-        let is_native = |op: &&&Op| {
+        let native = ops.iter().take_while(|op| {
             is_plain_set(op)
                 && bucket_of(op).is_none_or(|bucket| counting.can_count(bucket))
                 && !rest.contains(&**op.key())
-        };
-        let count = ops.iter().take_while(is_native).count();
+        });
+        let count = native.count();
         (count, ops[..count].iter().any(|op| bucket_of(op).is_some()))
     }
+}
+
+/// Returns how many leading operations of `batch` fit in one call of the release script.
+fn count_fast_releases(batch: &[&Op]) -> usize {
+    let count = batch.iter().take_while(|op| matches!(op, Op::Release { .. })).count();
+    let releases = &batch[..count];
+
+    // The release script takes a single sender ID.
+    let first_sender = releases.iter().find_map(|op| lua_scripts::sender(op));
+    releases
+        .iter()
+        .take_while(|op| lua_scripts::sender(op).is_none_or(|sender| Some(sender) == first_sender))
+        .count()
+}
+
+fn check_not_demoted(replies: &BatchReplies) -> Result<(), ConnectionError> {
+    for reply in &replies.replies {
+        // The server has been demoted. Its hostname may already resolve to the new primary.
+        if let Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(error), .. }) = reply
+            && error.contains("READONLY You can't write")
+        {
+            return Err(ConnectionError::Closed(error.clone()));
+        }
+    }
+    Ok(())
 }
 
 fn is_recovering(record: &str) -> bool {
@@ -344,24 +373,27 @@ fn is_recovering(record: &str) -> bool {
 ///
 /// The identity consists of the `run_id`, the incarnation ID and the recovery ID.
 fn has_other_identity(earlier: &str, later: &str) -> bool {
-    let identity = |text: &str| {
-        let record = MembershipRecord::parse(text);
-        (
-            text.is_empty(),
-            record.map(|record| {
-                (record.run_id, record.id, record.joining.map(|joining| joining.mark))
-            }),
-        )
-    };
-    earlier != later && identity(earlier) != identity(later)
+    if earlier == later {
+        return false;
+    }
+
+    match (MembershipRecord::parse(earlier), MembershipRecord::parse(later)) {
+        (Some(old), Some(new)) => {
+            old.run_id != new.run_id
+                || old.id != new.id
+                || old.joining.map(|it| it.mark) != new.joining.map(|it| it.mark)
+        }
+        (None, None) => earlier.is_empty() != later.is_empty(),
+        _ => true,
+    }
 }
 
 /// Returns whether the node completed a recovery between the `earlier` and the `later` read of its
 /// membership record.
 fn has_rejoined(earlier: &str, later: &str) -> bool {
-    let is_member =
-        |record: MembershipRecord| record.joining.is_none() && *record.run_id != *EVICTED;
-    has_other_identity(earlier, later) && MembershipRecord::parse(later).is_some_and(is_member)
+    has_other_identity(earlier, later)
+        && MembershipRecord::parse(later)
+            .is_some_and(|record| record.joining.is_none() && *record.run_id != *EVICTED)
 }
 
 /// Returns whether `op` is an acquire that can be sent as a native `SET`.
@@ -408,7 +440,7 @@ struct RoundTripCommands {
 
 /// The number of Redis commands needed to read a node's state: `MGET` (or `GET`), `TIME` and
 /// `PUBSUB NUMSUB`.
-const LOOK: usize = 3;
+const STATE_READS: usize = 3;
 
 impl RoundTripCommands {
     fn commands(&self, batch: &[&Op]) -> usize {
@@ -417,8 +449,12 @@ impl RoundTripCommands {
         } else {
             self.sets.len()
         };
-        let look = if self.reads_state { LOOK } else { 0 };
-        self.free.len() + sets + usize::from(self.script.is_some()) + look + self.info_ops.len()
+        let state_reads = if self.reads_state { STATE_READS } else { 0 };
+        self.free.len()
+            + sets
+            + usize::from(self.script.is_some())
+            + state_reads
+            + self.info_ops.len()
     }
 }
 
