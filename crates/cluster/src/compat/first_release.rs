@@ -1,8 +1,6 @@
 //! Deprecated methods of the node and metrics types, kept for compatibility with the first release.
 //! The proxy does not call them.
 
-use std::sync::Arc;
-
 use redlockd_engine::membership::VoteStatus;
 use tokio::time::Instant;
 
@@ -43,12 +41,11 @@ impl ServerSettings {
     #[doc(hidden)]
     #[deprecated = "persistence settings do not prove that a restarted node kept its locks"]
     pub fn durable() -> Self {
-        let set = |value: &str| Some(Arc::from(value));
         Self {
-            eviction: set("noeviction"),
-            append_only: set("yes"),
-            fsync: set("always"),
-            no_fsync_on_rewrite: set("no"),
+            eviction: Some("noeviction".into()),
+            append_only: Some("yes".into()),
+            fsync: Some("always".into()),
+            no_fsync_on_rewrite: Some("no".into()),
         }
     }
 

@@ -12,13 +12,11 @@ impl Coordinator {
     #[doc(hidden)]
     #[deprecated = "every operation accepts the lock ID of a downgraded lease"]
     pub async fn resolve_mode(&self, id: &LockId) -> Result<LockId, NoQuorum> {
-        let is_this_lease = |value: &[u8]| {
-            LeaseIdentity::of(value).is_some_and(|found| found == id.value.identity())
-        };
         let leases = self.leases_with_values(&id.name).await?;
-        let is_shared = leases
-            .iter()
-            .any(|(held, value)| held.mode == HoldMode::Shared && is_this_lease(value));
+        let is_shared = leases.iter().any(|(held, value)| {
+            held.mode == HoldMode::Shared
+                && LeaseIdentity::of(value).is_some_and(|found| found == id.value.identity())
+        });
         Ok(if is_shared { id.shared() } else { id.clone() })
     }
 

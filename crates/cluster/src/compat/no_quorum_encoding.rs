@@ -7,7 +7,9 @@ const SPLIT_VOTE: &str = "split vote: ";
 
 impl NoQuorum {
     pub(crate) fn into_split_vote(mut self) -> Self {
-        self.nodes.iter_mut().for_each(|node| node.said.insert_str(0, SPLIT_VOTE));
+        for node in &mut self.nodes {
+            node.said.insert_str(0, SPLIT_VOTE);
+        }
         self
     }
 

@@ -25,12 +25,6 @@ impl Operation<'_> {
     /// Returns the `Op` that runs this operation on `key`.
     pub(crate) fn on(self, key: impl Into<Key>) -> Op {
         let key = key.into();
-        let note = |key, text: &str, ms, list: &str| Op::Note {
-            key,
-            text: text.into(),
-            ms,
-            list: list.into(),
-        };
         let op = match self {
             Self::Plain(op) => op.clone(),
             Self::AddTombstones { members, ms, packed_keys } => note(key, members, ms, packed_keys),
@@ -54,9 +48,14 @@ impl Operation<'_> {
             },
             Self::ScanHolders { cursor } => Op::Scan { key, from: cursor.into(), all: true },
         };
+
         debug_assert_eq!(op.view(), self);
         op
     }
+}
+
+fn note(key: Key, text: &str, ms: u64, list: &str) -> Op {
+    Op::Note { key, text: text.into(), ms, list: list.into() }
 }
 
 impl Op {

@@ -28,7 +28,6 @@ impl Topology {
 
     fn from_lines(text: &str) -> Option<Self> {
         let lines: Vec<&str> = text.splitn(5, '\n').collect();
-        let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         match lines[..] {
             ["cluster", seeds, slot, slots, _] => Some(Self::Slot {
                 slot: slot.parse().ok()?,
@@ -38,12 +37,16 @@ impl Topology {
             ["sentinel", sentinels, service, username, password_file] => Some(Self::Sentinel {
                 service: service.to_owned(),
                 sentinels: host_list(sentinels, 0).ok()?,
-                username: given(username),
-                password_file: given(password_file).map(PathBuf::from),
+                username: non_empty(username),
+                password_file: non_empty(password_file).map(PathBuf::from),
             }),
             _ => None,
         }
     }
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 impl RedisAddress {

@@ -122,10 +122,16 @@ pub(super) fn decode(
     acquires: &[&Op],
     mut replies: impl Iterator<Item = RespReply>,
 ) -> Result<Vec<AcquireResult>, ConnectionError> {
-    let (multi, mut queue_error, mut exec) = (replies.next(), None, None);
+    let multi = replies.next();
+    let mut queue_error = None;
+    let mut exec = None;
     for reply in replies {
-        queue_error = queue_error.or(exec.replace(reply).and_then(Result::err));
+        // Only the last reply is that of EXEC. The earlier ones are those of queued commands.
+        if let Some(Err(error)) = exec.replace(reply) {
+            queue_error.get_or_insert(error);
+        }
     }
+
     let state = &mut *state.lock();
     let (error, result) = match (multi, exec) {
         (Some(Ok(_)), Some(Ok(RespValue::List(results))))
@@ -148,6 +154,7 @@ pub(super) fn decode(
             return Err(ConnectionError::Closed(resp::format_error(&why)));
         }
     };
+
     // With acquires, the cause can be a single forbidden key.
     let is_denied =
         acquires.is_empty() && (error.contains("NOPERM") || error.contains("unknown command"));
@@ -167,14 +174,37 @@ fn decode_results(
         }
         _ => None,
     };
+
     let mut results = results.into_iter();
-    let decode_one = |op: &&Op| match (results.next(), bucket_of(op).map(|_| results.next()), base)
+    let decoded: Vec<AcquireResult> =
+        acquires.iter().map(|op| decode_acquire(op, &mut results, base)).collect();
+
+    // The base has been raised or lost, which affects the other buckets too.
+    if decoded
+        .iter()
+        .any(|result| matches!(result, AcquireResult::BelowBase(_) | AcquireResult::Failed(_)))
     {
+        state.initialized.clear();
+    }
+    decoded
+}
+
+/// Consumes the results of one acquire's `SET` and, if it has a bucket, its `HINCRBY`.
+fn decode_acquire(
+    op: &Op,
+    results: &mut impl Iterator<Item = RespValue>,
+    base: Option<u64>,
+) -> AcquireResult {
+    let set = results.next();
+    let increment = if bucket_of(op).is_some() { Some(results.next()) } else { None };
+
+    match (set, increment, base) {
         (Some(RespValue::Nil), ..) => AcquireResult::NotSet,
         (Some(RespValue::Done), None, _) => AcquireResult::Set,
         (Some(RespValue::Done), Some(Some(RespValue::Integer(number))), Some(base)) => {
             match u64::try_from(number) {
-                Ok(number) if number > base || mutant!("native-count-ignores-the-base") => {
+                Ok(number) if number > base => AcquireResult::Counted(number),
+                Ok(number) if mutant!("native-count-ignores-the-base") => {
                     AcquireResult::Counted(number)
                 }
                 _ => AcquireResult::BelowBase(base.saturating_add(1)),
@@ -190,14 +220,5 @@ fn decode_results(
         (set, number, _) => AcquireResult::Failed(format!(
             "unexpected replies to SET and HINCRBY: {set:?}, {number:?}"
         )),
-    };
-    let decoded: Vec<AcquireResult> = acquires.iter().map(decode_one).collect();
-    // The base has been raised or lost, which affects the other buckets too.
-    if decoded
-        .iter()
-        .any(|result| matches!(result, AcquireResult::BelowBase(_) | AcquireResult::Failed(_)))
-    {
-        state.initialized.clear();
     }
-    decoded
 }

@@ -3,7 +3,7 @@
 //! A connection belongs to one server process and one replication ID. On a server that can fail
 //! over or evict keys, every round trip ends with the `INFO` sections that would reveal it, so no
 //! reply from after the loss counts. On other servers, the proxy requests those sections at short
-//! intervals. See protocol section 6.
+//! intervals. See `docs/design/protocol/membership.md`, "Detecting data loss".
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -163,12 +163,16 @@ impl DataLossDetector {
             return &[];
         }
 
-        let may_fail_over =
+        let mut may_fail_over =
             is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
+        if mutant!("no-batch-replication-check") {
+            may_fail_over = false;
+        }
+
         let may_evict = (is_check_requested && self.endpoint.checks_eviction)
             || self.may_evict.load(Ordering::Relaxed);
         let counts_evictions = may_evict && !self.tolerates_evictions();
-        match (may_fail_over && !mutant!("no-batch-replication-check"), counts_evictions) {
+        match (may_fail_over, counts_evictions) {
             (false, false) => &[],
             (true, false) => &["replication"],
             (false, true) => &["stats"],
@@ -202,6 +206,7 @@ impl DataLossDetector {
                     "the Redis server has become a replica".into(),
                 ));
             }
+
             let replication = parse_replication(info);
             // A server keeps its backlog for a while after its last replica has disconnected.
             self.note_replication(&replication, field(info, "repl_backlog_active") == Some("1"));
@@ -212,14 +217,17 @@ impl DataLossDetector {
                 ));
             }
         }
-        if field(info, "run_id")
-            .zip(self.run_id.get())
-            .is_some_and(|(now, probed)| *text::visible(now) != **probed && **probed != *ANONYMOUS)
+
+        if let Some(current) = field(info, "run_id")
+            && let Some(probed) = self.run_id.get()
+            && *text::visible(current) != **probed
+            && **probed != *ANONYMOUS
         {
             return Err(ConnectionError::Closed(
                 "the server's run_id has changed, so the connection now reaches a different Redis process".into(),
             ));
         }
+
         self.note_evictions(info);
         Ok(())
     }
@@ -237,7 +245,11 @@ impl DataLossDetector {
         let commands = field(info, "total_commands_processed")
             .and_then(|count| count.parse().ok())
             .unwrap_or_default();
-        evictions.has_baseline &= commands >= std::mem::replace(&mut evictions.commands, commands);
+        if commands < evictions.commands {
+            // The statistics were reset.
+            evictions.has_baseline = false;
+        }
+        evictions.commands = commands;
 
         let new_evictions = count.saturating_sub(*evictions.accounted.get_or_insert(count));
         // A full cache evicts constantly, so only each tenfold increase is logged.
@@ -314,19 +326,15 @@ impl DataLossDetector {
 
     /// Processes the reply of the Lua script that checks for evicted keys.
     pub(super) fn on_eviction_check(&self, answer: RespReply) -> Result<(), ConnectionError> {
-        let malformed = || {
-            ConnectionError::Server(
-                "the Lua script that checks for evicted keys returned a malformed reply".into(),
-            )
-        };
         let RespValue::List(reply) =
             answer.map_err(|error| ConnectionError::Server(resp::format_error(&error)))?
         else {
-            return Err(malformed());
+            return Err(malformed_eviction_reply());
         };
         let [RespValue::Integer(count @ 0..), RespValue::Integer(invalidated)] = reply[..] else {
-            return Err(malformed());
+            return Err(malformed_eviction_reply());
         };
+
         if invalidated == 1 {
             warn!(
                 node = self.endpoint.label,
@@ -335,12 +343,24 @@ impl DataLossDetector {
                  it has recovered"
             );
         }
-        let (mut evictions, count) = (self.evictions(), Some(count.unsigned_abs()));
+
+        let count = Some(count.unsigned_abs());
+        let mut evictions = self.evictions();
         let has_changed = evictions.accounted != count;
-        (evictions.latest, evictions.accounted, evictions.has_baseline) = (count, count, true);
-        self.invalidations.fetch_add((has_changed || invalidated == 1).into(), Ordering::Relaxed);
+        evictions.latest = count;
+        evictions.accounted = count;
+        evictions.has_baseline = true;
+        if has_changed || invalidated == 1 {
+            self.invalidations.fetch_add(1, Ordering::Relaxed);
+        }
         Ok(())
     }
+}
+
+fn malformed_eviction_reply() -> ConnectionError {
+    ConnectionError::Server(
+        "the Lua script that checks for evicted keys returned a malformed reply".into(),
+    )
 }
 
 /// Returns a string reply or the first entry of a list. Anything else counts as empty.

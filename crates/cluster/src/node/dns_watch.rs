@@ -34,6 +34,7 @@ pub(super) async fn moved<Server: Connection, Opening>(
         if !addresses.is_ok_and(|all| all.iter().all(|address| address.ip() != peer.ip())) {
             continue;
         }
+
         let opening = open();
         if let Ok(Ok(server)) = timeout(PROBE_TIMEOUT, async { opening.await?.probe().await }).await
             && server.unusable_reason().is_none()

@@ -29,6 +29,7 @@ pub fn operation(update: &IdentityUpdate) -> Op {
         update.config_epoch.map(|epoch| epoch.to_string()).unwrap_or_default(),
         mode.to_owned(),
     ];
+
     let entries =
         update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);
     let words: Vec<Arc<str>> = head.into_iter().chain(entries).map(Arc::from).collect();
@@ -78,14 +79,17 @@ impl ConnectedServer {
             }
             _ => return Err(ConnectionError::Server("the server returned no identity".into())),
         };
-        let entry =
-            |(text, ms): &(Arc<str>, u64)| InUseEntry::parse(text, Duration::from_millis(*ms));
+
         let mut reading = IdentityReading::default();
         reading.text = notes[0].0.clone();
         reading.identity = NodeIdentity::parse(&reading.text);
         reading.record = MembershipRecord::parse(&replies.record);
-        reading.in_use = notes[1..].iter().filter_map(entry).collect();
-        (reading.run_id, reading.endpoint) = (self.run_id.clone(), self.endpoint.clone());
+        reading.in_use = notes[1..]
+            .iter()
+            .filter_map(|(text, ms)| InUseEntry::parse(text, Duration::from_millis(*ms)))
+            .collect();
+        reading.run_id = self.run_id.clone();
+        reading.endpoint = self.endpoint.clone();
         reading.evicts_any_key = self.evicts_any_key;
         reading.node_ms = replies.time.as_millis();
         reading.address = self.address;

@@ -151,7 +151,9 @@ pub fn encode<'a>(
     args.extend([ScriptArg::Text(run_id), ScriptArg::Number(u64::from(is_lock_node))]);
     for run in requests.chunk_by(|a, b| a.opcode() == b.opcode()) {
         args.extend([ScriptArg::Text(run[0].opcode()), ScriptArg::Number(run.len() as u64)]);
-        run.iter().for_each(|requests| encode_one(requests.op(), &mut args));
+        for request in run {
+            encode_one(request.op(), &mut args);
+        }
     }
     args
 }
@@ -262,6 +264,7 @@ fn encode_plain<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
     let ms = |ttl: &Ttl| Number(ttl.as_millis());
     let ms_or_zero = |ttl: &Option<Ttl>| Number(ttl.map_or(0, Ttl::as_millis));
     let number = |bucket: u16| Number(bucket.into());
+
     match op {
         Op::Release { value, wake, .. } => {
             args.push(text(value));
@@ -430,6 +433,7 @@ impl<'a> WaiterWakeupMessage<'a> {
 pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg<'a>> {
     let sender_id = releases.iter().find_map(|op| sender(op));
     let silent = releases.iter().filter(|op| sender(op).is_none()).count();
+
     let mut args = Vec::with_capacity(2 + 2 * releases.len());
     args.extend([ScriptArg::Text(sender_id.unwrap_or_default()), ScriptArg::Number(silent as u64)]);
     for op in releases {
@@ -437,6 +441,7 @@ pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg
             args.push(ScriptArg::Text(value.as_str()));
         }
     }
+
     if channels {
         args.extend(
             releases[silent..].iter().map(|op| ScriptArg::Channel(channel_number("", op.key()))),

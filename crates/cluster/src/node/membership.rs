@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use super::distinct_servers::DistinctServers;
 use super::routing::{RoutingTableListener, SharedRoutingTable};
 use super::settings_in_use::{MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY, WAIT_IN_USE_KEY};
-use super::{BatchReplies, NodeTimestamp, Op, ServerInfo};
+use super::{BatchReplies, Op, ServerInfo};
 
 /// This proxy's knowledge of which Redis nodes in one group may vote.
 pub struct SharedMembershipState {
@@ -422,7 +422,9 @@ impl SharedMembershipState {
 
 impl RoutingTableListener for SharedMembershipState {
     fn call_all(&self) {
-        self.probe_requests.iter().for_each(Notify::notify_one);
+        for request in &self.probe_requests {
+            request.notify_one();
+        }
     }
 }
 
@@ -461,16 +463,21 @@ impl VoteEligibility {
     /// `is_migrating` means that the lock is moving between node groups, so a second group must
     /// also grant it.
     pub fn rejection(&self, op: &Op, is_migrating: bool) -> Option<&VoteStatus> {
-        match &self.vote {
-            Err(status) => Some(status)
-                .filter(|_| op.granted_ttl().is_some() || matches!(op, Op::RaiseBucket { .. })),
-            Ok(_) if op.granted_ttl()?.as_millis() > self.longest_ms => Some(&VoteStatus::Raising),
-            Ok(_) => self
-                .serves
-                .as_ref()
-                .is_some_and(|serves| !serves.includes(op.key(), is_migrating))
-                .then_some(&VoteStatus::Elsewhere),
+        if let Err(status) = &self.vote {
+            let needs_vote = op.granted_ttl().is_some() || matches!(op, Op::RaiseBucket { .. });
+            return if needs_vote { Some(status) } else { None };
         }
+
+        let ttl = op.granted_ttl()?;
+        if ttl.as_millis() > self.longest_ms {
+            return Some(&VoteStatus::Raising);
+        }
+        if let Some(served) = &self.serves
+            && !served.includes(op.key(), is_migrating)
+        {
+            return Some(&VoteStatus::Elsewhere);
+        }
+        None
     }
 }
 
@@ -551,7 +558,9 @@ impl MembershipHandle {
     pub(super) fn due_identity_update(&self, now: Instant) -> IdentityUpdate {
         let mut update =
             self.membership.members().due_identity_update(self.node, self.elapsed(now));
-        update.new.take_if(|_| self.membership.is_read_only());
+        if update.new.is_some() && self.membership.is_read_only() {
+            update.new = None;
+        }
         update
     }
 
@@ -591,26 +600,34 @@ impl MembershipHandle {
         received: Instant,
     ) -> VoteEligibility {
         let membership = &*self.membership;
-        let (sent, received) = (membership.since_epoch(sent), membership.since_epoch(received));
+        let sent = membership.since_epoch(sent);
+        let received = membership.since_epoch(received);
         let mut members = membership.members();
-        let heard_before = members.needs_clock_samples();
+
+        let needed_clock_samples = members.needs_clock_samples();
         if let Some(Reply::Replication(replication)) =
             replies.replies.iter().find(|reply| matches!(reply, Reply::Replication(_)))
         {
             members.on_replication(self.node, replication.clone());
         }
-        let mut take = |time: &NodeTimestamp| {
+
+        // The replies count only if the node could vote in every round trip of the batch.
+        let mut could_vote_earlier = true;
+        for time in &replies.earlier {
             let sample = ClockSample { sent, received, node_us: time.micros };
-            members.on_batch(self.node, &replies.record, &replies.block, sample)
-        };
-        let mut earlier = true;
-        replies.earlier.iter().for_each(|time| earlier &= take(time).is_some());
-        let vote = take(&replies.time).filter(|_| earlier);
+            let vote = members.on_batch(self.node, &replies.record, &replies.block, sample);
+            could_vote_earlier &= vote.is_some();
+        }
+        let sample = ClockSample { sent, received, node_us: replies.time.micros };
+        let last_vote = members.on_batch(self.node, &replies.record, &replies.block, sample);
+        let vote = if could_vote_earlier { last_vote } else { None };
+
         membership.sync_routes(&mut members);
         membership.publish(&mut members);
-        if members.needs_clock_samples() && !heard_before {
+        if members.needs_clock_samples() && !needed_clock_samples {
             membership.call_all();
         }
+
         VoteEligibility {
             must_reconnect: vote.is_none() && members.must_reconnect(self.node, received),
             vote: vote.ok_or_else(|| members.vote_status(self.node, received)),
@@ -635,15 +652,20 @@ impl MembershipHandle {
         if self.membership.is_read_only() {
             return Vec::new();
         }
+
         let view = self.membership.members();
         let SettingFlags { nodes, max_ttl } = view.settings_in_use();
-        let wait = self.checks_identity() && view.opposes_resume();
-        let keys = [
-            nodes.then_some(NODES_IN_USE_KEY),
-            max_ttl.then_some(MAX_TTL_IN_USE_KEY),
-            wait.then_some(WAIT_IN_USE_KEY),
-        ];
-        keys.into_iter().flatten().collect()
+        let mut keys = Vec::new();
+        if nodes {
+            keys.push(NODES_IN_USE_KEY);
+        }
+        if max_ttl {
+            keys.push(MAX_TTL_IN_USE_KEY);
+        }
+        if self.checks_identity() && view.opposes_resume() {
+            keys.push(WAIT_IN_USE_KEY);
+        }
+        keys
     }
 
     pub(super) fn previous_quorum(&self) -> Option<Quorum> {
@@ -682,6 +704,7 @@ impl MembershipHandle {
         if self.membership.is_read_only() {
             return None;
         }
+
         let mut members = self.membership.members();
         let change = members.due_change(self.node, self.membership.since_epoch(now), fresh)?;
         members.on_change(self.node, &change);
@@ -699,7 +722,9 @@ impl MembershipHandle {
 
     /// Records that the node has rejected a request because it stores a different routing table.
     pub(super) fn on_routing_mismatch(&self) {
-        self.membership.routing.get().into_iter().for_each(|routing| routing.on_mismatch());
+        if let Some(routing) = self.membership.routing.get() {
+            routing.on_mismatch();
+        }
     }
 
     /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own

@@ -204,8 +204,10 @@ impl OperationQueue {
     ///
     /// The check is not atomic, so the limit can be exceeded by up to one permit per thread.
     fn try_reserve(&self, capacity: usize) -> Option<QueuePermit> {
-        (self.permits_in_use() < capacity)
-            .then(|| QueuePermit { _taken: self.permits_in_use.clone() })
+        if self.permits_in_use() >= capacity {
+            return None;
+        }
+        Some(QueuePermit { _taken: self.permits_in_use.clone() })
     }
 
     fn permits_in_use(&self) -> usize {
@@ -241,9 +243,9 @@ impl OperationQueue {
         now: Instant,
     ) -> Option<QueuePermit> {
         let op = op.into();
-        let (Some(permit), Some(reserved)) =
-            (self.try_reserve(self.capacity), self.try_reserve(self.capacity))
-        else {
+        let permit = self.try_reserve(self.capacity);
+        let reserved = self.try_reserve(self.capacity);
+        let Some((permit, reserved)) = permit.zip(reserved) else {
             self.refuse(&*reply_to, NodeErrorKind::MailboxFull);
             // A handover must still release the old lease when there is no room for the new one.
             if let (Some(release), Some(to)) = (op.release_of(), reply_to.for_release()) {
@@ -251,6 +253,7 @@ impl OperationQueue {
             }
             return None;
         };
+
         self.enqueue(op, reply_to, permit, now, MAX_RELEASES_WHILE_DOWN);
         Some(reserved)
     }
@@ -281,6 +284,7 @@ impl OperationQueue {
         let mut state = self.state();
         let Some(error_kind) = state.reach.error_kind() else {
             state.queue.push_back(QueuedOp { op, reply_to, posted_at: now, _permit: permit });
+
             // Wake the sender only at the length that it waits for, to avoid useless wake-ups.
             let here = state.queue.len();
             let enough = state.wake_at.take_if(|count| here >= *count).is_some();
@@ -290,6 +294,7 @@ impl OperationQueue {
             }
             return;
         };
+
         let keep = if state.reach == Reachability::Silent {
             keep.max(MAX_RELEASES_WHILE_SILENT)
         } else {
@@ -300,6 +305,7 @@ impl OperationQueue {
                 QueuedOp { op, reply_to: reply_to.clone(), posted_at: now, _permit: permit };
             state.queue.extend(entry.into_release());
         }
+
         drop(state);
         self.refuse(&*reply_to, error_kind);
     }
@@ -316,34 +322,35 @@ impl OperationQueue {
     /// releases stay queued.
     pub fn set_reach(&self, reach: Reachability, now: Instant) {
         let error_kind = reach.error_kind();
-        // `_dropped` is dropped after the mutex is unlocked.
-        let (unanswered, _dropped): (Vec<Arc<dyn ReplyHandler>>, VecDeque<QueuedOp>) = {
-            let mut state = self.state();
-            let before = std::mem::replace(&mut state.reach, reach);
-            if error_kind.is_none() {
-                Default::default()
-            } else {
-                let queue = std::mem::take(&mut state.queue);
-                // Entries that were queued while the node was unreachable already have their reply.
-                let answered = before.error_kind().is_some();
-                let left_waiting = |entry: &QueuedOp| {
-                    mutant!("queued-release-is-not-answered") && entry.op.is_release()
-                };
-                let waits = queue.iter().filter(|entry| !answered && !left_waiting(entry));
-                let unanswered = waits.map(|entry| entry.reply_to.clone()).collect();
-                let (kept, dropped): (VecDeque<QueuedOp>, _) =
-                    queue.into_iter().partition(|entry| {
-                        entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl
-                    });
-                state.queue = kept.into_iter().filter_map(QueuedOp::into_release).collect();
-                (unanswered, dropped)
-            }
+        let mut state = self.state();
+        let before = std::mem::replace(&mut state.reach, reach);
+        let Some(kind) = error_kind else {
+            drop(state);
+            self.arrived.notify_one();
+            return;
         };
-        match error_kind {
-            None => self.arrived.notify_one(),
-            Some(kind) => {
-                unanswered.iter().for_each(|reply_to| self.refuse(&**reply_to, kind.clone()))
+
+        let queue = std::mem::take(&mut state.queue);
+        let mut unanswered = Vec::new();
+        // Entries that were queued while the node was unreachable already have their reply.
+        if before == Reachability::Up {
+            for entry in &queue {
+                if mutant!("queued-release-is-not-answered") && entry.op.is_release() {
+                    continue;
+                }
+                unanswered.push(entry.reply_to.clone());
             }
+        }
+
+        // `_dropped` is dropped after the mutex is unlocked.
+        let (kept, _dropped): (VecDeque<QueuedOp>, _) = queue.into_iter().partition(|entry| {
+            entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl
+        });
+        state.queue = kept.into_iter().filter_map(QueuedOp::into_release).collect();
+        drop(state);
+
+        for reply_to in &unanswered {
+            self.refuse(&**reply_to, kind.clone());
         }
     }
 
@@ -382,9 +389,9 @@ impl OperationQueue {
     /// If not, arranges to wake the calling task when the queue reaches that length.
     fn is_ready_or_register(&self, count: usize) -> bool {
         let mut state = self.state();
-        let holds = state.queue.len() >= count || std::mem::take(&mut state.flush_requested);
-        state.wake_at = (!holds).then_some(count);
-        holds
+        let is_ready = state.queue.len() >= count || std::mem::take(&mut state.flush_requested);
+        state.wake_at = if is_ready { None } else { Some(count) };
+        is_ready
     }
 
     /// Waits until the queue is not empty, and returns up to `max` operations with lock releases
@@ -420,7 +427,7 @@ impl OperationQueue {
         let state = self.state();
         let may_send = state.reach == Reachability::Up
             && state.queue.iter().take(max).all(|entry| allows(&entry.op));
-        may_send.then(|| self.drain(state, max))
+        if may_send { Some(self.drain(state, max)) } else { None }
     }
 
     /// Removes up to `max` operations from the queue. Returns those that are not cancelled, in
@@ -430,13 +437,20 @@ impl OperationQueue {
         let taken: Vec<QueuedOp> = state.queue.drain(..count).collect();
         // The reply handlers may post to this queue.
         drop(state);
-        let to_send = |entry: QueuedOp| match entry.reply_to.on_sending(self.node) {
-            true => Some(entry.refresh_token_count()),
-            false if entry.op.is_release() => None,
-            // The operation is cancelled, but a release that it contains must still be sent.
-            false => entry.into_release(),
-        };
-        reorder_batch(taken.into_iter().filter_map(to_send).collect())
+
+        reorder_batch(taken.into_iter().filter_map(|entry| self.prepare_to_send(entry)).collect())
+    }
+
+    /// Returns what to send for `entry`, or `None` if all of it is cancelled.
+    fn prepare_to_send(&self, entry: QueuedOp) -> Option<QueuedOp> {
+        if entry.reply_to.on_sending(self.node) {
+            return Some(entry.refresh_token_count());
+        }
+        if entry.op.is_release() {
+            return None;
+        }
+        // The operation is cancelled, but a release that it contains must still be sent.
+        entry.into_release()
     }
 
     /// Returns the node's current reachability.
@@ -474,9 +488,11 @@ fn reorder_batch(batch: Vec<QueuedOp>) -> Vec<QueuedOp> {
     if [releases, sets].contains(&batch.len()) || releases + sets == 0 {
         return batch;
     }
+
     let mut orders = orders(&batch).into_iter();
-    let (mut first, mut second, mut rest) =
-        (Vec::with_capacity(batch.len()), Vec::with_capacity(sets), Vec::new());
+    let mut first = Vec::with_capacity(batch.len());
+    let mut second = Vec::with_capacity(sets);
+    let mut rest = Vec::new();
     for entry in batch {
         match orders.next() {
             Some(SendPriority::First) => first.push(entry),
@@ -484,6 +500,7 @@ fn reorder_batch(batch: Vec<QueuedOp>) -> Vec<QueuedOp> {
             _ => rest.push(entry),
         }
     }
+
     first.append(&mut second);
     first.append(&mut rest);
     first
@@ -504,18 +521,21 @@ fn orders(batch: &[QueuedOp]) -> Vec<SendPriority> {
     let mut in_use: FxHashSet<u64> =
         FxHashSet::with_capacity_and_hasher(batch.len(), FxBuildHasher);
     in_use.extend(batch.iter().flat_map(|entry| entry.op.ordered_values()).map(LockValue::tag));
-    let overtakes = mutant!("release-overtakes-its-set");
-    let order = |entry: &QueuedOp| match &*entry.op {
-        Op::Release { value, .. } if overtakes || !in_use.contains(&value.tag()) => {
-            SendPriority::First
-        }
+
+    if mutant!("release-overtakes-its-set") {
+        in_use.clear();
+    }
+
+    let orders = batch.iter().map(|entry| match &*entry.op {
+        Op::Release { value, .. } if !in_use.contains(&value.tag()) => SendPriority::First,
         op if is_plain_set(op) => SendPriority::Second,
         _ => SendPriority::Last,
-    };
-    let mut orders: Vec<SendPriority> = batch.iter().map(order).collect();
+    });
+    let mut orders: Vec<SendPriority> = orders.collect();
     if !orders.contains(&SendPriority::Last) {
         return orders;
     }
+
     let last = batch.iter().zip(&orders).filter(|(_, order)| **order == SendPriority::Last);
     let in_last: FxHashSet<&str> =
         last.flat_map(|(entry, _)| entry.op.keys()).map(|key| &**key).collect();

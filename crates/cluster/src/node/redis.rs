@@ -83,13 +83,15 @@ impl RedisNode {
         let endpoint = SharedDataLossState::new(address.label().to_string(), is_lock_node);
         let discovery = address.topology().map(|topology| {
             let tcp_user_timeout = MIN_TCP_USER_TIMEOUT.max(connect_timeout);
-            let (tls, scripts) = (tls.clone(), scripts.clone());
-            Discovery::new(
-                address,
-                topology,
-                Dialer { tls, connect_timeout, tcp_user_timeout, scripts },
-            )
+            let dialer = Dialer {
+                tls: tls.clone(),
+                connect_timeout,
+                tcp_user_timeout,
+                scripts: scripts.clone(),
+            };
+            Discovery::new(address, topology, dialer)
         });
+
         Self {
             discovery,
             current_server: CurrentServer::new(),
@@ -111,7 +113,9 @@ impl RedisNode {
     /// Makes a slot node share the list of cluster members with the other slots of its URL.
     #[doc(hidden)]
     pub fn sharing(mut self, members: &SharedMemberList) -> Self {
-        self.discovery.iter_mut().for_each(|discovery| discovery.share(members));
+        if let Some(discovery) = &mut self.discovery {
+            discovery.share(members);
+        }
         self
     }
 
@@ -142,7 +146,7 @@ impl RedisNode {
                         .await
                         .map_err(|error| ConnectionError::Closed(error.to_string().into()))?,
                 };
-                let name = tls.then(|| host.as_str().into());
+                let name = if *tls { Some(host.as_str().into()) } else { None };
                 let server = Server {
                     host: address.ip().to_string().into(),
                     port: address.port(),
@@ -154,7 +158,16 @@ impl RedisNode {
         };
 
         // A named user must authenticate even without a password.
-        let password = password.or_else(|| self.address.username.is_some().then(Arc::default));
+        let password = if self.address.username.is_some() {
+            Some(password.unwrap_or_default())
+        } else {
+            password
+        };
+        let tls = match &self.tls {
+            Some(tls) if encrypted => Some(self.address.adapt_tls(tls.config())),
+            _ => None,
+        };
+
         Ok(Config {
             // RESP3 needs `HELLO`, which some servers lack, and in which fred splits a password at
             // its spaces.
@@ -163,11 +176,7 @@ impl RedisNode {
             server,
             username: self.address.username.clone(),
             password: password.map(|password| password.as_ref().to_owned()),
-            tls: self
-                .tls
-                .as_ref()
-                .filter(|_| encrypted)
-                .map(|tls| TlsConnector::from(self.address.adapt_tls(tls.config())).into()),
+            tls: tls.map(|tls| TlsConnector::from(tls).into()),
             ..Config::default()
         })
     }
@@ -220,13 +229,15 @@ impl RedisNode {
     }
 
     async fn open_connection(&self) -> Result<Box<dyn Connection>, ConnectionError> {
-        let (timeout, is_lock_node) = (self.tcp_user_timeout(), self.is_lock_node);
+        let timeout = self.tcp_user_timeout();
+        let is_lock_node = self.is_lock_node;
         let settings = (self.address.clone(), self.tls.clone(), self.scripts.clone());
         let open = move || {
             let (address, tls, scripts) = settings.clone();
             let tls = tls.as_deref().map(NodeTls::config);
             async move { RedisConnection::open(&address, tls, timeout, scripts, is_lock_node).await }
         };
+
         let mut connection = open().await?.with_endpoint(self.endpoint.clone());
         connection.current_server = Some(self.current_server.clone());
         connection.watch_hostname(&self.address, open);

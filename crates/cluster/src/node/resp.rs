@@ -52,7 +52,9 @@ pub fn write_number(out: &mut Vec<u8>, number: u64) {
 /// Writes a complete command as an array of bulk strings.
 pub fn write_command(out: &mut Vec<u8>, words: &[&str]) {
     write_array_header(out, words.len());
-    words.iter().for_each(|word| write_bulk_string(out, word.as_bytes()));
+    for word in words {
+        write_bulk_string(out, word.as_bytes());
+    }
 }
 
 fn write_prefixed(out: &mut Vec<u8>, kind: u8, number: usize) {
@@ -64,6 +66,7 @@ fn write_prefixed(out: &mut Vec<u8>, kind: u8, number: usize) {
             _ => out.extend_from_slice(&digits),
         };
     }
+
     out.push(kind);
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
     out.extend_from_slice(b"\r\n");
@@ -138,15 +141,14 @@ impl<'a> RespParser<'a> {
 
     fn text(&mut self, length: usize) -> Result<&'a [u8], ParseError> {
         let end = self.at + length;
-        let (text, line_end) = (self.bytes.get(self.at..end), self.bytes.get(end..end + 2));
-        let (Some(text), Some(line_end)) = (text, line_end) else {
-            return Err(ParseError::Incomplete);
-        };
+        let text = self.bytes.get(self.at..end).ok_or(ParseError::Incomplete)?;
+        let line_end = self.bytes.get(end..end + 2).ok_or(ParseError::Incomplete)?;
         if line_end != b"\r\n" {
             return Err(ParseError::Malformed(
                 "the Redis reply has a bulk string that is longer than its declared length",
             ));
         }
+
         self.at = end + 2;
         Ok(text)
     }
@@ -166,16 +168,8 @@ impl<'a> RespParser<'a> {
 
     fn number(&mut self) -> Result<i64, ParseError> {
         let line = self.line()?;
-        let (negative, digits) = match line.split_first() {
-            Some((b'-', digits)) => (true, digits),
-            _ => (false, line),
-        };
-        let add = |sum: i64, digit: &u8| {
-            let digit = i64::from(digit.is_ascii_digit().then(|| digit - b'0')?);
-            sum.checked_mul(10)?.checked_add(if negative { -digit } else { digit })
-        };
-        let sum = digits.iter().try_fold(0, add).filter(|_| !digits.is_empty());
-        sum.ok_or(ParseError::Malformed("the Redis reply has a malformed or out-of-range integer"))
+        parse_integer(line)
+            .ok_or(ParseError::Malformed("the Redis reply has a malformed or out-of-range integer"))
     }
 
     /// Returns the bytes up to the next CRLF, and consumes the CRLF.
@@ -193,6 +187,26 @@ impl<'a> RespParser<'a> {
             }
         }
     }
+}
+
+fn parse_integer(line: &[u8]) -> Option<i64> {
+    let (negative, digits) = match line.split_first() {
+        Some((b'-', digits)) => (true, digits),
+        _ => (false, line),
+    };
+    if digits.is_empty() {
+        return None;
+    }
+
+    let mut sum: i64 = 0;
+    for digit in digits {
+        if !digit.is_ascii_digit() {
+            return None;
+        }
+        let digit = i64::from(digit - b'0');
+        sum = sum.checked_mul(10)?.checked_add(if negative { -digit } else { digit })?;
+    }
+    Some(sum)
 }
 
 #[cfg(test)]

@@ -76,9 +76,12 @@ impl SharedRoutingTable {
             table.clone_from(routes);
             self.changes.fetch_add(1, Ordering::Release);
         }
+
         self.changed.notify_waiters();
         let groups = self.groups.lock();
-        groups.iter().filter_map(Weak::upgrade).for_each(|group| group.call_all());
+        for group in groups.iter().filter_map(Weak::upgrade) {
+            group.call_all();
+        }
     }
 
     /// Waits until the routing table changes. `changes` is the change count that the caller last

@@ -36,37 +36,32 @@ pub fn decode(
         )
         .into());
     }
+
     let replies = asked.iter().zip(entries).map(|(asked, raw)| entry(asked.op(), raw)).collect();
-    let text = |bytes: &[u8]| Arc::from(String::from_utf8_lossy(bytes));
     Ok(BatchReplies {
         time,
         earlier: Vec::new(),
-        record: text(&record),
-        block: text(&block),
+        record: lossy_text(&record),
+        block: lossy_text(&block),
         replies,
     })
 }
 
+fn lossy_text(bytes: &[u8]) -> Arc<str> {
+    String::from_utf8_lossy(bytes).into()
+}
+
 /// Decodes the seconds and microseconds of a `TIME` reply. Returns `None` if they are malformed.
 pub fn time(words: &mut impl Iterator<Item = RespValue>) -> Option<NodeTimestamp> {
-    let (seconds, micros) = (words.next().and_then(number)?, words.next().and_then(number)?);
+    let seconds = words.next().and_then(number)?;
+    let micros = words.next().and_then(number)?;
     Some(NodeTimestamp { micros: seconds.saturating_mul(1_000_000).saturating_add(micros) })
 }
 
 /// Decodes the reply of `fast_release.lua` into one reply per release.
 pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc<str>> {
-    let one = |(op, number): (&&Op, i64)| match (number, sender(op)) {
-        (0, _) => Reply::Absent,
-        (-2, _) => guard_reply(),
-        (_, None) => Reply::Yes,
-        // The script returns -1 if it may not publish, which becomes `None`.
-        (number, Some(_)) => {
-            Reply::Released { heard: u32::try_from(number.saturating_sub(1)).ok() }
-        }
-    };
-    let all = |numbers: Vec<i64>| Ok(releases.iter().zip(numbers).map(one).collect());
-    match reply {
-        RespValue::Integer(1) => all(vec![1; releases.len()]),
+    let numbers = match reply {
+        RespValue::Integer(1) => vec![1; releases.len()],
         RespValue::List(entries) if entries.len() == releases.len() => {
             let numbers = entries.into_iter().map(|entry| match entry {
                 RespValue::Integer(number) => Ok(number),
@@ -74,13 +69,29 @@ pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc
                     Err(format!("unexpected reply from Redis to a lock release: {other:?}").into())
                 }
             });
-            numbers.collect::<Result<_, Arc<str>>>().and_then(all)
+            numbers.collect::<Result<_, Arc<str>>>()?
         }
-        other => Err(format!(
-            "unexpected reply from Redis to a batch of {} lock releases: {other:?}",
-            releases.len()
-        )
-        .into()),
+        other => {
+            return Err(format!(
+                "unexpected reply from Redis to a batch of {} lock releases: {other:?}",
+                releases.len()
+            )
+            .into());
+        }
+    };
+
+    Ok(releases.iter().zip(numbers).map(|(op, number)| decode_release(op, number)).collect())
+}
+
+fn decode_release(op: &Op, number: i64) -> Reply {
+    match (number, sender(op)) {
+        (0, _) => Reply::Absent,
+        (-2, _) => guard_reply(),
+        (_, None) => Reply::Yes,
+        // The script returns -1 if it may not publish, which becomes `None`.
+        (number, Some(_)) => {
+            Reply::Released { heard: u32::try_from(number.saturating_sub(1)).ok() }
+        }
     }
 }
 
@@ -124,6 +135,7 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
             decode_handover(&list)
         }
         (Op::TellCounters { .. }, RespValue::List(list)) => decode_buckets(&list),
+
         (Op::Release { .. } | Op::Leave { .. }, RespValue::List(list)) => match list[..] {
             // The script returns -1 if it may not publish, which becomes `None`.
             [RespValue::Integer(heard)] => Reply::Released { heard: heard.try_into().ok() },
@@ -139,6 +151,7 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
                     .and_then(|heard| heard.try_into().ok()),
             }
         }
+
         (Op::Slots { .. }, RespValue::List(list)) => match list.as_slice() {
             [RespValue::Bytes(taken), RespValue::Integer(left)] => {
                 Reply::Slots { taken: taken.clone(), full_for_ms: time_left(*left) }
@@ -152,6 +165,7 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
         (Op::Scan { .. } | Op::Look { .. } | Op::Lengthen { .. }, RespValue::List(list)) => {
             decode_scan(&list)
         }
+
         (_, RespValue::Integer(1)) => Reply::Yes,
         (_, RespValue::Integer(0)) => Reply::Absent,
         // Redis 6.2 appends a newline to some errors.
@@ -178,19 +192,19 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
 
 /// Decodes the reply of `handover.lua`, which passes a released lock directly to the next waiter.
 fn decode_handover(list: &[RespValue]) -> Reply {
-    let of = |released, number, no_vote| Reply::HandedOver { released, number, no_vote };
     match list {
-        [RespValue::Integer(found @ (1 | 2))] => of(*found == 1, None, None),
-        [RespValue::Integer(found @ (1 | 2)), RespValue::Integer(number)] => {
-            of(*found == 1, (*number).try_into().ok(), None)
+        [RespValue::Integer(found @ (1 | 2))] => {
+            Reply::HandedOver { released: *found == 1, number: None, no_vote: None }
         }
+        [RespValue::Integer(found @ (1 | 2)), RespValue::Integer(number)] => Reply::HandedOver {
+            released: *found == 1,
+            number: (*number).try_into().ok(),
+            no_vote: None,
+        },
         [RespValue::Integer(found @ (3 | 4)), RespValue::Bytes(error)] => {
             let error = String::from_utf8_lossy(error);
-            of(
-                *found == 3,
-                None,
-                Some(NodeErrorKind::ServerError(text::visible(error.trim_end()).into())),
-            )
+            let error = NodeErrorKind::ServerError(text::visible(error.trim_end()).into());
+            Reply::HandedOver { released: *found == 3, number: None, no_vote: Some(error) }
         }
         _ => server_error(format!(
             "unexpected reply from Redis when passing a released lock to the next waiter: {list:?}"
@@ -200,43 +214,41 @@ fn decode_handover(list: &[RespValue]) -> Reply {
 
 /// Decodes one page of the fencing token counters that a node stores.
 fn decode_buckets(list: &[RespValue]) -> Reply {
-    let pair = |text: &str| -> Option<(u16, u64)> {
-        let (bucket, number) = text.split_once('=')?;
-        Some((bucket.parse().ok()?, number.parse().ok()?))
-    };
-    let parse = |base: i64, next: &[u8], numbers: &[u8]| -> Option<Reply> {
-        let numbers =
-            std::str::from_utf8(numbers).ok()?.split(',').filter(|text| !text.is_empty()).map(pair);
-        let next = std::str::from_utf8(next).ok()?.into();
-        Some(Reply::Counters {
-            base: base.try_into().ok()?,
-            next,
-            numbers: numbers.collect::<Option<_>>()?,
-        })
-    };
-    match list {
-        [RespValue::Integer(base), RespValue::Bytes(next), RespValue::Bytes(numbers)] => {
-            parse(*base, next, numbers)
-        }
-        _ => None,
-    }
-    .unwrap_or_else(|| {
+    parse_buckets(list).unwrap_or_else(|| {
         server_error(
             "unexpected reply from Redis when reading the node's fencing token counters".to_owned(),
         )
     })
 }
 
+fn parse_buckets(list: &[RespValue]) -> Option<Reply> {
+    let [RespValue::Integer(base), RespValue::Bytes(next), RespValue::Bytes(numbers)] = list else {
+        return None;
+    };
+
+    let pairs = str::from_utf8(numbers).ok()?.split(',').filter(|text| !text.is_empty());
+    Some(Reply::Counters {
+        base: (*base).try_into().ok()?,
+        next: str::from_utf8(next).ok()?.into(),
+        numbers: pairs.map(parse_bucket).collect::<Option<_>>()?,
+    })
+}
+
+fn parse_bucket(text: &str) -> Option<(u16, u64)> {
+    let (bucket, number) = text.split_once('=')?;
+    Some((bucket.parse().ok()?, number.parse().ok()?))
+}
+
 /// Decodes a reply that lists diagnostic reports about waiters and leases. Each entry is a text and
 /// its remaining TTL.
 fn notes(list: &[RespValue]) -> Reply {
-    let note = |pair: &[RespValue]| match pair {
+    let notes = list.chunks(2).map(|pair| match pair {
         [RespValue::Bytes(text), RespValue::Integer(left)] => {
             Some((String::from_utf8_lossy(text).into(), time_left(*left).unwrap_or_default()))
         }
         _ => None,
-    };
-    let notes: Option<Vec<_>> = list.chunks(2).map(note).collect();
+    });
+    let notes: Option<Vec<_>> = notes.collect();
     notes.map_or_else(
         || server_error("unexpected reply from Redis when reading diagnostic information about waiters and leases".to_owned()),
         Reply::Notes,
@@ -248,7 +260,14 @@ fn decode_scan(list: &[RespValue]) -> Reply {
     let [RespValue::Bytes(next), RespValue::List(locks)] = list else {
         return server_error("unexpected reply from Redis when listing locks".to_owned());
     };
-    let lock = |entry: &[RespValue]| match entry {
+    Reply::Scanned {
+        next: lossy_text(next),
+        locks: locks.chunks(4).filter_map(decode_scanned_lock).collect(),
+    }
+}
+
+fn decode_scanned_lock(entry: &[RespValue]) -> Option<(Arc<str>, StoredLock)> {
+    match entry {
         // Skip keys that have just expired (PTTL -2), and non-UTF-8 keys, which cannot be locks.
         [
             RespValue::Bytes(key),
@@ -266,21 +285,16 @@ fn decode_scan(list: &[RespValue]) -> Reply {
             Some((std::str::from_utf8(key).ok()?.into(), stored))
         }
         _ => None,
-    };
-    Reply::Scanned {
-        next: String::from_utf8_lossy(next).into(),
-        locks: locks.chunks(4).filter_map(lock).collect(),
     }
 }
 
 /// Decodes the reply of the counter server to a request for tokens.
 fn decode_tokens(list: &[RespValue]) -> Reply {
-    let text = |bytes: &Arc<[u8]>| Arc::from(String::from_utf8_lossy(bytes));
     match list {
         [RespValue::Integer(last), RespValue::Integer(end), RespValue::Bytes(run_id)] => {
             match ((*last).try_into(), (*end).try_into()) {
                 (Ok(last), Ok(block_end)) => {
-                    Reply::Tokens { last, block_end, run_id: text(run_id) }
+                    Reply::Tokens { last, block_end, run_id: lossy_text(run_id) }
                 }
                 _ => server_error(format!(
                     "the counter server returned a negative number (last token: {last}, end of the \
@@ -288,7 +302,7 @@ fn decode_tokens(list: &[RespValue]) -> Reply {
                 )),
             }
         }
-        [RespValue::Bytes(run_id)] => Reply::NoBlock { run_id: text(run_id) },
+        [RespValue::Bytes(run_id)] => Reply::NoBlock { run_id: lossy_text(run_id) },
         _ => server_error("the counter server returned a malformed reply".to_owned()),
     }
 }

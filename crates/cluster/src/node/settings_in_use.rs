@@ -1,6 +1,6 @@
 //! Stops other proxies from overwriting the cluster-wide settings that this proxy uses.
 //!
-//! See protocol section 6.
+//! See `docs/design/protocol/reconfiguration.md`, "Stored settings".
 //!
 //! These are the node list, `max_ttl` and the data loss policy. An announcement is an expiring
 //! key that marks one of them as in use. While it exists, no other proxy overwrites the setting

@@ -60,6 +60,7 @@ impl SlotCommandRewriter {
                 .replace("'SHARDNUMSUB', prefixed(...)", "first, ...")
                 .replace("'SPUBLISH', prefix .. first", "command, first");
         }
+
         let hashes = [&scripts.batch, &scripts.free]
             .map(|script| (script.hash.clone(), sha1(&[&prelude, script.text].concat())));
         Self { prefix: slot_prefix(slot), prelude, hashes }
@@ -73,12 +74,16 @@ impl SlotCommandRewriter {
     /// Panics if this function does not know which arguments of a command are keys. That is a bug,
     /// because the proxy itself has encoded the pipeline.
     pub(super) fn rewrite(&self, mut pipeline: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let (mut words, mut exec) = (Vec::new(), None);
+        let mut words = Vec::new();
+        let mut exec = None;
         for position in 0.. {
             let Some(count) = take_number(&mut pipeline) else { break };
             words.clear();
             words.extend((0..count).map_while(|_| take_word(&mut pipeline)));
-            exec = exec.or((words[..] == [b"EXEC"]).then_some(position));
+
+            if exec.is_none() && words[..] == [b"EXEC"] {
+                exec = Some(position);
+            }
             self.rewrite_command(&words, out);
         }
         exec
@@ -100,6 +105,7 @@ impl SlotCommandRewriter {
                     let known = self.hashes.iter().find(|(plain, _)| plain.as_bytes() == *script);
                     known.expect("only the node's scripts are sent by hash").1.as_bytes()
                 };
+
                 let mut count = itoa::Buffer::new();
                 let count = count.format(keys.len() + 1).as_bytes();
                 self.write(out, &[command, script, count], keys, true, args);
@@ -123,18 +129,28 @@ impl SlotCommandRewriter {
         adds_absent: bool,
         tail: &[&[u8]],
     ) {
+        let mut absent = ABSENT_KEY;
         // The mutant's key has the same length, because the prelude derives the prefix from it.
-        let absent = if mutant!("migrating-slot-is-used") { "redlockd:member" } else { ABSENT_KEY };
-        let absent = adds_absent.then_some(absent.as_bytes());
+        if mutant!("migrating-slot-is-used") {
+            absent = "redlockd:member";
+        }
+
         resp::write_array_header(
             out,
             head.len() + keys.len() + usize::from(adds_absent) + tail.len(),
         );
-        head.iter().for_each(|word| resp::write_bulk_string(out, word));
-        for key in keys.iter().copied().chain(absent) {
+        for word in head {
+            resp::write_bulk_string(out, word);
+        }
+        for key in keys {
             resp::write_joined_string(out, self.prefix.as_bytes(), key);
         }
-        tail.iter().for_each(|word| resp::write_bulk_string(out, word));
+        if adds_absent {
+            resp::write_joined_string(out, self.prefix.as_bytes(), absent.as_bytes());
+        }
+        for word in tail {
+            resp::write_bulk_string(out, word);
+        }
     }
 }
 

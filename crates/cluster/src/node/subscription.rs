@@ -112,6 +112,7 @@ impl Subscription {
                 handler.on_silence();
                 continue;
             };
+
             self.state().subscribed.clear();
             handler.on_deaf(&why.to_string());
             failures += 1;
@@ -143,6 +144,7 @@ impl Subscription {
                 return Ok(());
             }
             *failures = 0;
+
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
@@ -164,20 +166,21 @@ impl Subscription {
         handler: &dyn MessageHandler,
     ) -> Result<(), ConnectionError> {
         let new: Vec<PubSubChannel> = {
-            let SubscriptionState { wanted, subscribed: heard } = &*self.state();
-            wanted.difference(heard).copied().collect()
+            let state = self.state();
+            state.wanted.difference(&state.subscribed).copied().collect()
         };
         if !new.is_empty() {
             with_timeout(timeouts.answer, env, listener.subscribe(&new)).await?;
             self.state().subscribed.extend(&new);
             handler.on_subscribed(&new);
         }
+
         // Remove them before unsubscribing, so that a channel that is requested again is
         // resubscribed.
         let old: Vec<PubSubChannel> = {
-            let SubscriptionState { wanted, subscribed: heard } = &mut *self.state();
-            let old = heard.difference(wanted).copied().collect();
-            heard.retain(|channel| wanted.contains(channel));
+            let SubscriptionState { wanted, subscribed } = &mut *self.state();
+            let old = subscribed.difference(wanted).copied().collect();
+            subscribed.retain(|channel| wanted.contains(channel));
             old
         };
         if !old.is_empty() {

@@ -75,14 +75,18 @@ impl WriteProbe {
         if !periodic && !is_failing {
             return None;
         }
+
         let pause = if is_failing { RETRY_INTERVAL } else { HEALTHY_INTERVAL };
         if state.last_probe.is_some_and(|last| now < last + pause) {
             return None;
         }
-        (state.last_probe, state.suspected) = (Some(now), false);
+
+        state.last_probe = Some(now);
+        state.suspected = false;
         if let Some(test) = &state.acquire_test {
             return Some(test.clone());
         }
+
         // The expiry is in the past, so the key is deleted immediately.
         Some(Op::Repair {
             key: PROBE_KEY.into(),

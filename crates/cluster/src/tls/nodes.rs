@@ -103,10 +103,12 @@ fn client_config(
         .with_safe_default_protocol_versions()
         .map_err(|error| file_error(Path::new("TLS"), error))?
         .with_root_certificates(roots(ca)?);
+
     match identity {
         None => Ok(builder.with_no_client_auth()),
         Some((cert, key)) => {
-            let (chain, key_der) = (certificates(cert)?, private_key(key)?);
+            let chain = certificates(cert)?;
+            let key_der = private_key(key)?;
             builder.with_client_auth_cert(chain, key_der).map_err(|error| file_error(cert, error))
         }
     }

@@ -107,11 +107,13 @@ impl ServerTls {
     /// Invalid files might be a rotation in progress. Their error is therefore returned only once,
     /// on the second consecutive check that finds the same contents.
     pub fn reload(&self) -> Option<Result<(), String>> {
-        let (contents, mut state) = (self.files.contents(), self.state());
+        let contents = self.files.contents();
+        let mut state = self.state();
         if contents == state.contents {
             state.invalid = None;
             return None;
         }
+
         match self.files.read(self.protocols) {
             Ok((config, expiry)) => {
                 info!(cert = %self.files.cert.display(), "reloaded the TLS certificates; new connections will use them");
@@ -125,7 +127,7 @@ impl ServerTls {
                     warn!(%why, "cannot load the changed TLS files; using the previous certificates");
                 }
                 state.invalid = Some((contents, before.is_some()));
-                is_due.then(|| Err(why.to_string()))
+                if is_due { Some(Err(why.to_string())) } else { None }
             }
         }
     }
@@ -145,6 +147,7 @@ impl ServerTlsFiles {
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| file_error(Path::new("TLS"), error))?;
+
         let builder = match &self.client_ca {
             None => builder.with_no_client_auth(),
             Some(file) => {
@@ -159,7 +162,9 @@ impl ServerTlsFiles {
                 )
             }
         };
-        let (chain, key) = (certificates(&self.cert)?, private_key(&self.key)?);
+
+        let chain = certificates(&self.cert)?;
+        let key = private_key(&self.key)?;
         let expiry = earliest_expiry(&chain);
         let mut config = builder.with_single_cert(chain, key).map_err(|error| {
             file_error(
@@ -170,6 +175,7 @@ impl ServerTlsFiles {
                 ),
             )
         })?;
+
         config.alpn_protocols = match protocols {
             AlpnProtocols::Both => vec![b"h2".to_vec(), b"http/1.1".to_vec()],
             AlpnProtocols::Http1 => vec![b"http/1.1".to_vec()],

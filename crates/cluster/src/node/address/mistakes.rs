@@ -19,6 +19,7 @@ pub(super) fn normalize_credentials(url: &str) -> Result<Cow<'_, str>, String> {
                 .to_owned(),
         );
     }
+
     let Some((credentials, hosts)) = authority.split_once('@') else { return Ok(url.into()) };
     let merged = hosts.replace(&format!(",{credentials}@"), ",");
     let user = credentials.split(':').next().unwrap_or_default();
@@ -28,16 +29,20 @@ pub(super) fn normalize_credentials(url: &str) -> Result<Cow<'_, str>, String> {
                     password, before the first host"
             .to_owned());
     }
-    Ok(match merged == hosts {
-        true => url.into(),
-        false => format!("{scheme}://{credentials}@{merged}{}", &rest[authority.len()..]).into(),
-    })
+
+    if merged == hosts {
+        return Ok(url.into());
+    }
+    Ok(format!("{scheme}://{credentials}@{merged}{}", &rest[authority.len()..]).into())
 }
 
 fn has_cluster_bus_port(host: &str) -> bool {
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let ports = host.trim().rsplit_once(':').and_then(|(_, ports)| ports.split_once('@'));
     ports.is_some_and(|(port, bus_port)| is_number(port) && is_number(bus_port))
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Adds the most likely cause and its remedy to the `error` for `url`.

@@ -155,6 +155,7 @@ impl RedisAddress {
                  are supported. Select a database with the path, as in redis://host:6379/3"
                 .into());
         }
+
         Ok(Self {
             transport: Transport::Tcp {
                 host: host(&url)?,
@@ -180,6 +181,7 @@ impl RedisAddress {
                  redis+unix:///run/redis.sock"
                 .to_owned());
         }
+
         let url =
             Url::parse(&format!("{UNIX_SCHEME}{}", &rest[authority.len()..])).map_err(|error| {
                 format!("the Redis address is not a valid URL ({error}); {EXPECTED_FORMS}")
@@ -188,6 +190,7 @@ impl RedisAddress {
         if path.len() < 2 {
             return Err(format!("the redis+unix:// URL has no socket path; {EXPECTED_FORMS}"));
         }
+
         let settings: Vec<(String, String)> = url.query_pairs().into_owned().collect();
         let number =
             match settings.as_slice() {
@@ -204,6 +207,7 @@ impl RedisAddress {
                     .to_owned(),
             );
         }
+
         let (name, secret) = match credentials.split_once(':') {
             Some((name, secret)) => (name, Some(secret)),
             None => (credentials, None),
@@ -261,6 +265,7 @@ impl fmt::Display for RedisAddress {
             (None, Some(_)) => ":***@".to_owned(),
             (None, None) => String::new(),
         };
+
         match &self.transport {
             Transport::Tcp { tls, .. } => {
                 let scheme = if *tls { "rediss" } else { "redis" };
@@ -353,6 +358,7 @@ fn percent_decode(text: &str) -> Result<String, String> {
             bytes.push(*first);
             continue;
         }
+
         let digits = tail.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
         bytes.push(
@@ -360,6 +366,7 @@ fn percent_decode(text: &str) -> Result<String, String> {
         );
         rest = &tail[2..];
     }
+
     String::from_utf8(bytes)
         .map_err(|_| "the Redis URL is not valid UTF-8 after percent-decoding".to_owned())
 }

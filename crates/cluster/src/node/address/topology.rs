@@ -166,23 +166,27 @@ impl Scheme {
         if tail.contains('@') || tail.contains('#') {
             return Err("the Redis URL has an @ or # after its hosts".to_owned());
         }
+
         let (credentials, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (name, secret) = match credentials.split_once(':') {
             Some((name, secret)) => (name, Some(secret).filter(|secret| !secret.is_empty())),
             None => (credentials, None),
         };
+
         let (topologies, database) = match self.is_cluster {
             true => (slot_nodes(hosts, tail).map_err(|why| format!("{why}; {CLUSTER_FORM}"))?, 0),
             false => sentinel_node(hosts, tail).map_err(|why| format!("{why}; {SENTINEL_FORM}"))?,
         };
-        let (username, password) = (user(name)?, secret.map(password).transpose()?);
-        let address = |topology: Topology| RedisAddress {
+
+        let username = user(name)?;
+        let password = secret.map(password).transpose()?;
+        let addresses = topologies.into_iter().map(|topology| RedisAddress {
             transport: topology.to_transport(self.tls),
             database,
             username: username.clone(),
             password: password.clone(),
-        };
-        Ok(topologies.into_iter().map(address).collect())
+        });
+        Ok(addresses.collect())
     }
 }
 
@@ -194,6 +198,7 @@ fn slot_nodes(hosts: &str, tail: &str) -> Result<Vec<Topology>, String> {
             "a cluster URL cannot have a database number, because Redis Cluster has none".into()
         );
     }
+
     let slots = match query.strip_prefix("slots=") {
         Some(slots) if !slots.contains('&') => slot_list(&percent_decode(slots)?)?,
         None if query.is_empty() => DEFAULT_SLOTS.to_vec(),
@@ -204,8 +209,13 @@ fn slot_nodes(hosts: &str, tail: &str) -> Result<Vec<Topology>, String> {
             );
         }
     };
-    let node = |&slot: &u16| Topology::Slot { slot, slots: slots.clone(), seeds: seeds.clone() };
-    Ok(slots.iter().map(node).collect())
+
+    let nodes = slots.iter().map(|&slot| Topology::Slot {
+        slot,
+        slots: slots.clone(),
+        seeds: seeds.clone(),
+    });
+    Ok(nodes.collect())
 }
 
 fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String> {
@@ -213,15 +223,18 @@ fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String>
     if tail.contains('?') {
         return Err("a Sentinel URL accepts no query parameter other than ssl_cert_reqs".into());
     }
+
     let path = tail.strip_prefix('/').unwrap_or(tail);
     let (service, number) = path.split_once('/').unwrap_or((path, ""));
     // The name becomes a node name, and the stored node list is comma-separated.
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
-    if service.is_empty() || service.len() > 128 || !service.chars().all(is_allowed) {
+    let has_valid_characters =
+        service.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c));
+    if service.is_empty() || service.len() > 128 || !has_valid_characters {
         return Err(
             "the Sentinel URL needs a service name of 1 to 128 letters, digits or -_.:".into()
         );
     }
+
     if sentinels.iter().collect::<BTreeSet<_>>().len() < sentinels.len() {
         return Err("the URL lists a Sentinel twice".into());
     }
@@ -232,34 +245,46 @@ fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String>
             sentinels.len()
         ));
     }
-    let (service, username, password_file) = (service.to_owned(), None, None);
-    let node = Topology::Sentinel { service, sentinels, username, password_file };
+
+    let node = Topology::Sentinel {
+        service: service.to_owned(),
+        sentinels,
+        username: None,
+        password_file: None,
+    };
     Ok((vec![node], database(number)?))
 }
 
 pub(crate) fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
-    let one = |(entry, number): (&str, usize)| {
-        let invalid = |why: &str| format!("host {number} of the Redis URL is invalid ({why})");
-        let url = Url::parse(&format!("redis://{}", entry.trim()))
-            .map_err(|error| invalid(&error.to_string()))?;
-        if url.host_str().is_none_or(str::is_empty) {
-            return Err(invalid("it is empty"));
-        }
-        let host = host(&url).map_err(|why| invalid(&why))?;
-        Ok(HostPort { host, port: url.port().unwrap_or(default_port) })
-    };
-    text.split(',').zip(1..).map(one).collect()
+    let mut hosts = Vec::new();
+    for (entry, number) in text.split(',').zip(1_usize..) {
+        let host = parse_host_port(entry, default_port)
+            .map_err(|why| format!("host {number} of the Redis URL is invalid ({why})"))?;
+        hosts.push(host);
+    }
+    Ok(hosts)
+}
+
+fn parse_host_port(entry: &str, default_port: u16) -> Result<HostPort, String> {
+    let url =
+        Url::parse(&format!("redis://{}", entry.trim())).map_err(|error| error.to_string())?;
+    if url.host_str().is_none_or(str::is_empty) {
+        return Err("it is empty".to_owned());
+    }
+    Ok(HostPort { host: host(&url)?, port: url.port().unwrap_or(default_port) })
 }
 
 pub(crate) fn slot_list(text: &str) -> Result<Vec<u16>, String> {
-    let slot = |text: &str| text.trim().parse().ok().filter(|slot| *slot < SLOT_COUNT);
-    let slots: Vec<u16> = text.split(',').map(slot).collect::<Option<_>>().ok_or_else(|| {
+    let slots =
+        text.split(',').map(|entry| entry.trim().parse().ok().filter(|slot| *slot < SLOT_COUNT));
+    let slots: Vec<u16> = slots.collect::<Option<_>>().ok_or_else(|| {
         format!("each entry of ?slots= must be a number from 0 to {}", SLOT_COUNT - 1)
     })?;
-    match slots.iter().collect::<BTreeSet<_>>().len() == slots.len() {
-        true => Ok(slots),
-        false => Err("?slots= lists a slot twice".to_owned()),
+
+    if slots.iter().collect::<BTreeSet<_>>().len() < slots.len() {
+        return Err("?slots= lists a slot twice".to_owned());
     }
+    Ok(slots)
 }
 
 pub(crate) fn join(items: &[impl ToString]) -> String {

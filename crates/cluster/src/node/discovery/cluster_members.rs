@@ -29,6 +29,22 @@ struct SlotRange {
     servers: Vec<(String, ServerEndpoint)>,
 }
 
+impl SlotRange {
+    fn parse(range: &RespValue, member: &ServerEndpoint) -> Option<Self> {
+        let [RespValue::Integer(first), RespValue::Integer(last), primary, replicas @ ..] =
+            list(range)
+        else {
+            return None;
+        };
+
+        let replicas = replicas.iter().filter_map(|replica| server(replica, member));
+        Some(Self {
+            slots: u16::try_from(*first).ok()?..=u16::try_from(*last).ok()?,
+            servers: std::iter::once(server(primary, member)?).chain(replicas).collect(),
+        })
+    }
+}
+
 /// The assignment of hash slots to servers, as one Redis Cluster member reports it.
 #[derive(Debug, Default)]
 pub(super) struct SlotMap(Vec<SlotRange>);
@@ -41,17 +57,7 @@ impl SlotMap {
         let RespValue::List(ranges) = reply else {
             return Err("the reply to CLUSTER SLOTS is not a list".to_owned());
         };
-        let range = |range: &RespValue| match list(range) {
-            [RespValue::Integer(first), RespValue::Integer(last), primary, replicas @ ..] => {
-                let replicas = replicas.iter().filter_map(|replica| server(replica, member));
-                Some(SlotRange {
-                    slots: u16::try_from(*first).ok()?..=u16::try_from(*last).ok()?,
-                    servers: std::iter::once(server(primary, member)?).chain(replicas).collect(),
-                })
-            }
-            _ => None,
-        };
-        Ok(Self(ranges.iter().filter_map(range).collect()))
+        Ok(Self(ranges.iter().filter_map(|range| SlotRange::parse(range, member)).collect()))
     }
 
     fn primary(&self, slot: u16) -> Option<&ServerEndpoint> {
@@ -73,6 +79,7 @@ impl SlotMap {
             let slot = highest.entry(&range.servers[0].0).or_default();
             *slot = u16::max(*slot, *range.slots.end());
         }
+
         let mut slots: Vec<u16> = highest.into_values().collect();
         slots.sort_unstable();
         slots
@@ -83,18 +90,23 @@ fn list(value: &RespValue) -> &[RespValue] {
     if let RespValue::List(entries) = value { entries } else { &[] }
 }
 
-/// Parses one server entry of a `CLUSTER SLOTS` reply into its cluster node ID and address.
-fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerEndpoint)> {
-    let string = |value: &RespValue| match value {
+fn string(value: &RespValue) -> String {
+    match value {
         RespValue::Bytes(bytes) => text::visible(&String::from_utf8_lossy(bytes)).into_owned(),
         _ => String::new(),
-    };
+    }
+}
+
+/// Parses one server entry of a `CLUSTER SLOTS` reply into its cluster node ID and address.
+fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerEndpoint)> {
     let [host, RespValue::Integer(port), id, rest @ ..] = list(entry) else { return None };
     let hostname = rest
         .first()
         .map_or(&[][..], list)
         .chunks_exact(2)
-        .find_map(|pair| (string(&pair[0]) == "hostname").then(|| string(&pair[1])));
+        .find(|pair| string(&pair[0]) == "hostname")
+        .map(|pair| string(&pair[1]));
+
     // Redis announces `?` if it should announce a hostname and has none.
     let host = Some(string(host)).filter(|host| host != "?")?;
     Some((string(id), member.announced(&host, u16::try_from(*port).ok()?, hostname.as_deref())))
@@ -152,7 +164,8 @@ impl ClusterMembers {
 
     fn choose(&self, primary: ServerEndpoint, map: SlotMap) -> ServerEndpoint {
         let state = &mut *self.state.lock();
-        (state.chosen, state.map) = (Some(primary.address.clone()), map.into());
+        state.chosen = Some(primary.address.clone());
+        state.map = map.into();
         primary
     }
 
@@ -169,6 +182,7 @@ impl ClusterMembers {
                 all.push(member.clone());
             }
         }
+
         let first = state.discoveries % all.len();
         state.discoveries += 1;
         all.rotate_left(first);
@@ -186,18 +200,17 @@ impl ClusterMembers {
         dialer: &Dialer,
         login: &RedisAddress,
     ) -> Result<ServerEndpoint, ConnectionError> {
-        let ask = |member: ServerEndpoint| async move {
-            let answer = self.ask(&member, slot, dialer, login);
-            let answer = timeout(dialer.discovery_timeout(), answer).await;
-            let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
-            (member.address, answer)
-        };
         let mut remaining = self.candidates().into_iter();
-        let (mut asked, mut errors) = (FuturesUnordered::new(), Vec::new());
-        let (known, mut of_other_cluster) = (self.known.0.lock().clone(), Vec::new());
+        let mut asked = FuturesUnordered::new();
+        let mut errors = Vec::new();
+        let known = self.known.0.lock().clone();
+        let mut of_other_cluster = Vec::new();
         let mut deadline = std::pin::pin!(sleep(dialer.discovery_timeout()));
+
         loop {
-            asked.extend(remaining.next().map(ask));
+            if let Some(member) = remaining.next() {
+                asked.push(self.ask_with_timeout(member, slot, dialer, login));
+            }
             tokio::select! {
                 biased;
                 answer = asked.next() => match answer {
@@ -218,10 +231,12 @@ impl ClusterMembers {
                 () = sleep(NEXT_MEMBER_DELAY), if remaining.len() > 0 => {}
             }
         }
+
         if 2 * of_other_cluster.len() > self.seeds.len() {
             let (primary, map) = of_other_cluster.swap_remove(0);
             return Ok(self.choose(primary, map));
         }
+
         // A constant text is logged once, however often the discovery fails.
         errors.sort();
         errors.truncate(3);
@@ -229,6 +244,19 @@ impl ClusterMembers {
         Err(ConnectionError::Closed(
             format!("cannot find the primary of slot {slot} ({errors})").into(),
         ))
+    }
+
+    async fn ask_with_timeout(
+        &self,
+        member: ServerEndpoint,
+        slot: u16,
+        dialer: &Dialer,
+        login: &RedisAddress,
+    ) -> (HostPort, Result<(ServerEndpoint, SlotMap), String>) {
+        let answer = self.ask(&member, slot, dialer, login);
+        let answer = timeout(dialer.discovery_timeout(), answer).await;
+        let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
+        (member.address, answer)
     }
 
     async fn ask(
@@ -242,10 +270,12 @@ impl ClusterMembers {
         let replies =
             socket.exchange(1, |out| resp::write_command(out, &["CLUSTER", "SLOTS"])).await;
         let reply = replies.map_err(|error| error.to_string())?.remove(0);
+
         // The probe of this server reports that the URL is wrong.
         if reply.as_ref().is_err_and(|error| error.contains("cluster support disabled")) {
             return Ok((member.clone(), SlotMap::default()));
         }
+
         let map = SlotMap::parse(reply, member)?;
         let primary =
             map.primary(slot).cloned().ok_or("no server owns the slot in the Redis Cluster")?;

@@ -48,8 +48,10 @@ impl ServerEndpoint {
     /// This name is tried before the IP address. `None` means that only the host in `address` is
     /// verified.
     fn certificate_name(&self) -> Option<&str> {
-        let name = self.hostname.as_deref().or(self.seed_name.as_deref());
-        name.filter(|_| is_ip_address(&self.address.host))
+        if !is_ip_address(&self.address.host) {
+            return None;
+        }
+        self.hostname.as_deref().or(self.seed_name.as_deref())
     }
 }
 
@@ -81,26 +83,33 @@ impl Dialer {
         server: &ServerEndpoint,
         login: &RedisAddress,
     ) -> Result<RedisConnection, ConnectionError> {
-        let HostPort { host, port } = &server.address;
-        let connect = async |name: &str| {
-            let stream = stream::connect_tcp(host, *port, self.tcp_user_timeout).await?;
-            match login.is_encrypted() {
-                true => {
-                    let tls = self.tls.as_ref().map(|tls| login.adapt_tls(tls.config()));
-                    stream::encrypt(stream, tls, name).await
-                }
-                false => Ok(stream::boxed(stream)),
-            }
-        };
+        let host = &server.address.host;
         let name = server.certificate_name();
-        let stream = match connect(name.unwrap_or(host)).await {
+        let stream = match self.connect(&server.address, login, name.unwrap_or(host)).await {
             // The certificate can also be for the announced IP address.
             Err(error) if name.is_some() && error.kind() == ErrorKind::InvalidData => {
-                connect(host).await.or(Err(error))
+                self.connect(&server.address, login, host).await.or(Err(error))
             }
             stream => stream,
         };
+
         let stream = stream.map_err(|error| ConnectionError::Closed(describe_io_error(&error)))?;
         RedisConnection::over(stream, login, self.scripts.clone(), true).await
+    }
+
+    async fn connect(
+        &self,
+        address: &HostPort,
+        login: &RedisAddress,
+        certificate_name: &str,
+    ) -> std::io::Result<Box<dyn stream::AsyncStream>> {
+        let stream =
+            stream::connect_tcp(&address.host, address.port, self.tcp_user_timeout).await?;
+        if !login.is_encrypted() {
+            return Ok(stream::boxed(stream));
+        }
+
+        let tls = self.tls.as_ref().map(|tls| login.adapt_tls(tls.config()));
+        stream::encrypt(stream, tls, certificate_name).await
     }
 }

@@ -1,5 +1,5 @@
 //! Connects to nodes that have no fixed address: a hash slot of a Redis Cluster, or the primary of
-//! a Sentinel service (protocol section 13).
+//! a Sentinel service (`docs/design/protocol/topologies.md`, "Rules for both kinds").
 //!
 //! Discovery only chooses the server of the next connection. A connection never moves: it closes at
 //! the first sign that its server is no longer the primary, and the proxy then reconnects. The
@@ -150,6 +150,7 @@ impl DiscoveredConnection {
         };
         let is_usable = self.placement.get_or_init(|| placement).problem.is_none();
         let serves_slot = is_usable && matches!(*self.kind, NodeKind::Slot(_));
+
         let info = self.socket.read_server_info(serves_slot).await?;
         if is_usable && info.unusable_reason().is_none() {
             self.current.set(self.socket.server(self.server.clone()));
@@ -187,9 +188,13 @@ impl Connection for DiscoveredConnection {
     }
 
     fn endpoint(&self) -> Option<Arc<str>> {
-        // The Redis Cluster, not an address, decides which server has a slot.
-        matches!(*self.kind, NodeKind::Sentinel(_))
-            .then(|| self.login.with_database(self.server.address.to_string()))
+        match *self.kind {
+            // The Redis Cluster, not an address, decides which server has a slot.
+            NodeKind::Slot(_) => None,
+            NodeKind::Sentinel(_) => {
+                Some(self.login.with_database(self.server.address.to_string()))
+            }
+        }
     }
 
     fn on_accepted(&self) {
@@ -207,6 +212,7 @@ impl Connection for DiscoveredConnection {
                 }
                 None => &self.socket,
             };
+
             match socket.exchange(1, |out| resp::write_command(out, &["INFO"])).await.ok()?.pop()? {
                 Ok(RespValue::Bytes(info)) => Some(String::from_utf8_lossy(&info).into_owned()),
                 _ => None,

@@ -93,13 +93,13 @@ impl SentinelNode {
         self.tasks.get_or_init(|| {
             (0..poll.sentinels.len()).map(|index| poll.clone().run(index)).collect()
         });
-        let is_decided = |states: &Vec<SentinelState>| {
-            poll.confirmed(states).is_some()
-                || states.iter().all(|state| state.answer.is_some() || state.error.is_some())
-        };
+
         // After a timeout, the answers so far decide.
         let limit = poll.dialer.discovery_timeout();
-        let _ = timeout(limit, poll.states.subscribe().wait_for(is_decided)).await.is_ok();
+        let _ = timeout(limit, poll.states.subscribe().wait_for(|states| poll.is_decided(states)))
+            .await
+            .is_ok();
+
         let states = poll.states.borrow();
         let (primary, epoch) = poll.confirmed(&states).ok_or_else(|| poll.no_majority(&states))?;
         Ok((poll.sentinels[0].announced(&primary.host, primary.port, None), *epoch))
@@ -160,21 +160,33 @@ impl SentinelQueries {
         confirmed_primary(answers, states.len(), self.elapsed())
     }
 
-    fn no_majority(&self, states: &[SentinelState]) -> ConnectionError {
-        let describe = |(index, state): (usize, &SentinelState)| {
-            let id = |state: &SentinelState| state.answer.as_ref().map(|answer| answer.id.clone());
-            let twin = states[..index].iter().position(|other| id(other) == id(state));
-            let address = &self.sentinels[index].address;
-            match (&state.error, &state.answer, twin) {
-                (Some(error), ..) => format!("{address}: {error}"),
-                (_, None, _) => format!("{address}: no response"),
-                (_, _, Some(twin)) => {
-                    format!("{address} is the same as {}", self.sentinels[twin].address)
-                }
-                (_, Some(answer), _) => format!("{address} names {}", answer.primary.0),
-            }
+    /// Returns whether a majority agrees, or every Sentinel has replied or failed.
+    fn is_decided(&self, states: &[SentinelState]) -> bool {
+        self.confirmed(states).is_some()
+            || states.iter().all(|state| state.answer.is_some() || state.error.is_some())
+    }
+
+    fn describe_sentinel(&self, states: &[SentinelState], index: usize) -> String {
+        let address = &self.sentinels[index].address;
+        if let Some(error) = &states[index].error {
+            return format!("{address}: {error}");
+        }
+        let Some(answer) = &states[index].answer else {
+            return format!("{address}: no response");
         };
-        let answers: Vec<String> = states.iter().enumerate().map(describe).collect();
+
+        let duplicate = states[..index]
+            .iter()
+            .position(|other| other.answer.as_ref().is_some_and(|other| other.id == answer.id));
+        match duplicate {
+            Some(other) => format!("{address} is the same as {}", self.sentinels[other].address),
+            None => format!("{address} names {}", answer.primary.0),
+        }
+    }
+
+    fn no_majority(&self, states: &[SentinelState]) -> ConnectionError {
+        let answers: Vec<String> =
+            (0..states.len()).map(|index| self.describe_sentinel(states, index)).collect();
         ConnectionError::Closed(
             format!("{} ({})", DiscoveredPrimary::NO_SENTINEL_MAJORITY, answers.join("; ")).into(),
         )
@@ -187,9 +199,13 @@ impl SentinelQueries {
             let sent_at = self.elapsed();
             let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, sent_at)).await;
             let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
+
             self.states.send_modify(|states| match answer {
                 Ok(state) => states[index] = state,
-                Err(error) => (socket, states[index].error) = (None, Some(error)),
+                Err(error) => {
+                    socket = None;
+                    states[index].error = Some(error);
+                }
             });
             SystemEnv.sleep_until(self.epoch + sent_at + QUESTION_INTERVAL).await;
         }
@@ -208,6 +224,7 @@ impl SentinelQueries {
                 socket.insert(opened.map_err(|error| explain(&error.to_string()))?)
             }
         };
+
         let replies = socket.exchange(3, |out| {
             resp::write_command(out, &["SENTINEL", "MYID"]);
             resp::write_command(out, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", &self.service]);
@@ -215,22 +232,30 @@ impl SentinelQueries {
         });
         let mut replies =
             replies.await.map_err(|error| error.to_string())?.into_iter().map(strings);
-        let mut next = || replies.next().unwrap_or(Ok(Vec::new()));
-        let (id, address, details) = (next()?.concat(), next()?, next().unwrap_or_default());
+        let id = replies.next().transpose()?.unwrap_or_default().concat();
+        let address = replies.next().transpose()?.unwrap_or_default();
+        let details = replies.next().and_then(Result::ok).unwrap_or_default();
+
         let [host, port] = &address[..] else {
             return Err(format!("the Sentinel monitors no service named {}", self.service));
         };
         let port =
             port.parse().map_err(|_| "the Sentinel reports an invalid port for the primary")?;
-        let detail = |name: &str| Some(&details.chunks_exact(2).find(|pair| pair[0] == name)?[1]);
-        let epoch = detail("config-epoch").and_then(|epoch| epoch.parse().ok());
+
+        let epoch = parse_field(&details, "config-epoch");
         let primary = (HostPort { host: host.clone(), port }, epoch);
         Ok(SentinelState {
             answer: Some(SentinelAnswer::new(id, primary, sent_at)),
-            peers: detail("num-other-sentinels").and_then(|it| it.parse().ok()).unwrap_or_default(),
+            peers: parse_field(&details, "num-other-sentinels").unwrap_or_default(),
             error: None,
         })
     }
+}
+
+/// Parses the value of `name` in a list of alternating names and values.
+fn parse_field<T: std::str::FromStr>(fields: &[String], name: &str) -> Option<T> {
+    let pair = fields.chunks_exact(2).find(|pair| pair[0] == name)?;
+    pair[1].parse().ok()
 }
 
 /// Returns the strings of a Sentinel's reply.
@@ -239,13 +264,13 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
         RespValue::List(values) => values,
         value => vec![value],
     };
-    let string = |value| match value {
+    let strings = values.into_iter().filter_map(|value| match value {
         RespValue::Bytes(bytes) => {
             Some(text::visible(&String::from_utf8_lossy(&bytes)).into_owned())
         }
         _ => None,
-    };
-    Ok(values.into_iter().filter_map(string).collect())
+    });
+    Ok(strings.collect())
 }
 
 /// Appends a suggested fix to an error message from a Sentinel.

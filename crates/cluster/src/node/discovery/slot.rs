@@ -93,7 +93,10 @@ impl SlotNode {
 
     /// Returns the prefix of the node's sharded pub/sub channels.
     pub(super) fn channel_prefix(&self) -> Option<String> {
-        Some(self.commands.prefix.clone()).filter(|_| !mutant!("slot-events-are-broadcast"))
+        if mutant!("slot-events-are-broadcast") {
+            return None;
+        }
+        Some(self.commands.prefix.clone())
     }
 
     pub(super) async fn find_primary(
@@ -113,13 +116,18 @@ impl SlotNode {
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
-        let (mut pipeline, mut exec) = (Vec::with_capacity(1024), None);
+        let mut pipeline = Vec::with_capacity(1024);
         write(&mut pipeline);
+        let mut exec = None;
         let replies =
             socket.exchange(commands, |out| exec = self.commands.rewrite(&pipeline, out)).await?;
+
         let refusal = HashSlotError::all_in(&replies, exec)
             .max_by_key(|refusal| *refusal == HashSlotError::Migrating);
-        match refusal.filter(|_| !mutant!("redirects-are-ignored")) {
+        if mutant!("redirects-are-ignored") {
+            return Ok(replies);
+        }
+        match refusal {
             None => Ok(replies),
             Some(HashSlotError::Moved) => Err(self.moved()),
             Some(HashSlotError::ClusterDown) => Err(closed(HashSlotProblem::ClusterDown)),
@@ -134,6 +142,24 @@ impl SlotNode {
         closed(format_args!("slot {} has moved to another server", self.slot))
     }
 
+    /// Encodes the commands of [`Self::inspect`]: five, and then one per configured slot.
+    fn write_inspection(&self, out: &mut Vec<u8>) {
+        resp::write_command(out, &["INFO"]);
+        resp::write_command(out, &["CLUSTER", "SLOTS"]);
+        resp::write_command(out, &["CONFIG", "GET", "cluster-require-full-coverage"]);
+        resp::write_command(out, &["CONFIG", "GET", "cluster-node-timeout"]);
+        resp::write_command(out, &["CLUSTER", "GETKEYSINSLOT", &self.slot.to_string(), "1"]);
+
+        for (_, prefix) in &self.slots {
+            let record = format!("{prefix}{RECORD_KEY}");
+            let mut absent = format!("{prefix}{ABSENT_KEY}");
+            if mutant!("migrating-slot-is-used") {
+                absent.clone_from(&record);
+            }
+            resp::write_command(out, &["MGET", &record, &absent]);
+        }
+    }
+
     /// Checks that a newly connected server owns this hash slot and can be used as a lock node.
     pub(super) async fn inspect(
         &self,
@@ -141,22 +167,7 @@ impl SlotNode {
         server: &ServerEndpoint,
     ) -> Result<DiscoveredPrimary, ConnectionError> {
         let mut replies = socket
-            .exchange(5 + self.slots.len(), |out| {
-                resp::write_command(out, &["INFO"]);
-                resp::write_command(out, &["CLUSTER", "SLOTS"]);
-                resp::write_command(out, &["CONFIG", "GET", "cluster-require-full-coverage"]);
-                resp::write_command(out, &["CONFIG", "GET", "cluster-node-timeout"]);
-                resp::write_command(
-                    out,
-                    &["CLUSTER", "GETKEYSINSLOT", &self.slot.to_string(), "1"],
-                );
-                for (_, prefix) in &self.slots {
-                    let [record, absent] =
-                        [RECORD_KEY, ABSENT_KEY].map(|key| format!("{prefix}{key}"));
-                    let other = if mutant!("migrating-slot-is-used") { &record } else { &absent };
-                    resp::write_command(out, &["MGET", &record, other]);
-                }
-            })
+            .exchange(5 + self.slots.len(), |out| self.write_inspection(out))
             .await?
             .into_iter();
         let mut next = || replies.next().unwrap_or(Ok(RespValue::Nil));
@@ -165,6 +176,7 @@ impl SlotNode {
             Ok(_) => return Err(closed("the reply to INFO is not a string")),
             Err(error) => return Err(closed(resp::format_error(&error))),
         };
+
         let mut placement =
             DiscoveredPrimary { is_slot: true, ..DiscoveredPrimary::on(&server.address) };
         let version = field(&info, "valkey_version").or(field(&info, "redis_version"));
@@ -178,6 +190,7 @@ impl SlotNode {
         if major < Some(MIN_MAJOR_VERSION) {
             return Ok(DiscoveredPrimary { problem: Some(HashSlotProblem::TooOld), ..placement });
         }
+
         let map = SlotMap::parse(next(), server).map_err(closed)?;
         if !self.members.is_same_cluster(&map) {
             return Err(closed(format_args!("{} has left the cluster", server.address)));
@@ -186,13 +199,14 @@ impl SlotNode {
         placement.requires_full_coverage = config_value(next()).as_deref() == Some("yes");
         placement.node_timeout =
             config_value(next()).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
-        let keys =
-            field(&info, "db0").and_then(|line| line.strip_prefix("keys=")?.split(',').next());
+
         let can_list_slot = next().is_ok();
-        placement.keys_per_scan = keys
-            .filter(|_| major < Some(SLOT_SCAN_MAJOR_VERSION) && !can_list_slot)
-            .and_then(|keys| keys.parse().ok())
-            .unwrap_or_default();
+        if major < Some(SLOT_SCAN_MAJOR_VERSION) && !can_list_slot {
+            let keys =
+                field(&info, "db0").and_then(|line| line.strip_prefix("keys=")?.split(',').next());
+            placement.keys_per_scan = keys.and_then(|keys| keys.parse().ok()).unwrap_or_default();
+        }
+
         let run_id = field(&info, "run_id").unwrap_or_default();
         placement.problem = self.ownership_problem(replies, run_id)?;
         self.invalidate_after_migration(socket, placement.problem.is_none()).await?;
@@ -226,8 +240,11 @@ impl SlotNode {
                 }
             }
         }
-        let other =
-            voting_slot(owned).filter(|slot| *slot != self.slot && !mutant!("each-slot-votes"));
+
+        let other = voting_slot(owned).filter(|slot| *slot != self.slot);
+        if mutant!("each-slot-votes") {
+            return Ok(None);
+        }
         Ok(other.map(|voting_slot| HashSlotProblem::SharedPrimary { voting_slot }))
     }
 
@@ -243,9 +260,11 @@ impl SlotNode {
         would_vote: bool,
     ) -> Result<(), ConnectionError> {
         let run_id = self.migrated_from.lock().clone();
-        let Some(run_id) = run_id.filter(|_| !mutant!("migration-is-not-data-loss")) else {
+        let Some(run_id) = run_id else { return Ok(()) };
+        if mutant!("migration-is-not-data-loss") {
             return Ok(());
-        };
+        }
+
         let key = format!("{}{RECORD_KEY}", self.commands.prefix);
         let command = ["EVAL", MIGRATION_SCRIPT, "1", &key, &run_id];
         match socket.exchange(1, |out| resp::write_command(out, &command)).await?.remove(0) {

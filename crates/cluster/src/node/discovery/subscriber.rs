@@ -70,9 +70,11 @@ impl Subscriber {
         let words: Vec<&str> = [&command].into_iter().chain(&names).map(String::as_str).collect();
         let mut request = Vec::new();
         resp::write_command(&mut request, &words);
+
         let reader = &mut *self.reader.lock().await;
         reader.stream.write_all(&request).await.map_err(|error| broken(&error))?;
         reader.stream.flush().await.map_err(|error| broken(&error))?;
+
         let mut pending = &names[..];
         while let [name, rest @ ..] = pending {
             match reader.read().await? {
@@ -106,6 +108,7 @@ impl PushReader {
                     )
                 });
             }
+
             self.received.reserve(4 * 1024);
             match self.stream.read_buf(&mut self.received).await {
                 Ok(0) => {
