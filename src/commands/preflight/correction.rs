@@ -47,8 +47,10 @@ impl Correction {
             return Some(Self::PlainUrl { slot: Some(slot) });
         }
 
-        let conflict = members.anonymous_server_conflict(0)?;
-        (conflict == AnonymousServerConflict::ConfiguredWait).then_some(Self::Resume)
+        match members.anonymous_server_conflict(0)? {
+            AnonymousServerConflict::ConfiguredWait => Some(Self::Resume),
+            _ => None,
+        }
     }
 
     /// Returns the correction for the problem of one slot. `servers` are all nodes of its group.

@@ -89,13 +89,8 @@ pub(super) async fn inspect_server(
     // Check pub/sub only if the commands passed, because one refusal often causes others.
     if votes && observed.is_some() && server.refused.is_empty() {
         // The timeout starts after the wait for other servers' checks.
-        match one_subscriber_at_a_time(within_timeout(check_notifications(
-            node,
-            &*connection,
-            config,
-        )))
-        .await
-        {
+        let check = within_timeout(check_notifications(node, &*connection, config));
+        match one_subscriber_at_a_time(check).await {
             Ok(problem) => server.refused.extend(problem.map(str::to_owned)),
             Err(why) => server
                 .refused
@@ -129,19 +124,18 @@ async fn inspect_connection(
     mut refused: Vec<String>,
 ) -> Inspection {
     let is_node = is_standalone_primary(&probe);
-    let (sent, mut round_trip) = (SystemEnv.now(), Duration::ZERO);
-    let (mut clock_offset_us, mut observed) = (0, None);
+    let sent = SystemEnv.now();
+    let mut round_trip = Duration::ZERO;
+    let mut clock_offset_us = 0;
+    let mut observed = None;
+
     if is_node && let Ok(replies) = call(connection, &[]).await {
         round_trip = SystemEnv.now() - sent;
-        let wall_us =
-            SystemEnv.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let between = i128::try_from(wall_us).unwrap_or_default()
-            - i128::try_from(round_trip.as_micros() / 2).unwrap_or_default();
-        clock_offset_us =
-            i64::try_from(i128::from(replies.time.micros) - between).unwrap_or(i64::MAX);
+        clock_offset_us = measure_clock_offset_us(&replies, round_trip);
         if refused.is_empty() {
             refused = check_other_prefixes(connection, config, &replies.record).await;
         }
+
         let server = ConnectedServer::new(connection, label, &probe.run_id);
         let mut identity = None;
         if votes {
@@ -151,6 +145,7 @@ async fn inspect_connection(
                 Err(_) => {}
             }
         }
+
         observed = Some(ObservedServerState {
             info: probe.clone(),
             replies,
@@ -164,6 +159,7 @@ async fn inspect_connection(
             requires_replicas: connection.info_field("min_slaves_good_slaves").is_some(),
         });
     }
+
     let ServerInfo { run_id, version, role, cluster, settings, replication, .. } = probe;
     let server = ServerProperties {
         run_id,
@@ -182,6 +178,16 @@ async fn inspect_connection(
     (server, observed)
 }
 
+/// Returns how far the server's clock is ahead of this host's, from replies that have just arrived.
+fn measure_clock_offset_us(replies: &BatchReplies, round_trip: Duration) -> i64 {
+    let now = SystemEnv.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_us = i128::try_from(now.as_micros()).unwrap_or_default();
+    let one_way_us = i128::try_from(round_trip.as_micros() / 2).unwrap_or_default();
+    let midpoint_us = now_us - one_way_us;
+
+    i64::try_from(i128::from(replies.time.micros) - midpoint_us).unwrap_or(i64::MAX)
+}
+
 /// Checks that this proxy's Redis user may read the keys of other proxies.
 ///
 /// `record` is the node's membership record, which lists their key prefixes. Returns one error per
@@ -192,14 +198,14 @@ async fn check_other_prefixes(
     record: &str,
 ) -> Vec<String> {
     let mut refused = Vec::new();
-    // Nodes that serve an empty prefix are never resynced.
-    for prefix in listed_key_prefixes(record)
-        .iter()
-        .filter(|prefix| !prefix.is_empty() && ***prefix != *config.nodes.key_prefix)
-    {
-        if let Err(ConnectionError::Server(why)) =
-            call(connection, &[Op::Inspect { key: format!("{prefix}redlockd:check").into() }]).await
-        {
+    for prefix in listed_key_prefixes(record) {
+        // Nodes that serve an empty prefix are never resynced.
+        if prefix.is_empty() || *prefix == *config.nodes.key_prefix {
+            continue;
+        }
+
+        let inspect = Op::Inspect { key: format!("{prefix}redlockd:check").into() };
+        if let Err(ConnectionError::Server(why)) = call(connection, &[inspect]).await {
             refused.push(format!(
                 "cannot restore the locks of other proxies under the key prefix {prefix:?}: {why}"
             ));
@@ -238,23 +244,28 @@ async fn check_notifications(
     connection: &dyn Connection,
     config: &Config,
 ) -> Result<Option<&'static str>, ConnectionError> {
-    let (prefix, nonce) = (&*config.nodes.key_prefix, SystemEnv.secret());
-    let (name, value) = (format!("redlockd:check:{nonce:032x}"), LockValue::new(nonce, None, None));
+    let prefix = &*config.nodes.key_prefix;
+    let nonce = SystemEnv.secret();
+    let name = format!("redlockd:check:{nonce:032x}");
+    let value = LockValue::new(nonce, None, None);
+
     let mut listener = node.listen_on_current_server().await?;
     let watch = PubSubChannel::Watch(channel_number(prefix, &name));
     let channels = [PubSubChannel::Wake(0), PubSubChannel::Waiters, watch, PubSubChannel::Watchers];
     listener.subscribe(&channels).await?;
+
     let key: Key = format!("{prefix}{name}").into();
     let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
     let acquire = Op::Acquire { key: key.clone(), value: value.clone(), ttl, bucket: None };
     let wake = Some(ReleaseNotification { sender: "check".into() });
-    let replies =
-        call(connection, &[acquire, Op::Release { key: key.clone(), value, wake }]).await?.replies;
+    let release = Op::Release { key: key.clone(), value, wake };
+    let replies = call(connection, &[acquire, release]).await?.replies;
     if let [_, Reply::Released { heard: None }] = replies[..] {
         return Ok(Some(
             "the Redis server refused the PUBLISH command, so waiters at other proxies are not notified of releases",
         ));
     }
+
     let event = async {
         loop {
             // Skip events for other clients' locks.
@@ -271,6 +282,7 @@ async fn check_notifications(
     };
     let nothing = "a message that a script published did not reach a subscriber, so watchers receive no events";
     let problem = timeout(EVENT_TIMEOUT, event).await.unwrap_or(Ok(Some(nothing)))?;
+
     listener.unsubscribe(&channels).await?;
     Ok(problem)
 }

@@ -18,10 +18,12 @@ pub(super) const SINGLE_NODE: &str = "single-node";
 ///
 /// It is not a finding, because `redlockd check` must succeed for a correct setup.
 pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> String {
-    let (settings, nodes) = (members.stored_settings(), &config.nodes.addresses);
+    let settings = members.stored_settings();
+    let nodes = &config.nodes.addresses;
     let listed = settings.as_ref().map_or(nodes.len(), |settings| settings.nodes.len());
     let max_ttl =
         settings.as_ref().map_or(config.limits.ttl.longest.as_duration(), |it| it.max_ttl);
+
     let mut note = match listed {
         1 => format!("{SINGLE_NODE} {}: ", nodes[0].label()),
         2 => "maintenance: with two nodes, ".to_owned(),
@@ -29,6 +31,7 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
               no majority of the nodes up, "
             .to_owned(),
     };
+
     // If no stored policy is known, the configured one will apply.
     let policy = match members.overridden_policy() {
         Some(_) => members.data_loss_policy(),
@@ -39,6 +42,7 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
             + "locking resumes once Redis accepts writes again. A job continues if its key survives \
                and its TTL outlasts the pause. A lock that Redis loses can be granted twice";
     }
+
     let [after_restart, after_failover] =
         [max_ttl, max_ttl + config.get(FAILOVER_MARGIN)].map(format_duration);
     note += &match nodes[0].topology() {
@@ -52,6 +56,7 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
              failover"
         ),
     };
+
     let [lower, resume] = match settings {
         Some(_) => [
             "the maximum TTL with `redlockd limits set`",
@@ -108,18 +113,19 @@ pub(super) fn min_replicas_finding(
     is_only_protection: bool,
 ) -> Option<PreflightFinding> {
     let is_needed = is_only_protection && placement.is_none_or(|it| it.is_slot);
-    (is_needed && server.info.replication.has_others && !server.requires_replicas).then(|| {
-        PreflightFinding {
-            name: "replicas",
-            severity: FindingSeverity::Warning,
-            node: node.into(),
-            value: "the only node has replicas, and nothing stops its old primary in a partition"
-                .into(),
-            advice:
-                "Set min-replicas-to-write 1 on the primary and its replicas, or two clients can \
+    if !is_needed || !server.info.replication.has_others || server.requires_replicas {
+        return None;
+    }
+
+    Some(PreflightFinding {
+        name: "replicas",
+        severity: FindingSeverity::Warning,
+        node: node.into(),
+        value: "the only node has replicas, and nothing stops its old primary in a partition"
+            .into(),
+        advice: "Set min-replicas-to-write 1 on the primary and its replicas, or two clients can \
              hold a lock. Run two replicas, because a primary without one then grants no locks"
-                    .into(),
-        }
+            .into(),
     })
 }
 
@@ -131,7 +137,11 @@ pub(super) fn empty_prefix_finding(
     let mut prefixes = members.stored_key_prefixes();
     prefixes.push(config.nodes.key_prefix.as_str().into());
     let empty = prefixes.iter().filter(|prefix| prefix.is_empty()).count();
-    (0 < empty && empty < prefixes.len()).then(|| PreflightFinding {
+    if empty == 0 || empty == prefixes.len() {
+        return None;
+    }
+
+    Some(PreflightFinding {
         name: "empty-prefix",
         severity: FindingSeverity::Warning,
         node: "".into(),

@@ -31,33 +31,44 @@ impl StoredMembership {
         let mut view = MembershipView::new(config.cluster(), config.nodes.quorum, 0);
         view.set_start_options(config.start_options());
         view.configure_identity(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS));
-        let servers = || observed.iter().enumerate().filter_map(|(node, it)| Some((node, (*it)?)));
+
         let mut refusals = vec![None; observed.len()];
         // The first pass only collects the identities.
         for now in [Duration::ZERO, NOW] {
-            for (node, server) in servers() {
-                let error =
-                    server.identity.as_ref().and_then(|it| view.on_identity(node, it, now).err());
-                refusals[node] = error.filter(IdentityError::is_wrong_server);
+            for (node, server) in observed.iter().enumerate() {
+                if let Some(server) = server
+                    && let Some(identity) = &server.identity
+                {
+                    let error = view.on_identity(node, identity, now).err();
+                    refusals[node] = error.filter(IdentityError::is_wrong_server);
+                }
             }
         }
-        for (node, ObservedServerState { info, replies, .. }) in
-            servers().filter(|(node, _)| refusals[*node].is_none())
-        {
+
+        for (node, server) in observed.iter().enumerate() {
+            let Some(ObservedServerState { info, replies, .. }) = server else { continue };
+            if refusals[node].is_some() {
+                continue;
+            }
+
             view.on_connected(node, info.run_id.clone(), info.replication.clone(), Duration::ZERO);
             let sample = ClockSample { sent: NOW, received: NOW, node_us: replies.time.micros };
             view.on_batch(node, &replies.record, &replies.block, sample);
         }
         view.review();
-        let marker = |(node, refusal): (usize, &Option<IdentityError>)| match refusal {
-            // A running proxy renames the server, so this must not prevent a start.
-            Some(error @ IdentityError::Misnamed { .. }) => {
-                MembershipStatus::Joining(error.to_string())
-            }
-            Some(error) => MembershipStatus::Foreign(error.to_string()),
-            None => marker(&view, node, observed[node]),
-        };
-        let markers = refusals.iter().enumerate().map(marker).collect();
+
+        let mut markers = Vec::new();
+        for (node, refusal) in refusals.iter().enumerate() {
+            let status = match refusal {
+                // A running proxy renames the server, so this must not prevent a start.
+                Some(error @ IdentityError::Misnamed { .. }) => {
+                    MembershipStatus::Joining(error.to_string())
+                }
+                Some(error) => MembershipStatus::Foreign(error.to_string()),
+                None => marker(&view, node, observed[node]),
+            };
+            markers.push(status);
+        }
         Self { view, markers, refusals }
     }
 
@@ -72,9 +83,12 @@ impl StoredMembership {
         {
             let foreign =
                 findings.iter_mut().find(|it| it.name == "foreign" && it.node == *address);
-            if let Some(finding) = foreign.filter(|_| refusal.is_some()) {
+            if refusal.is_some()
+                && let Some(finding) = foreign
+            {
                 finding.advice = "Until then, the proxy does not use this server".to_owned();
             }
+
             if let Some(value) = self.view.blocked_message(node) {
                 findings.retain(|it| {
                     it.name != "no-marker" && (it.name != "quarantined" || it.node != *address)
@@ -96,14 +110,19 @@ fn marker(
     node: usize,
     observed: Option<&ObservedServerState>,
 ) -> MembershipStatus {
+    // The `settings` finding covers these cases.
+    if view.is_standby(node) || view.has_policy_conflict() {
+        return MembershipStatus::Member;
+    }
+    if observed.is_none_or(|observed| observed.replies.record.is_empty()) {
+        return MembershipStatus::None;
+    }
+    // The `anonymous` finding covers this case.
+    if view.anonymous_server_conflict(node).is_some() {
+        return MembershipStatus::Member;
+    }
+
     match view.vote_status(node, NOW) {
-        // The `settings` finding covers these cases.
-        _ if view.is_standby(node) || view.has_policy_conflict() => MembershipStatus::Member,
-        _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
-            MembershipStatus::None
-        }
-        // The `anonymous` finding covers this case.
-        _ if view.anonymous_server_conflict(node).is_some() => MembershipStatus::Member,
         // A block can end by itself, so it must not prevent a start.
         VoteStatus::Foreign(why) if view.blocked_message(node).is_none() => {
             MembershipStatus::Foreign(why.to_string())

@@ -71,7 +71,11 @@ pub(super) fn accept_under_resume(finding: &mut PreflightFinding) -> bool {
 
 /// Returns a warning if the URL of `address` turns certificate verification off.
 pub(super) fn unverified_tls_finding(address: &RedisAddress) -> Option<PreflightFinding> {
-    address.options().skips_verification.then(|| PreflightFinding {
+    if !address.options().skips_verification {
+        return None;
+    }
+
+    Some(PreflightFinding {
         name: "unverified-tls",
         severity: FindingSeverity::Warning,
         node: address.label().into(),

@@ -1,5 +1,5 @@
-//! Preflight checks for lock nodes on a Redis Cluster or behind Sentinel (section 13 in
-//! `docs/protocol.md`).
+//! Preflight checks for lock nodes on a Redis Cluster or behind Sentinel
+//! (`docs/design/protocol/topologies.md`, "Redis Cluster and Sentinel").
 //!
 //! On a Redis Cluster, each lock node is one hash slot, served by that slot's current primary.
 
@@ -51,9 +51,12 @@ pub(super) fn adapt_findings(
     if nodes.iter().all(|node| node.placement.is_none()) {
         return;
     }
+
     findings.retain(|finding| finding.name != "one-machine");
     findings.extend(on_one_machine(nodes));
-    for (node, placement) in nodes.iter().filter_map(|node| Some((node, node.placement?))) {
+
+    for node in nodes {
+        let Some(placement) = node.placement else { continue };
         for finding in settings_findings(&node.probe.address, placement, failover_margin) {
             if !findings.contains(&finding) {
                 findings.push(finding);
@@ -70,6 +73,7 @@ fn adapt(
     all: &[InspectedNode<'_>],
 ) -> bool {
     let scheme = if node.address.is_encrypted() { "rediss" } else { "redis" };
+
     match (finding.name, node.address.topology(), node.problem()) {
         ("replicas", Some(_), _) => return false,
         ("cluster-mode", None, _) => {
@@ -80,7 +84,10 @@ fn adapt(
             );
         }
         ("unreachable", _, Some(problem)) => {
-            (finding.name, finding.severity, finding.advice) = explain(problem, node, all, scheme);
+            let (name, severity, advice) = explain(problem, node, all, scheme);
+            finding.name = name;
+            finding.severity = severity;
+            finding.advice = advice;
         }
         ("unreachable", Some(_), _)
             if finding.value.starts_with("primary ") && !finding.value.contains("auth:") =>
@@ -112,48 +119,55 @@ fn explain(
     scheme: &str,
 ) -> (&'static str, FindingSeverity, String) {
     let primary = node.placement.map_or("", |placement| &placement.primary);
-    let (warning, unsafe_) = (FindingSeverity::Warning, FindingSeverity::Unsafe);
+
     match problem {
         HashSlotProblem::SharedPrimary { .. } => {
-            let distinct: Vec<_> = all.iter().filter(|node| !node.shares_primary()).collect();
-            let has_quorum =
-                Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct.len()));
-            let is_new = distinct.iter().all(|node| {
-                node.probe
-                    .server
-                    .as_ref()
-                    .is_ok_and(|server| server.marker == MembershipStatus::None)
-            });
-            let slots = node.placement.map_or(&[][..], |placement| &placement.one_slot_per_primary);
-            // A start would store these slots on a new cluster, which could then not choose others.
-            let severity = if has_quorum && !is_new { warning } else { unsafe_ };
-            (
-                "same-shard",
-                severity,
-                if is_new {
-                    new_slots_advice(slots)
-                } else {
-                    added_slot_advice(slots.len() > distinct.len(), slots)
-                },
-            )
+            let (severity, advice) = explain_shared_primary(node, all);
+            ("same-shard", severity, advice)
         }
         HashSlotProblem::Migrating => (
             "migrating",
-            warning,
+            FindingSeverity::Warning,
             "Finish the hash slot migration: the node cannot vote until then".into(),
         ),
-        HashSlotProblem::NotACluster => {
-            ("cluster-mode", unsafe_, format!("Use the URL {scheme}://{primary} for this server"))
-        }
-        HashSlotProblem::TooOld => {
-            ("version", unsafe_, "Use Redis 7.0 or newer, or Valkey, for sharded pub/sub".into())
-        }
+        HashSlotProblem::NotACluster => (
+            "cluster-mode",
+            FindingSeverity::Unsafe,
+            format!("Use the URL {scheme}://{primary} for this server"),
+        ),
+        HashSlotProblem::TooOld => (
+            "version",
+            FindingSeverity::Unsafe,
+            "Use Redis 7.0 or newer, or Valkey, for sharded pub/sub".into(),
+        ),
         _ => (
             "cluster-down",
-            warning,
+            FindingSeverity::Warning,
             format!("Run `redis-cli --cluster check {primary}` and restore the failed shards"),
         ),
     }
+}
+
+/// Returns the severity and remedy for a slot that shares its primary with another one.
+fn explain_shared_primary(
+    node: &InspectedNode<'_>,
+    all: &[InspectedNode<'_>],
+) -> (FindingSeverity, String) {
+    let distinct: Vec<_> = all.iter().filter(|node| !node.shares_primary()).collect();
+    let has_quorum = Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct.len()));
+    let is_new = distinct.iter().all(|node| {
+        node.probe.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::None)
+    });
+    let slots = node.placement.map_or(&[][..], |placement| &placement.one_slot_per_primary);
+
+    // A start would store these slots on a new cluster, which could then not choose others.
+    if is_new {
+        return (FindingSeverity::Unsafe, new_slots_advice(slots));
+    }
+
+    let severity = if has_quorum { FindingSeverity::Warning } else { FindingSeverity::Unsafe };
+    let has_free_primary = slots.len() > distinct.len();
+    (severity, added_slot_advice(has_free_primary, slots))
 }
 
 /// Returns the advice for a new cluster whose slots share a primary. `slots` has the highest slot of
@@ -188,11 +202,15 @@ fn added_slot_advice(has_free_primary: bool, slots: &[u16]) -> String {
 
 /// Returns a finding if one machine runs the Redis primaries of enough nodes to form a quorum.
 fn on_one_machine(nodes: &[InspectedNode<'_>]) -> Option<PreflightFinding> {
-    let at_primary = |node: &InspectedNode<'_>| ServerProbe {
-        address: node.placement.map_or(&node.probe.address, |placement| &placement.primary).clone(),
-        ..node.probe.clone()
-    };
-    let probes: Vec<ServerProbe> = nodes.iter().map(at_primary).collect();
+    let mut probes = Vec::new();
+    for node in nodes {
+        let mut probe = node.probe.clone();
+        if let Some(placement) = node.placement {
+            probe.address = placement.primary.clone();
+        }
+        probes.push(probe);
+    }
+
     preflight::findings(&probes, Duration::MAX)
         .into_iter()
         .find(|finding| finding.name == "one-machine")
@@ -204,22 +222,23 @@ fn settings_findings(
     failover_margin: Duration,
 ) -> Vec<PreflightFinding> {
     let mut found = Vec::new();
-    let mut warn = |name, node: &str, value: String, advice: String| {
-        let (severity, node) = (FindingSeverity::Warning, node.into());
-        found.push(PreflightFinding { name, severity, node, value, advice });
-    };
+
     if placement.requires_full_coverage {
-        warn(
+        found.push(warning(
             "full-coverage",
             "",
             "cluster-require-full-coverage is yes, so the loss of any shard stops locking".into(),
             "Set cluster-require-full-coverage to no on every member".into(),
-        );
+        ));
     }
-    if let Some(timeout) = placement.node_timeout.filter(|timeout| failover_margin < 2 * *timeout) {
-        let [timeout, margin, needed] =
-            [timeout, failover_margin, 2 * timeout].map(humantime::format_duration);
-        warn(
+
+    if let Some(timeout) = placement.node_timeout
+        && failover_margin < 2 * timeout
+    {
+        let needed = humantime::format_duration(2 * timeout);
+        let timeout = humantime::format_duration(timeout);
+        let margin = humantime::format_duration(failover_margin);
+        found.push(warning(
             "node-timeout",
             "",
             format!("cluster-node-timeout is {timeout}, and nodes.failover_margin is {margin}"),
@@ -227,10 +246,11 @@ fn settings_findings(
                 "Raise nodes.failover_margin to {needed}. Otherwise an isolated primary can renew \
                  a lease while another client is granted the same lock"
             ),
-        );
+        ));
     }
+
     if placement.keys_per_scan > MAX_SCANNED_KEYS {
-        warn(
+        found.push(warning(
             "scan-cost",
             node,
             format!(
@@ -239,10 +259,11 @@ fn settings_findings(
             ),
             "Grant +cluster|getkeysinslot, or expect a slow recovery and a slow `redlockd list`"
                 .into(),
-        );
+        ));
     }
+
     if placement.unlisted_sentinels > 0 {
-        warn(
+        found.push(warning(
             "sentinels",
             node,
             format!(
@@ -251,9 +272,14 @@ fn settings_findings(
             ),
             "List every Sentinel on every proxy, or run SENTINEL RESET to forget removed ones"
                 .into(),
-        );
+        ));
     }
+
     found
+}
+
+fn warning(name: &'static str, node: &str, value: String, advice: String) -> PreflightFinding {
+    PreflightFinding { name, severity: FindingSeverity::Warning, node: node.into(), value, advice }
 }
 
 #[cfg(test)]

@@ -1,0 +1,340 @@
+//! Inspects the servers of one node group, and turns the results into findings and notes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use redlockd_api::stored_settings::{differences, policy_difference};
+use redlockd_cluster::node::DiscoveredPrimary;
+use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::tls::TlsError;
+use redlockd_engine::membership::{MembershipView, listed_key_prefixes};
+use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
+use redlockd_engine::preflight::{
+    self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
+};
+
+use super::correction::Correction;
+use super::inspection::{INSPECT_TIMEOUT, ObservedServerState, inspect_server};
+use super::membership::StoredMembership;
+use super::topology::{self, InspectedNode};
+use super::{maintenance, services};
+use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
+use crate::config::{Config, ProxyConfig};
+
+/// The properties that a [`ServerProbe`] lacks, for the servers of all groups inspected so far.
+#[derive(Debug, Default)]
+pub(super) struct ServerDetails {
+    /// The addresses of the standby Redis nodes, which take no part in quorums.
+    ///
+    /// They are in the proxy's configuration, but not in the cluster's stored node list.
+    pub standby: Vec<Arc<str>>,
+    /// The Redis key prefixes that proxies have registered on each lock node, by node address.
+    pub prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
+    /// The location of the current primary of each Redis Cluster or Sentinel node, by node name.
+    pub placements: BTreeMap<Arc<str>, DiscoveredPrimary>,
+    /// The cluster ID that each lock node stores, by node address.
+    pub cluster_ids: BTreeMap<Arc<str>, ClusterId>,
+}
+
+impl ServerDetails {
+    fn add(&mut self, server: &InspectedServer) {
+        let address = &server.probe.address;
+        if let Some(placement) = &server.placement {
+            self.placements.insert(address.clone(), placement.clone());
+        }
+
+        if server.probe.votes
+            && let Some(observed) = &server.observed
+        {
+            self.prefixes.insert(address.clone(), listed_key_prefixes(&observed.replies.record));
+            if let Some(reading) = &observed.identity
+                && let Some(id) = reading.identity.cluster
+            {
+                self.cluster_ids.insert(address.clone(), id);
+            }
+        }
+    }
+}
+
+/// The result of the preflight checks on one node group.
+#[derive(Default)]
+pub(super) struct GroupReport {
+    /// The lock nodes in configuration order, followed by the counter server.
+    pub servers: Vec<ServerProbe>,
+    pub findings: Vec<PreflightFinding>,
+    /// The findings about risks that the configuration has chosen.
+    pub accepted: Vec<PreflightFinding>,
+    /// Report lines about the stored settings and the effect of an outage.
+    pub notes: Vec<String>,
+    /// The change that the configuration needs first, if one is known.
+    pub correction: Option<Correction>,
+    /// Whether the group may be new and has the `wait` policy.
+    pub needs_bootstrap: bool,
+    /// Whether the group has been used and `nodes.bootstrap` is set.
+    pub bootstraps_used_group: bool,
+    /// Whether the group has been used and has no voting node.
+    pub is_stopped: bool,
+}
+
+impl GroupReport {
+    /// Checks the one group that `config` describes, and adds its servers to `details`.
+    pub(super) async fn inspect(
+        config: &ProxyConfig,
+        details: &mut ServerDetails,
+    ) -> Result<Self, TlsError> {
+        let inspected = inspect_servers(config).await?;
+        for server in &inspected {
+            details.add(server);
+        }
+
+        let nodes = inspected.iter().filter(|server| server.probe.votes);
+        let observed = Vec::from_iter(nodes.map(|node| node.observed.as_ref()));
+        let stored = StoredMembership::of(config, &observed);
+        let members = &stored.view;
+
+        let mut report =
+            Self { servers: marked_probes(&inspected, &stored.markers), ..Self::default() };
+        for (node, probe) in report.servers.iter().enumerate() {
+            if probe.votes && members.is_standby(node) {
+                details.standby.push(probe.address.clone());
+            }
+        }
+
+        // The order matters, because a check can rewrite the findings of earlier ones.
+        report.check_servers(config, &inspected, details);
+        stored.adapt_findings(&mut report.findings, &report.servers);
+        report.check_lock_nodes(config, &observed, members, details);
+        report.check_tls(config);
+        report.correction = report.find_correction(&observed, members, details);
+        report.findings.extend(maintenance::empty_prefix_finding(config, members));
+
+        report.add_stored_settings(config, members);
+        report.add_key_prefixes(config, members);
+        let is_reachable = report.servers.iter().any(|probe| probe.server.is_ok());
+        if is_reachable && report.correction.is_none() {
+            report.notes.push(maintenance::outage_note(config, members));
+        }
+
+        report.check_bootstrap(config, &stored);
+        Ok(report)
+    }
+
+    /// Runs the checks for standalone servers, and adapts them to Redis Cluster and Sentinel.
+    fn check_servers(
+        &mut self,
+        config: &ProxyConfig,
+        inspected: &[InspectedServer],
+        details: &ServerDetails,
+    ) {
+        self.findings.extend(preflight::findings(&self.servers, config.nodes.timeout));
+        self.findings.extend(inspected.iter().filter_map(InspectedServer::undetectable_failover));
+        preflight::tolerate_managed_eviction(&self.servers, &mut self.findings);
+
+        let mut nodes = Vec::new();
+        for (address, probe) in config.nodes.addresses.iter().zip(&self.servers) {
+            let placement = details.placements.get(&probe.address);
+            nodes.push(InspectedNode { address, probe, placement });
+        }
+        topology::adapt_findings(&mut self.findings, &nodes, config.get(FAILOVER_MARGIN));
+    }
+
+    /// Runs the checks that depend on the number of nodes and on the data loss policy.
+    fn check_lock_nodes(
+        &mut self,
+        config: &ProxyConfig,
+        observed: &[Option<&ObservedServerState>],
+        members: &MembershipView,
+        details: &ServerDetails,
+    ) {
+        let is_single = members.quorum().listed() == 1;
+        let is_only_protection = is_single && members.data_loss_policy() == DataLossPolicy::Wait;
+        let accepts_lost_locks =
+            is_single && !is_only_protection && config.fencing.address.is_none();
+
+        // A replica is the only spare that a single node has.
+        if is_single {
+            self.findings.retain(|finding| finding.name != "replicas");
+        }
+
+        for (node, server) in observed.iter().enumerate() {
+            let Some(server) = server else { continue };
+            let address = self.servers[node].address.clone();
+            let placement = details.placements.get(&address);
+
+            self.findings.retain_mut(|finding| {
+                if finding.name != "eviction" || finding.node != address {
+                    return true;
+                }
+                maintenance::adapt_eviction(finding, server, config, members)
+            });
+            self.findings.extend(maintenance::min_replicas_finding(
+                &address,
+                server,
+                placement,
+                is_only_protection,
+            ));
+            self.findings.extend(services::blocking_findings(node, &address, server, members));
+
+            if accepts_lost_locks && services::is_service(server) {
+                self.accept_lost_locks(&address);
+            }
+        }
+    }
+
+    fn accept_lost_locks(&mut self, address: &str) {
+        for finding in &mut self.findings {
+            if *finding.node == *address && services::accept_under_resume(finding) {
+                self.accepted.push(finding.clone());
+            }
+        }
+    }
+
+    fn check_tls(&mut self, config: &Config) {
+        let addresses = config.nodes.addresses.iter().chain(&config.fencing.address);
+        for finding in addresses.filter_map(services::unverified_tls_finding) {
+            self.accepted.push(finding.clone());
+            self.findings.push(finding);
+        }
+    }
+
+    fn find_correction(
+        &self,
+        observed: &[Option<&ObservedServerState>],
+        members: &MembershipView,
+        details: &ServerDetails,
+    ) -> Option<Correction> {
+        for placement in details.placements.values() {
+            if let Some(correction) = Correction::for_slot(placement, &self.servers) {
+                return Some(correction);
+            }
+        }
+
+        let [only_node] = observed else { return None };
+        Correction::for_server(&self.servers[0], *only_node, members)
+    }
+
+    /// Adds notes with the stored cluster settings, and a finding for each that differs from `config`.
+    fn add_stored_settings(&mut self, config: &Config, members: &MembershipView) {
+        let Some(settings) = members.stored_settings() else { return };
+
+        let nodes = settings.nodes.join(",");
+        let max_ttl = humantime::format_duration(settings.max_ttl);
+        self.add_note(
+            config,
+            &format!("node list in effect: {nodes}; max_ttl in effect: {max_ttl}"),
+        );
+
+        let id = members.cluster_id().map_or("none yet".to_owned(), |id| id.to_string());
+        let policy = members.data_loss_policy().as_str();
+        self.add_note(config, &format!("cluster ID: {id}; on_data_loss in effect: {policy}"));
+
+        // Advice to adopt the file's settings would conflict with the advice to correct the file.
+        if self.findings.iter().any(|finding| finding.name == "foreign") {
+            return;
+        }
+
+        let differences = differences(&settings, &config.group)
+            .into_iter()
+            .chain(policy_difference(members, &config.group));
+        for (value, advice) in differences {
+            self.findings.push(PreflightFinding {
+                name: "settings",
+                severity: FindingSeverity::Warning,
+                node: group_label(config).into(),
+                value,
+                advice,
+            });
+        }
+    }
+
+    fn add_key_prefixes(&mut self, config: &Config, members: &MembershipView) {
+        let in_use: Vec<String> =
+            members.stored_key_prefixes().iter().map(|prefix| format!("{prefix:?}")).collect();
+        if !in_use.is_empty() {
+            self.add_note(config, &format!("key prefixes in use: {}", in_use.join(", ")));
+        }
+    }
+
+    fn add_note(&mut self, config: &Config, text: &str) {
+        let line = format!("{} {text}", group_label(config));
+        self.notes.push(line.trim_start().to_owned());
+    }
+
+    fn check_bootstrap(&mut self, config: &ProxyConfig, stored: &StoredMembership) {
+        if stored.view.shows_earlier_use() {
+            self.bootstraps_used_group = config.nodes.bootstrap;
+            self.is_stopped = !stored.markers.contains(&MembershipStatus::Member);
+        } else {
+            self.needs_bootstrap = config.get(ON_DATA_LOSS) == DataLossPolicy::Wait
+                && stored.view.anonymous_server_conflict(0).is_none();
+        }
+    }
+}
+
+fn group_label(config: &Config) -> String {
+    if config.group.is_empty() { String::new() } else { format!("group {}", config.group) }
+}
+
+/// The result of one server's inspection.
+struct InspectedServer {
+    probe: ServerProbe,
+    /// The server's state, or `None` if no test call succeeded.
+    observed: Option<ObservedServerState>,
+    placement: Option<DiscoveredPrimary>,
+}
+
+impl InspectedServer {
+    async fn inspect(node: RedisNode, address: Arc<str>, config: &Config, votes: bool) -> Self {
+        let mut placement = None;
+        let inspection = inspect_server(&node, &address, config, votes, &mut placement).await;
+
+        let (server, observed) = match inspection {
+            Ok((server, observed)) => (Ok(server), observed),
+            Err(why) => (Err(why.into()), None),
+        };
+        Self { probe: ServerProbe { address, votes, server }, observed, placement }
+    }
+
+    /// Returns a finding if the proxy might not detect a failover of this server.
+    fn undetectable_failover(&self) -> Option<PreflightFinding> {
+        let address = &self.probe.address;
+        let server = self.probe.server.as_ref().ok()?;
+        let observed = self.observed.as_ref()?;
+        let replication = &observed.info.replication;
+
+        let finding = preflight::undetectable_failover(address, replication)
+            .or_else(|| preflight::hidden_failover(address, server, replication));
+        if finding.is_none() && self.probe.votes {
+            return preflight::short_backlog_ttl(address, observed.backlog_ttl?);
+        }
+        finding
+    }
+}
+
+/// Inspects the servers of one group, and returns their results in configuration order.
+async fn inspect_servers(config: &Config) -> Result<Vec<InspectedServer>, TlsError> {
+    let tls = config.tls()?;
+    let nodes = config.nodes.addresses.iter().map(|address| (address, true));
+    let counter = config.fencing.address.iter().map(|address| (address, false));
+
+    let mut inspections = Vec::new();
+    for (address, votes) in nodes.chain(counter) {
+        let node = RedisNode::new(address, tls.clone(), INSPECT_TIMEOUT, votes)
+            .with_small_buffer()
+            .ignoring_eviction();
+        inspections.push(InspectedServer::inspect(node, address.label().into(), config, votes));
+    }
+    Ok(join_all(inspections).await)
+}
+
+/// Returns the probes of `inspected`, with the membership status of each lock node.
+fn marked_probes(inspected: &[InspectedServer], markers: &[MembershipStatus]) -> Vec<ServerProbe> {
+    let mut probes = Vec::from_iter(inspected.iter().map(|server| server.probe.clone()));
+    for (probe, marker) in probes.iter_mut().zip(markers) {
+        if let Ok(server) = &mut probe.server {
+            server.marker = marker.clone();
+        }
+    }
+    probes
+}

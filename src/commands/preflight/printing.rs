@@ -1,0 +1,183 @@
+//! Formats a preflight report as text or as JSON.
+
+use redlockd_cli::text_width::pad;
+use redlockd_engine::preflight::{
+    self, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
+};
+use serde_json::{Value, json};
+
+use super::group::ServerDetails;
+
+/// The parts of a report that `redlockd check` prints.
+pub(super) struct ReportPrinter<'a> {
+    pub servers: &'a [ServerProbe],
+    pub details: &'a ServerDetails,
+    /// The lines between the servers and the findings. JSON omits them.
+    pub notes: &'a [String],
+    pub findings: &'a [PreflightFinding],
+    /// Whether the configuration accepts every finding.
+    pub has_passed: bool,
+    pub needs_bootstrap: bool,
+}
+
+impl ReportPrinter<'_> {
+    /// Returns one object for each server, and then one for each finding.
+    pub(super) fn json_objects(&self) -> impl Iterator<Item = Value> {
+        let servers = self.servers.iter().map(|probe| self.server_json(probe));
+        servers.chain(self.findings.iter().map(finding_json))
+    }
+
+    fn server_json(&self, probe: &ServerProbe) -> Value {
+        let mut object = match &probe.server {
+            Err(why) => {
+                json!({ "node": *probe.address, "role": role(probe), "unreachable": **why })
+            }
+            Ok(server) => json!({
+                "node": *probe.address,
+                "role": role(probe),
+                "version": *server.version,
+                "run_id": *server.run_id,
+                "round_trip_ms": server.round_trip.as_micros() as f64 / 1e3,
+                "clock_offset_ms": server.clock_offset_us as f64 / 1e3,
+                "eviction": server.eviction.as_deref(),
+                "appendonly": server.append_only.as_deref(),
+                "appendfsync": server.fsync.as_deref(),
+                "marker": self.marker(probe, server),
+                "key_prefixes": self.key_prefixes(probe),
+            }),
+        };
+
+        if let Some(placement) = self.details.placements.get(&probe.address) {
+            object["primary"] = json!(*placement.primary);
+        }
+        if probe.votes
+            && let Some(id) = self.details.cluster_ids.get(&probe.address)
+        {
+            object["cluster_id"] = json!(id.to_string());
+        }
+        object
+    }
+
+    fn key_prefixes(&self, probe: &ServerProbe) -> Vec<&str> {
+        match self.details.prefixes.get(&probe.address) {
+            Some(prefixes) if probe.votes => prefixes.iter().map(|prefix| &**prefix).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn marker(&self, probe: &ServerProbe, server: &ServerProperties) -> &'static str {
+        if !probe.votes {
+            ""
+        } else if self.details.standby.contains(&probe.address) {
+            "standby"
+        } else {
+            marker_text(&server.marker)
+        }
+    }
+
+    /// Returns the table of servers, followed by the notes, the findings and a summary.
+    pub(super) fn text(&self) -> String {
+        let mut lines = self.table();
+        for ServerProbe { address, .. } in self.servers {
+            if let Some(placement) = self.details.placements.get(address) {
+                lines.push(format!("{address} is on the primary {}", placement.primary));
+            }
+        }
+
+        lines.extend_from_slice(self.notes);
+        lines.extend(self.findings.iter().map(ToString::to_string));
+        lines.push(self.summary());
+        lines.join("\n")
+    }
+
+    fn table(&self) -> Vec<String> {
+        let mut lines = vec![format!(
+            "{:<6} {:<24} {:<14} {:>10} {:>11} {:<12} {:<12} MARKER",
+            "ROLE", "NODE", "VERSION", "ROUND TRIP", "CLOCK", "EVICTION", "PERSISTENCE"
+        )];
+        for probe in self.servers {
+            let line = format!(
+                "{:<6} {} {}",
+                role(probe),
+                pad(&probe.address, 24),
+                self.status_columns(probe)
+            );
+            lines.push(line.trim_end().to_owned());
+        }
+        lines
+    }
+
+    fn status_columns(&self, probe: &ServerProbe) -> String {
+        let server = match &probe.server {
+            Ok(server) => server,
+            Err(why) if self.details.placements.contains_key(&probe.address) => {
+                return format!("cannot vote: {why}");
+            }
+            Err(why) => return format!("unreachable: {why}"),
+        };
+
+        let marker = match server.marker {
+            // JSON keeps `foreign`. Text uses the state name of `redlockd nodes`.
+            MembershipStatus::Foreign(_) if probe.votes => "unfit",
+            _ => self.marker(probe, server),
+        };
+        format!(
+            "{:<14} {:>7} us {:>8.1} ms {:<12} {:<12} {marker}",
+            server.version,
+            server.round_trip.as_micros(),
+            server.clock_offset_us as f64 / 1e3,
+            server.eviction.as_deref().unwrap_or("unknown"),
+            persistence(server)
+        )
+    }
+
+    fn summary(&self) -> String {
+        let mut text = match self.findings.len() {
+            0 => "no findings".to_owned(),
+            1 => "1 finding".to_owned(),
+            count => format!("{count} findings"),
+        };
+        if !self.findings.is_empty() && self.has_passed {
+            text.push_str(", which this configuration accepts");
+        }
+
+        if preflight::has_no_records(self.servers) && self.needs_bootstrap {
+            text.push_str(
+                "; no node holds redlockd's cluster membership data, so the cluster is new or has lost all its \
+                 data. If it is new, run `redlockd bootstrap`",
+            );
+        }
+        text
+    }
+}
+
+fn role(probe: &ServerProbe) -> &'static str {
+    if probe.votes { "lock" } else { "fence" }
+}
+
+fn persistence(server: &ServerProperties) -> &str {
+    match (server.append_only.as_deref(), server.fsync.as_deref()) {
+        (Some("yes"), Some(fsync)) => fsync,
+        (Some("no"), _) => "none",
+        _ => "unknown",
+    }
+}
+
+fn marker_text(marker: &MembershipStatus) -> &'static str {
+    match marker {
+        MembershipStatus::None => "none",
+        MembershipStatus::Member => "votes",
+        MembershipStatus::Joining(_) => "quarantined",
+        MembershipStatus::Foreign(_) => "foreign",
+    }
+}
+
+fn finding_json(finding: &PreflightFinding) -> Value {
+    json!({
+        "finding": finding.name,
+        "severity": finding.severity.as_str(),
+        "node": *finding.node,
+        "value": finding.value,
+        "advice": finding.advice,
+    })
+}
