@@ -1,4 +1,5 @@
-//! Safety checks of the Redis servers, run at startup and by `redlockd check` (protocol section 6).
+//! Safety checks of the Redis servers, run at startup and by `redlockd check`
+//! (`docs/design/protocol/membership.md`, "Preflight checks").
 //!
 //! Turns probe results into findings, such as duplicate servers, replicas and eviction policies.
 
@@ -19,6 +20,25 @@ pub struct ServerProbe {
     pub votes: bool,
     /// The server's properties, or the reason why it could not be queried.
     pub server: Result<ServerProperties, Arc<str>>,
+}
+
+impl ServerProbe {
+    fn is_member(&self) -> bool {
+        self.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::Member)
+    }
+
+    fn refuses_config(&self) -> bool {
+        self.server.as_ref().is_ok_and(|server| server.append_only.is_none())
+    }
+
+    fn has_run_id(&self, run_id: &str) -> bool {
+        self.server.as_ref().is_ok_and(|server| *server.run_id == *run_id)
+    }
+
+    /// Returns the address without its port, or `None` if it has no port.
+    fn host(&self) -> Option<&str> {
+        self.address.rsplit_once(':').map(|(host, _)| host)
+    }
 }
 
 /// The properties and settings that a Redis server reports.
@@ -168,27 +188,29 @@ const GRANT_PERMISSION: &str = "Grant the missing permission to the Redis ACL us
 /// for nodes.
 pub fn findings(servers: &[ServerProbe], timeout: Duration) -> Vec<PreflightFinding> {
     let mut found = Vec::new();
-    for (index, facts) in servers.iter().enumerate() {
-        match &facts.server {
+    for (index, probe) in servers.iter().enumerate() {
+        match &probe.server {
             Err(why) => found.push(PreflightFinding {
                 name: "unreachable",
                 severity: FindingSeverity::Unreachable,
-                node: facts.address.clone(),
+                node: probe.address.clone(),
                 value: why.to_string(),
                 advice: unreachable_advice(why).to_owned(),
             }),
-            Ok(server) => check_server(
-                &mut FindingCollector { found: &mut found, node: &facts.address },
-                facts,
-                server,
-                timeout,
-            ),
+            Ok(server) => {
+                let mut collector = FindingCollector { found: &mut found, node: &probe.address };
+                check_server(&mut collector, probe, server, timeout);
+            }
         }
         found.extend(check_duplicate(servers, index));
     }
+
     if quorum_accepts_config(servers) {
-        found.iter_mut().filter(|finding| finding.name == "foreign").for_each(downgrade_to_warning);
+        for finding in found.iter_mut().filter(|finding| finding.name == "foreign") {
+            downgrade_to_warning(finding);
+        }
     }
+
     found.extend(check_cluster(servers));
     found
 }
@@ -211,8 +233,8 @@ fn unreachable_advice(error: &str) -> &'static str {
 pub fn has_no_records(servers: &[ServerProbe]) -> bool {
     servers
         .iter()
-        .filter(|facts| facts.votes)
-        .all(|facts| facts.server.as_ref().is_ok_and(ServerProperties::lacks_record))
+        .filter(|probe| probe.votes)
+        .all(|probe| probe.server.as_ref().is_ok_and(ServerProperties::lacks_record))
 }
 
 /// Returns whether a group has enough usable servers to grant locks.
@@ -220,15 +242,17 @@ pub fn has_no_records(servers: &[ServerProbe]) -> bool {
 /// A proxy never uses replicas, Redis Cluster members or duplicates. An unreachable server counts,
 /// because it might still become usable.
 pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
-    let is_usable = |index: &usize| {
-        servers[*index].server.as_ref().ok().is_none_or(ServerProperties::is_standalone_primary)
-            && check_duplicate(servers, *index).is_none()
-    };
     let (nodes, counters): (Vec<usize>, Vec<usize>) =
         (0..servers.len()).partition(|index| servers[*index].votes);
-    let usable = nodes.iter().copied().filter(is_usable).count();
-    Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(usable))
-        && counters.iter().all(is_usable)
+    let usable = nodes.iter().filter(|index| is_usable(servers, **index)).count();
+    let has_quorum = Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(usable));
+
+    has_quorum && counters.iter().all(|index| is_usable(servers, *index))
+}
+
+fn is_usable(servers: &[ServerProbe], index: usize) -> bool {
+    let Ok(server) = &servers[index].server else { return true };
+    server.is_standalone_primary() && check_duplicate(servers, index).is_none()
 }
 
 /// Describes the consequence of ignoring the finding `name` with `--allow-unsafe`.
@@ -251,11 +275,8 @@ pub fn override_effect(name: &str, has_spare_servers: bool) -> Option<&'static s
 /// Downgrades the finding about an unsafe eviction policy to a warning on servers that refuse
 /// `CONFIG`. Users of such managed servers often cannot change the policy.
 pub fn tolerate_managed_eviction(servers: &[ServerProbe], findings: &mut [PreflightFinding]) {
-    let refuses_config = |facts: &ServerProbe| {
-        facts.server.as_ref().is_ok_and(|server| server.append_only.is_none())
-    };
     for finding in findings.iter_mut().filter(|finding| finding.name == "eviction") {
-        if servers.iter().any(|facts| facts.address == finding.node && refuses_config(facts)) {
+        if servers.iter().any(|probe| probe.address == finding.node && probe.refuses_config()) {
             finding.severity = FindingSeverity::Warning;
             finding.advice =
                 "Set maxmemory-policy to noeviction: after each eviction, the node cannot vote until it has recovered. CONFIG \
@@ -270,7 +291,11 @@ pub fn undetectable_failover(
     node: &Arc<str>,
     replication: &ReplicationInfo,
 ) -> Option<PreflightFinding> {
-    (replication.has_others && replication.replid.is_empty()).then(|| PreflightFinding {
+    if !replication.has_others || !replication.replid.is_empty() {
+        return None;
+    }
+
+    Some(PreflightFinding {
         name: "replication-id",
         severity: FindingSeverity::Unsafe,
         node: node.clone(),
@@ -288,7 +313,11 @@ pub fn hidden_failover(
     server: &ServerProperties,
     replication: &ReplicationInfo,
 ) -> Option<PreflightFinding> {
-    (server.append_only.is_none() && !replication.has_others && replication.replid.is_empty()).then(|| PreflightFinding {
+    if server.append_only.is_some() || replication.has_others || !replication.replid.is_empty() {
+        return None;
+    }
+
+    Some(PreflightFinding {
         name: "replication-id",
         severity: FindingSeverity::Warning,
         node: node.clone(),
@@ -301,7 +330,11 @@ pub fn hidden_failover(
 /// proxy sees it. Zero is accepted, because Redis then never frees the backlog.
 #[doc(hidden)]
 pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<PreflightFinding> {
-    (!backlog_ttl.is_zero() && backlog_ttl < MIN_BACKLOG_TTL).then(|| PreflightFinding {
+    if backlog_ttl.is_zero() || backlog_ttl >= MIN_BACKLOG_TTL {
+        return None;
+    }
+
+    Some(PreflightFinding {
         name: "backlog-ttl",
         severity: FindingSeverity::Warning,
         node: node.clone(),
@@ -318,12 +351,9 @@ pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<Prefl
 /// Returns whether a quorum of the nodes store membership records that are compatible with this
 /// proxy's configuration.
 fn quorum_accepts_config(servers: &[ServerProbe]) -> bool {
-    let is_member = |facts: &&ServerProbe| {
-        facts.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::Member)
-    };
-    let nodes: Vec<&ServerProbe> = servers.iter().filter(|facts| facts.votes).collect();
-    let fit = nodes.iter().copied().filter(is_member).count();
-    Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(fit))
+    let nodes: Vec<&ServerProbe> = servers.iter().filter(|probe| probe.votes).collect();
+    let members = nodes.iter().filter(|probe| probe.is_member()).count();
+    Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(members))
 }
 
 /// Downgrades a configuration conflict with one node to a warning. Used when a quorum of the nodes
@@ -361,7 +391,7 @@ impl FindingCollector<'_> {
 
 fn check_server(
     collector: &mut FindingCollector<'_>,
-    facts: &ServerProbe,
+    probe: &ServerProbe,
     server: &ServerProperties,
     timeout: Duration,
 ) {
@@ -380,6 +410,7 @@ fn check_server(
              access keys in different hash slots",
         );
     }
+
     // Compatible servers report any version, so the number only explains a missing command.
     let lacks_command =
         server.refused.iter().any(|error| RefusalCause::of(error) == RefusalCause::Unsupported);
@@ -391,6 +422,7 @@ fn check_server(
             format!("Use Redis {major}.{minor} or newer, or Valkey"),
         );
     }
+
     if server.clock_offset_us.abs() > MAX_CLOCK_OFFSET_US {
         let seconds = server.clock_offset_us as f64 / 1e6;
         collector.add(
@@ -400,18 +432,21 @@ fn check_server(
         );
     }
     if server.round_trip * 2 > timeout {
-        let (took, bound) = (server.round_trip.as_secs_f64() * 1e3, timeout.as_millis());
+        let took = server.round_trip.as_secs_f64() * 1e3;
+        let bound = timeout.as_millis();
         collector.add(
             "round-trip",
             format!("a round trip took {took:.1} ms, and the node timeout is {bound} ms"),
             "Move the proxy closer to the node, or increase nodes.timeout",
         );
     }
+
     for error in &server.refused {
         let (name, advice) = RefusalCause::of(error).name_and_advice();
         collector.add(name, error.clone(), advice);
     }
-    if facts.votes {
+
+    if probe.votes {
         check_lock_node(collector, server);
     }
 }
@@ -507,6 +542,7 @@ fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperti
             "Set maxmemory-policy to noeviction: evicting a key silently drops a lock",
         ),
     }
+
     if server.has_replicas {
         collector.add(
             "replicas",
@@ -515,6 +551,7 @@ fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperti
              every failover",
         );
     }
+
     match &server.marker {
         MembershipStatus::None | MembershipStatus::Member => {}
         MembershipStatus::Joining(why) => {
@@ -535,10 +572,8 @@ fn check_duplicate(servers: &[ServerProbe], index: usize) -> Option<PreflightFin
         return None;
     }
 
-    let same = |other: &&ServerProbe| {
-        other.votes && other.server.as_ref().is_ok_and(|other| other.run_id == server.run_id)
-    };
-    let first = servers[..index].iter().find(same)?;
+    let first =
+        servers[..index].iter().find(|other| other.votes && other.has_run_id(&server.run_id))?;
     Some(PreflightFinding {
         name: "same-server",
         severity: FindingSeverity::Unsafe,
@@ -550,44 +585,36 @@ fn check_duplicate(servers: &[ServerProbe], index: usize) -> Option<PreflightFin
 
 fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
     let mut found = Vec::new();
-    let nodes: Vec<&ServerProbe> = servers.iter().filter(|facts| facts.votes).collect();
-    let mut warn = |name, value: String, advice: &str| {
-        found.push(PreflightFinding {
-            name,
-            severity: FindingSeverity::Warning,
-            node: "".into(),
-            value,
-            advice: advice.to_owned(),
-        });
-    };
+    let nodes: Vec<&ServerProbe> = servers.iter().filter(|probe| probe.votes).collect();
+    let mut collector = FindingCollector { found: &mut found, node: &Arc::from("") };
+
     if nodes.len().is_multiple_of(2) {
-        let (count, fewer) = (nodes.len(), nodes.len() - 1);
-        warn(
+        let count = nodes.len();
+        let fewer = count - 1;
+        collector.add(
             "even",
             format!("{count} nodes are configured"),
-            &format!(
+            format!(
                 "An even number of nodes tolerates no more failures than {fewer} nodes do: add or remove one node"
             ),
         );
     }
+
     if let Some(machine) = host_of_a_quorum(&nodes) {
-        warn(
+        collector.add(
             "one-machine",
             format!("a majority of the nodes runs on {machine}"),
             "No lock can be granted if that machine fails: run the nodes on machines that fail independently",
         );
     }
-    let count = |wanted: fn(&ServerProperties) -> bool| {
-        nodes.iter().filter(|facts| facts.server.as_ref().is_ok_and(wanted)).count()
-    };
-    let (none, some) = (
-        count(ServerProperties::lacks_record),
-        count(|server| server.marker != MembershipStatus::None),
-    );
-    if none > 0 && some > 0 {
+
+    let reachable = Vec::from_iter(nodes.iter().flat_map(|probe| &probe.server));
+    let empty = reachable.iter().filter(|server| server.lacks_record()).count();
+    let has_record = reachable.iter().any(|server| server.marker != MembershipStatus::None);
+    if empty > 0 && has_record {
         let value =
-            format!("{none} of {} nodes have no membership record (redlockd:member)", nodes.len());
-        warn(
+            format!("{empty} of {} nodes have no membership record (redlockd:member)", nodes.len());
+        collector.add(
             "no-marker",
             value,
             "These nodes lost their data or are new. They can vote once a proxy has copied the locks to them \
@@ -600,18 +627,17 @@ fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
 /// Returns the host that runs a quorum of the nodes, if there is one. Loopback addresses are
 /// ignored, because they indicate a test setup.
 fn host_of_a_quorum(nodes: &[&ServerProbe]) -> Option<String> {
-    let host =
-        |facts: &ServerProbe| facts.address.rsplit_once(':').map(|(host, _)| host.to_owned());
-    let hosts: Vec<String> = nodes.iter().filter_map(|facts| host(facts)).collect();
-    let is_local =
-        |host: &str| host.starts_with("127.") || host == "localhost" || host.contains("::1");
     let quorum = Quorum::of(nodes.len()).filter(|quorum| quorum.size() > 1)?;
-    hosts
-        .iter()
-        .find(|host| {
-            !is_local(host) && quorum.reached(hosts.iter().filter(|other| other == host).count())
-        })
-        .cloned()
+    let hosts: Vec<&str> = nodes.iter().filter_map(|probe| probe.host()).collect();
+
+    for &host in &hosts {
+        let is_local = host.starts_with("127.") || host == "localhost" || host.contains("::1");
+        let count = hosts.iter().filter(|other| **other == host).count();
+        if !is_local && quorum.reached(count) {
+            return Some(host.to_owned());
+        }
+    }
+    None
 }
 
 /// Returns whether a version such as `redis 6.0.16` is older than the scripts need.
