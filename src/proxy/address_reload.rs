@@ -5,13 +5,12 @@ use std::sync::Arc;
 use redlockd_cluster::groups::{AddressChangeError, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::tls::TlsError;
-use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tracing::info;
 
 use super::node_groups::start_group;
-use super::reload::audit_proxy_event;
+use super::reload::audit_reload;
 use crate::config::{Config, ProxyConfig};
 use redlockd_api::access::authorization::AccessRules;
 
@@ -51,13 +50,15 @@ impl AddressReloader {
     ) -> Result<(), AddressReloadError> {
         while self.background.try_join_next().is_some() {}
         self.hide_unused_servers();
+
         let router = self.router.clone();
         let configs = self.running.each_group().into_iter().zip(next.each_group());
         for (index, (old, new)) in configs.enumerate() {
-            let Some(previous) = router.iter().nth(index).filter(|_| !old.has_addresses_of(&new))
-            else {
+            let Some(previous) = router.iter().nth(index) else { continue };
+            if old.has_addresses_of(&new) {
                 continue;
-            };
+            }
+
             let group = start_group(
                 &self.threads,
                 &new,
@@ -69,6 +70,7 @@ impl AddressReloader {
             router.replace_group(group, is_retry).await?;
             self.running.set_group_servers(&new);
             self.hide_unused_servers();
+
             let addresses: Vec<String> = new.nodes.addresses.iter().map(|it| it.label()).collect();
             info!(group = %previous.name, nodes = %addresses.join(","), "reloaded the Redis addresses");
         }
@@ -87,11 +89,6 @@ impl AddressReloader {
     /// configuration file was accepted.
     pub(crate) fn report(&self, error: Option<&str>) {
         self.router.set_rejected_config(error);
-        let outcome = json!(error.unwrap_or("in force"));
-        audit_proxy_event(
-            &self.rules,
-            "reload",
-            vec![("file", json!("config")), ("outcome", outcome)],
-        );
+        audit_reload(&self.rules, "config", error);
     }
 }

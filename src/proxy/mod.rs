@@ -22,9 +22,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 use tracing::{info, warn};
 
-use crate::config::{
-    Config, FrontEndConfig, OtelSampler, ProxyConfig, ServerTlsFiles, Tracing, settings,
-};
+use crate::config::{Config, FrontEndConfig, OtelSampler, ProxyConfig, Tracing, settings};
 use crate::proto::hold_service_server::HoldServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
@@ -106,6 +104,7 @@ pub(crate) async fn serve_with(
     let mut background = JoinSet::new();
     let threads = ServerThreads::start(config.threads)?;
     let coordinator = start_on(threads.all(), &config, &registry, &mut background)?;
+
     let limits = &config.limits;
     let admission = AdmissionControl::new(
         limits.max_inflight,
@@ -121,26 +120,27 @@ pub(crate) async fn serve_with(
         .with_max_hold(config.get(settings::MAX_HOLD))
         .with_tracer(traces.clone());
 
-    let pages = config.faces.page.then(|| status_pages(&config, &api, &coordinator, host));
-    let protected = config.access.protect_metrics.then(|| rules.clone());
+    let pages = if config.faces.page {
+        Some(status_pages(&config, &api, &coordinator, host))
+    } else {
+        None
+    };
+    let protected = if config.access.protect_metrics { Some(rules.clone()) } else { None };
     let admin = AdminService::new(coordinator.clone(), registry.clone(), protected, pages);
+
     let front_ends = &config.faces;
     let [api_tls, admin_tls] = open_tls(front_ends)?;
-    let acceptor = |tls, plaintext| {
-        Arc::new(ConnectionAcceptor::new(
-            tls,
-            plaintext,
-            coordinator.env().clone(),
-            coordinator.metrics().clone(),
-        ))
-    };
     let socket = front_ends.socket.as_deref().map(UnixSocketListener::bind).transpose()?;
-    let ports =
-        Listeners { tcp: grpc, door: acceptor(api_tls.clone(), front_ends.plaintext), socket };
-    background.spawn(admin::serve(http, acceptor(admin_tls.clone(), false), admin).boxed());
+    let api_acceptor = acceptor(&coordinator, api_tls.clone(), front_ends.plaintext);
+    let ports = Listeners { tcp: grpc, door: api_acceptor, socket };
+    let admin_acceptor = acceptor(&coordinator, admin_tls.clone(), false);
+    background.spawn(admin::serve(http, admin_acceptor, admin).boxed());
+
     reload::audit_proxy_event(&rules, "start", vec![("version", json!(env!("CARGO_PKG_VERSION")))]);
-    let expiry_warning = api_tls.as_deref().and_then(reload::certificate_expiry_warning);
-    expiry_warning.iter().for_each(|expiry_warning| warn!("{expiry_warning}"));
+    if let Some(warning) = api_tls.as_deref().and_then(reload::certificate_expiry_warning) {
+        warn!("{warning}");
+    }
+
     background.spawn(
         reload::run_reloader([api_tls, admin_tls], rules.clone(), reload, coordinator.clone())
             .boxed(),
@@ -153,6 +153,7 @@ pub(crate) async fn serve_with(
         rules: rules.clone(),
         background: JoinSet::new(),
     });
+
     let (health, health_service) = tonic_health::server::health_reporter();
     background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()).boxed());
     background.spawn(api.clone().run_lease_checks().boxed());
@@ -165,16 +166,13 @@ pub(crate) async fn serve_with(
         .with_cors_origins(AllowedOrigins::new(&front_ends.cors_origins));
     let mut server =
         spawn_boxed(server::serve(ports, services, threads.all().to_vec(), ended.clone()));
+
     tokio::select! {
         result = &mut server => return Ok(result?),
         () = shutdown.cancelled() => {}
     }
-    coordinator.announce_shutdown();
-    health.set_service_status("", ServingStatus::NotServing).await;
-    health.set_not_serving::<LockServiceServer<GrpcService>>().await;
-    info!(delay = ?config.drain_delay, "shutting down: still serving new requests until \
-        drain_delay has passed");
-    tokio::time::sleep(config.drain_delay).await;
+
+    announce_shutdown(&coordinator, &health, &config).await;
     drain(&coordinator, &api, &ended, server, config.drain_timeout).await;
     reload::audit_shutdown(&rules).await;
     if let Some(traces) = traces {
@@ -185,14 +183,24 @@ pub(crate) async fn serve_with(
 
 /// Loads the certificates of the API listener and of the admin listener. `None` means no TLS.
 fn open_tls(front_ends: &FrontEndConfig) -> Result<[Option<Arc<ServerTls>>; 2], StartError> {
-    let tls = |files: Option<&ServerTlsFiles>, speaks| {
-        files.map(|files| ServerTls::open(files.clone(), speaks)).transpose()
-    };
-    let api_tls = tls(front_ends.tls.as_ref(), AlpnProtocols::Both)?.map(Arc::new);
-    let admin_tls =
-        tls(front_ends.tls.as_ref().filter(|_| front_ends.metrics_tls), AlpnProtocols::Http1)?
-            .map(Arc::new);
-    Ok([api_tls, admin_tls])
+    let Some(files) = &front_ends.tls else { return Ok([None, None]) };
+
+    let api_tls = Arc::new(ServerTls::open(files.clone(), AlpnProtocols::Both)?);
+    let mut admin_tls = None;
+    if front_ends.metrics_tls {
+        admin_tls = Some(Arc::new(ServerTls::open(files.clone(), AlpnProtocols::Http1)?));
+    }
+    Ok([Some(api_tls), admin_tls])
+}
+
+fn acceptor(
+    coordinator: &NodeGroupRouter,
+    tls: Option<Arc<ServerTls>>,
+    allows_plaintext: bool,
+) -> Arc<ConnectionAcceptor> {
+    let env = coordinator.env().clone();
+    let metrics = coordinator.metrics().clone();
+    Arc::new(ConnectionAcceptor::new(tls, allows_plaintext, env, metrics))
 }
 
 /// Creates the status page service.
@@ -214,18 +222,21 @@ fn other_services(
     service: &GrpcService,
     health_service: HealthServer<impl Health>,
 ) -> Result<Routes, StartError> {
-    let reflection = |builder: tonic_reflection::server::Builder<'static>| {
-        DESCRIPTOR_SETS
-            .into_iter()
-            .fold(builder, |builder, set| builder.register_encoded_file_descriptor_set(set))
-    };
     Ok(Routes::new(OperatorServiceServer::new(service.clone()))
         .add_service(SettingsServiceServer::new(service.clone()))
         .add_service(RecoveryServiceServer::new(service.clone()))
         .add_service(HoldServiceServer::new(service.clone()))
         .add_service(health_service)
-        .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
-        .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?))
+        .add_service(reflection().build_v1()?)
+        .add_service(reflection().build_v1alpha()?))
+}
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    let mut builder = tonic_reflection::server::Builder::configure();
+    for set in DESCRIPTOR_SETS {
+        builder = builder.register_encoded_file_descriptor_set(set);
+    }
+    builder
 }
 
 /// Starts a proxy's lock coordinators and Redis connections, without listening for clients.
@@ -244,9 +255,13 @@ fn traces(
     config: &Tracing,
     coordinator: &NodeGroupRouter,
 ) -> Result<Option<Arc<Tracer>>, StartError> {
-    config.ignored.iter().for_each(|ignored| warn!("{ignored}"));
+    for ignored in &config.ignored {
+        warn!("{ignored}");
+    }
     let Some(endpoint) = config.endpoint.clone() else { return Ok(None) };
-    let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
+
+    let env = coordinator.env().clone();
+    let metrics = coordinator.metrics().clone();
     let follows_caller = OtelSampler::from_variables(|name| std::env::var(name).ok())
         .is_none_or(|sampler| sampler.is_parent_based);
     let sampling = SamplingRule::new(config.sample_ratio, follows_caller);
@@ -270,20 +285,39 @@ async fn run_housekeeping(
     registry: Arc<Registry>,
     health: HealthReporter,
 ) {
-    let (mut ticks, mut last_reported) = (tokio::time::interval(HOUSEKEEPING_INTERVAL), None);
+    let mut ticks = tokio::time::interval(HOUSEKEEPING_INTERVAL);
+    let mut last_reported = None;
+
     loop {
         ticks.tick().await;
         registry.upkeep();
         coordinator.run_maintenance();
+
         let is_ready = coordinator.ready().is_ok();
         // Set the status only when it changes, because every update notifies health watchers.
-        if last_reported.replace(is_ready) != Some(is_ready) {
+        if last_reported != Some(is_ready) {
+            last_reported = Some(is_ready);
             match is_ready {
                 true => health.set_serving::<LockServiceServer<GrpcService>>().await,
                 false => health.set_not_serving::<LockServiceServer<GrpcService>>().await,
             }
         }
     }
+}
+
+/// Reports the proxy as not ready, and waits for `drain_delay` while it still serves requests.
+async fn announce_shutdown(
+    coordinator: &NodeGroupRouter,
+    health: &HealthReporter,
+    config: &Config,
+) {
+    coordinator.announce_shutdown();
+    health.set_service_status("", ServingStatus::NotServing).await;
+    health.set_not_serving::<LockServiceServer<GrpcService>>().await;
+
+    info!(delay = ?config.drain_delay, "shutting down: still serving new requests until \
+        drain_delay has passed");
+    tokio::time::sleep(config.drain_delay).await;
 }
 
 /// Shuts down gracefully: stops granting locks and waits up to `timeout` for in-flight requests.
@@ -296,6 +330,7 @@ async fn drain(
 ) {
     coordinator.drain();
     ended.cancel();
+
     let work = async {
         api.drained().await;
         // Connections close on their own, unless an endless stream such as a health watch keeps one
@@ -305,6 +340,7 @@ async fn drain(
         // grants.
         api.drained().await;
     };
+
     if tokio::time::timeout(timeout, work).await.is_err() {
         warn!(
             drain_timeout = ?timeout,

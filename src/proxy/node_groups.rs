@@ -1,6 +1,7 @@
 //! Builds the lock coordinators and Redis connections of the configured node groups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, select};
@@ -39,9 +40,12 @@ pub(crate) fn start_on(
     let activity = Arc::new(ClientActivity::new(Arc::new(SystemEnv)));
     let mut all = Vec::new();
     for config in config.each_group() {
-        config.nodes.stale_bootstrap.iter().for_each(|why| warn!("{why}"));
+        if let Some(why) = &config.nodes.stale_bootstrap {
+            warn!("{why}");
+        }
         all.push(start_group(threads, &config, registry, background, &activity, None)?);
     }
+
     let groups = NodeGroupRouter::new(all, config.first_routes());
     background.spawn(groups.clone().run_migrations());
     Ok(groups)
@@ -58,14 +62,18 @@ pub(super) fn start_group(
     previous: Option<&NodeGroup>,
 ) -> Result<NodeGroup, TlsError> {
     let tls = config.tls()?;
-    let start = |(index, thread): (usize, &Handle)| {
+
+    let mut shards = Vec::with_capacity(threads.len());
+    for (index, thread) in threads.iter().enumerate() {
         let _runtime_guard = thread.enter();
         let previous = previous.map(|group| &group.shards[index]);
         let shard = start_shard(config, &tls, registry, background, previous, index == 0);
-        WorkerConnections { coordinator: shard.coordinator.with_client_activity(activity), ..shard }
-    };
+        let coordinator = shard.coordinator.with_client_activity(activity);
+        shards.push(WorkerConnections { coordinator, ..shard });
+    }
+
     let name = if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group.clone() };
-    Ok(NodeGroup { name, shards: threads.iter().enumerate().map(start).collect() })
+    Ok(NodeGroup { name, shards })
 }
 
 /// Starts the coordinator of one node group on the current thread, with its Redis connections.
@@ -80,43 +88,24 @@ fn start_shard(
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let nodes = &config.nodes;
     let metrics = shard_metrics(config, registry);
-    let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
+    let factory =
+        LinkFactory { config, tls, env: &env, members: SharedMemberList::default(), is_first };
 
-    let members = SharedMemberList::default();
-    let link = |index,
-                address: &RedisAddress,
-                timeout,
-                events: NodeMetrics,
-                membership: Option<MembershipHandle>| {
-        let timing = LinkConfig {
-            look: nodes.probe_interval,
-            ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
-        };
-        let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some())
-            .sharing(&members);
-        let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
-        let observer: Box<dyn LinkObserver> = if is_first {
-            Box::new(NodeObserver::new(events))
-        } else {
-            Box::new(RequestMetricsObserver(events))
-        };
-        let label = address.label().into();
-        Arc::new(NodeLink::new(index, label, node, timing, env.clone(), observer, membership))
-    };
-    let addresses = nodes.addresses.iter().enumerate();
     let membership =
         SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
     membership.set_failover_margin(config.get(FAILOVER_MARGIN));
     membership.set_start_options(config.start_options());
     let replaced = previous.and_then(|previous| previous.membership.as_deref());
     membership.check_identities(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS), replaced);
-    let links: Vec<Arc<NodeLink>> = addresses
-        .map(|(i, address)| {
-            let handle = MembershipHandle::new(&membership, i);
-            link(i, address, nodes.timeout, metrics.node(i), Some(handle))
-        })
-        .collect();
-    let (mut all_links, mut tasks) = (links.clone(), Vec::<BoxFuture<()>>::new());
+
+    let mut links = Vec::with_capacity(nodes.addresses.len());
+    for (index, address) in nodes.addresses.iter().enumerate() {
+        let handle = MembershipHandle::new(&membership, index);
+        links.push(factory.link(index, address, nodes.timeout, metrics.node(index), Some(handle)));
+    }
+
+    let mut all_links = links.clone();
+    let mut tasks = Vec::<BoxFuture<()>>::new();
     let counter = match &config.fencing.address {
         // The designated counter can share a server with a lock node, because its link does not
         // vote.
@@ -125,8 +114,9 @@ fn start_shard(
             let events = metrics
                 .fence()
                 .expect("metrics for the fencing counter must exist when it has an address");
-            let fence = link(0, address, config.fencing.timeout, events, None);
+            let fence = factory.link(0, address, config.fencing.timeout, events, None);
             all_links.push(fence.clone());
+
             let blocks = TokenBlockAllocator::new(links.clone(), nodes.quorum, env.clone());
             let fence = CounterServerClient::new(
                 fence,
@@ -143,6 +133,7 @@ fn start_shard(
             FencingCounter::Quorum
         }
     };
+
     let recovery = NodeRecovery::new(
         links.clone(),
         nodes.quorum,
@@ -152,13 +143,26 @@ fn start_shard(
         &nodes.key_prefix,
     );
     tasks.push(recovery.run());
+
     let settings = coordinator_settings(config);
     let previous = previous.map(|previous| &*previous.coordinator);
     let coordinator = Coordinator::to_replace(previous, settings, links, counter, env, metrics);
     for node in 0..coordinator.quorum().nodes() {
         tasks.push(Box::pin(coordinator.clone().run_subscription(node)));
     }
-    for link in all_links {
+
+    spawn_until_stopped(&coordinator, all_links, tasks, background);
+    WorkerConnections { coordinator, membership: Some(membership) }
+}
+
+/// Runs `links` and `tasks` in the background until `coordinator` stops.
+fn spawn_until_stopped(
+    coordinator: &Coordinator,
+    links: Vec<Arc<NodeLink>>,
+    tasks: Vec<BoxFuture<'static, ()>>,
+    background: &mut JoinSet<()>,
+) {
+    for link in links {
         let stopped = coordinator.stopped();
         background.spawn(async move { link.run_until(stopped).await }.boxed());
     }
@@ -166,7 +170,47 @@ fn start_shard(
         let stopped = Box::pin(coordinator.stopped());
         background.spawn(async move { drop(select(task, stopped).await) }.boxed());
     }
-    WorkerConnections { coordinator, membership: Some(membership) }
+}
+
+/// The values that all Redis connections of one coordinator share.
+struct LinkFactory<'a> {
+    config: &'a ProxyConfig,
+    tls: &'a Option<Arc<NodeTls>>,
+    env: &'a Arc<dyn Env>,
+    members: SharedMemberList,
+    /// Whether the coordinator is on the first thread. The others record only request metrics.
+    is_first: bool,
+}
+
+impl LinkFactory<'_> {
+    /// Creates the link to one server. `membership` is `None` for the counter server.
+    fn link(
+        &self,
+        index: usize,
+        address: &RedisAddress,
+        timeout: Duration,
+        metrics: NodeMetrics,
+        membership: Option<MembershipHandle>,
+    ) -> Arc<NodeLink> {
+        let config = self.config;
+        let timing = LinkConfig {
+            look: config.nodes.probe_interval,
+            ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
+        };
+
+        let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
+        let node = RedisNode::new(address, self.tls.clone(), timing.connect, membership.is_some())
+            .sharing(&self.members);
+        let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
+
+        let observer: Box<dyn LinkObserver> = if self.is_first {
+            Box::new(NodeObserver::new(metrics))
+        } else {
+            Box::new(RequestMetricsObserver(metrics))
+        };
+        let label = address.label().into();
+        Arc::new(NodeLink::new(index, label, node, timing, self.env.clone(), observer, membership))
+    }
 }
 
 /// Registers the metrics of one lock coordinator. The label values are the addresses of its lock

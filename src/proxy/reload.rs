@@ -25,7 +25,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Opens the access file and the audit log named in the configuration.
 pub fn load_rules(config: &Config, coordinator: &NodeGroupRouter) -> Result<AccessRules, String> {
     let audit = config.audit.file.as_deref().map(|path| {
-        let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
+        let env = coordinator.env().clone();
+        let metrics = coordinator.metrics().clone();
         let opened = AuditLog::open(path, config.audit.leases, coordinator.name(), env, metrics);
         opened.map(Arc::new).map_err(|error| format!("audit.file {}: {error}", path.display()))
     });
@@ -40,10 +41,13 @@ pub fn check_token_transport(config: &Config, access: &AccessPolicy) -> Result<(
     let ports = [(config.listen, is_plain), (config.metrics_listen, for_metrics)];
     let open =
         ports.into_iter().find(|(address, is_plain)| *is_plain && !address.ip().is_loopback());
+    let Some((address, _)) = open else { return Ok(()) };
+
     let is_allowed = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);
-    let Some((address, _)) = open.filter(|_| access.has_tokens() && !is_allowed) else {
+    if !access.has_tokens() || is_allowed {
         return Ok(());
-    };
+    }
+
     Err(format!(
         "the access file has tokens, but {address} accepts plaintext connections; set \
          tls.cert_file (and tls.metrics), or set allow_unsafe = [\"{PLAINTEXT_TOKENS}\"] if \
@@ -56,7 +60,9 @@ fn access(
     coordinator: &NodeGroupRouter,
 ) -> Result<Option<Arc<AccessFile>>, String> {
     let Some(path) = &config.access.file else { return Ok(None) };
-    let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
+
+    let env = coordinator.env().clone();
+    let metrics = coordinator.metrics().clone();
     let validate = {
         let config = config.clone();
         Box::new(move |access: &AccessPolicy| check_token_transport(&config, access))
@@ -70,7 +76,10 @@ const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// Returns a warning if the certificate chain has expired or expires within 30 days.
 pub fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
-    let left = tls.expiry()?.checked_sub(SystemEnv.wall_clock().duration_since(UNIX_EPOCH).ok()?);
+    let expiry = tls.expiry()?;
+    let now = SystemEnv.wall_clock().duration_since(UNIX_EPOCH).ok()?;
+    let left = expiry.checked_sub(now);
+
     match left.map(|left| left.as_secs() / 24 / 3_600) {
         None => Some(
             "tls.cert_file: the certificate or one in its chain has expired, so clients will \
@@ -86,7 +95,9 @@ pub fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
 
 /// Queues an audit entry for an event of the proxy itself, such as a start or a reload.
 pub fn audit_proxy_event(rules: &AccessRules, event: &'static str, fields: AuditFields) {
-    rules.audit.iter().for_each(|audit| audit.log(event, fields.clone()));
+    if let Some(audit) = &rules.audit {
+        audit.log(event, fields);
+    }
 }
 
 /// Writes an `end` entry to the audit log at shutdown, and waits until the entry has been written.
@@ -106,26 +117,34 @@ pub async fn run_reloader(
     coordinator: Arc<NodeGroupRouter>,
 ) {
     while tls[0].is_some() || rules.needs_credentials() {
-        let ends = tls.iter().flatten().find_map(|tls| tls.expiry());
-        ends.iter().for_each(|at| coordinator.metrics().certificate_expiry(*at));
+        if let Some(expiry) = tls.iter().flatten().find_map(|tls| tls.expiry()) {
+            coordinator.metrics().certificate_expiry(expiry);
+        }
+
         // Both a notification and the timeout trigger a check.
         let _ = tokio::time::timeout(RELOAD_INTERVAL, reload.notified()).await;
-        rules.audit.iter().for_each(|audit| audit.reopen_if_rotated());
-        // Both ports use the same certificate files, so report only one result.
-        let certificates =
-            tls.iter().flatten().filter_map(|tls| Some(("tls.cert_file", tls.reload()?))).take(1);
-        let access = rules.file.iter().filter_map(|access| Some(("access.file", access.reload()?)));
-        for (file, outcome) in certificates.chain(access) {
-            let outcome = outcome.err().unwrap_or_else(|| "in force".to_owned());
-            audit_proxy_event(
-                &rules,
-                "reload",
-                vec![("file", json!(file)), ("outcome", json!(outcome))],
-            );
+
+        if let Some(audit) = &rules.audit {
+            audit.reopen_if_rotated();
         }
+        // Both ports use the same certificate files, so report only one result.
+        if let Some(outcome) = tls.iter().flatten().find_map(|tls| tls.reload()) {
+            audit_reload(&rules, "tls.cert_file", outcome.err().as_deref());
+        }
+        if let Some(access) = &rules.file
+            && let Some(outcome) = access.reload()
+        {
+            audit_reload(&rules, "access.file", outcome.err().as_deref());
+        }
+
         let is_access_rejected = rules.file.as_ref().is_some_and(|access| access.is_rejected());
-        coordinator
-            .metrics()
-            .files_rejected(is_access_rejected, tls.iter().flatten().any(|tls| tls.is_rejected()));
+        let is_tls_rejected = tls.iter().flatten().any(|tls| tls.is_rejected());
+        coordinator.metrics().files_rejected(is_access_rejected, is_tls_rejected);
     }
+}
+
+/// Queues the audit entry for a reload of `file`. `error` is `None` if the file was accepted.
+pub(super) fn audit_reload(rules: &AccessRules, file: &str, error: Option<&str>) {
+    let outcome = error.unwrap_or("in force");
+    audit_proxy_event(rules, "reload", vec![("file", json!(file)), ("outcome", json!(outcome))]);
 }

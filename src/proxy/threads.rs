@@ -20,11 +20,10 @@ impl ServerThreads {
     pub(super) fn start(count: usize) -> io::Result<Self> {
         let end = CancellationToken::new();
         let mut threads = Self { all: vec![Handle::current()], _end: end.clone().drop_guard() };
+
         for number in 1..count {
-            let (runtime, ended) = (
-                Builder::new_current_thread().enable_all().build()?,
-                end.clone().cancelled_owned(),
-            );
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let ended = end.clone().cancelled_owned();
             threads.all.push(runtime.handle().clone());
             std::thread::Builder::new()
                 .name(format!("shard-{number}"))
