@@ -79,11 +79,13 @@ pub fn command_line() -> ClapCommand {
 /// clap would pass the empty string to the argument's parser, which rejects it for a path.
 #[doc(hidden)]
 pub fn ignore_empty_variables(command: ClapCommand) -> ClapCommand {
-    let is_empty =
-        |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     command
-        .mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg })
+        .mut_args(|arg| if has_empty_variable(&arg) { arg.env(None) } else { arg })
         .mut_subcommands(ignore_empty_variables)
+}
+
+fn has_empty_variable(arg: &Arg) -> bool {
+    arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty())
 }
 
 /// The subcommands of `redlockd`.
@@ -315,10 +317,9 @@ impl BootstrapArgs {
     /// Also sets `nodes.bootstrap = now`, which declares the cluster new. That value is treated as
     /// if it came from a command-line flag.
     pub fn layers(&self) -> Layers {
-        layers(
-            self.config.as_ref(),
-            &[&self.keys.0[..], &[("nodes.bootstrap", "now".to_owned())]].concat(),
-        )
+        let mut flags = self.keys.0.clone();
+        flags.push(("nodes.bootstrap", "now".to_owned()));
+        layers(self.config.as_ref(), &flags)
     }
 }
 
@@ -381,8 +382,13 @@ impl<const SERVERS: bool> Args for ConfigKeyFlags<SERVERS> {
 
 impl<const SERVERS: bool> FromArgMatches for ConfigKeyFlags<SERVERS> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let value = |path| matches.try_get_one::<String>(path).ok().flatten().cloned();
-        Ok(Self(KEYS.iter().filter_map(|key| Some((key.path, value(key.path)?))).collect()))
+        let mut flags = Vec::new();
+        for key in KEYS {
+            if let Ok(Some(value)) = matches.try_get_one::<String>(key.path) {
+                flags.push((key.path, value.clone()));
+            }
+        }
+        Ok(Self(flags))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -28,28 +28,38 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
         Ok(config) => config.for_bootstrap_command(),
         Err(errors) => return report_config_errors(&errors),
     };
+
     match runtime(1).block_on(until_all_vote(&config, args.wait)) {
-        Ok(nodes) => output_exit_code(output::lines(&format!(
-            "{nodes} of {nodes} {} can vote: the cluster is ready to grant locks",
-            if nodes == 1 { "node" } else { "nodes" }
-        ))),
+        Ok(nodes) => {
+            let noun = if nodes == 1 { "node" } else { "nodes" };
+            let summary =
+                format!("{nodes} of {nodes} {noun} can vote: the cluster is ready to grant locks");
+            output_exit_code(output::lines(&summary))
+        }
         Err(error) => {
-            error.to_string().lines().for_each(output::note);
+            for line in error.to_string().lines() {
+                output::note(line);
+            }
             ExitCode::from(UNAVAILABLE)
         }
     }
 }
 
 async fn until_all_vote(config: &ProxyConfig, wait: Duration) -> Result<usize, proxy::StartError> {
-    preflight::must_be_safe_to_bootstrap(config).await?.iter().for_each(output::note);
+    for note in preflight::must_be_safe_to_bootstrap(config).await? {
+        output::note(note);
+    }
+
     let mut background = JoinSet::new();
     let groups = proxy::start_on(&[Handle::current()], config, &Registry::new()?, &mut background)?;
+
     let began = groups.now();
     loop {
         let problems = missing(&groups);
         if problems.is_empty() {
             return Ok(groups.iter().map(NodeGroup::voting).sum());
         }
+
         if groups.now() - began >= wait {
             let advice = "bootstrapping requires that every server responds and that none holds redlockd data; run `redlockd \
                  check` to inspect them";
@@ -76,17 +86,23 @@ fn group_results(groups: &NodeGroupRouter) -> Vec<String> {
 ///
 /// The list covers each Redis node that cannot vote yet, and each node group that is not ready.
 fn missing(groups: &NodeGroupRouter) -> Vec<String> {
-    let nodes =
-        groups.iter().flat_map(NodeGroup::nodes).map(|node| (node.condition().1, node.address));
-    let nodes =
-        nodes.filter(|(why, _)| !why.is_empty()).map(|(why, address)| format!("{address}: {why}"));
-    let problems =
-        Vec::from_iter(nodes.chain(groups.problems().into_iter().flat_map(|(_, reasons)| reasons)));
-    let lacks_id = |group: &NodeGroup| {
-        group.read_membership(MembershipView::is_cluster_id_stored) == Some(false)
-    };
-    match problems.is_empty() && groups.iter().any(lacks_id) {
-        true => vec!["not every node has stored the cluster ID".to_owned()],
-        false => problems,
+    let mut problems = Vec::new();
+    for node in groups.iter().flat_map(NodeGroup::nodes) {
+        let why = node.condition().1;
+        if !why.is_empty() {
+            problems.push(format!("{}: {why}", node.address));
+        }
     }
+    for (_, reasons) in groups.problems() {
+        problems.extend(reasons);
+    }
+
+    if problems.is_empty() && groups.iter().any(lacks_cluster_id) {
+        problems.push("not every node has stored the cluster ID".to_owned());
+    }
+    problems
+}
+
+fn lacks_cluster_id(group: &NodeGroup) -> bool {
+    group.read_membership(MembershipView::is_cluster_id_stored) == Some(false)
 }

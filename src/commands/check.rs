@@ -17,7 +17,8 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         Err(errors) => return report_config_errors(&errors),
     };
     match check_files(&config) {
-        Ok(expiry_warning) => expiry_warning.iter().for_each(output::note),
+        Ok(Some(expiry_warning)) => output::note(expiry_warning),
+        Ok(None) => {}
         Err(exit_code) => return exit_code,
     }
 

@@ -38,33 +38,54 @@ pub(super) struct ConfigReloader {
     pub requested: Arc<Notify>,
 }
 
+/// The result of one read of the configuration and the password files.
+#[derive(Clone)]
+struct Snapshot {
+    layers: Layers,
+    passwords: password_files::PasswordContents,
+}
+
 impl ConfigReloader {
     /// Watches the configuration and applies its changes to `proxy`. Never returns.
     pub(super) async fn run(self, mut proxy: AddressReloader) {
-        let mut tried = (self.initial.clone(), password_files::read(proxy.running()));
-        let (mut last_read, mut last_error, mut polls) = (tried.clone(), None, 0);
+        let passwords = password_files::read(proxy.running());
+        let mut tried = Snapshot { layers: self.initial.clone(), passwords };
+        let mut last_read = tried.clone();
+        let mut last_error = None;
+        let mut polls = 0;
+
         loop {
             let is_requested = timeout(POLL_INTERVAL, self.requested.notified()).await.is_ok();
-            let layers = match is_requested || self.source.has_file {
-                true => (self.source.read)(),
-                false => tried.0.clone(),
+            let layers = if is_requested || self.source.has_file {
+                (self.source.read)()
+            } else {
+                tried.layers.clone()
             };
             let passwords = password_files::read(proxy.running());
-            let is_stable = layers.is_same_as(&last_read.0) && passwords == last_read.1;
-            let is_retry = !is_requested && layers.is_same_as(&tried.0);
-            let is_new = is_requested || (is_stable && (!is_retry || passwords != tried.1));
-            last_read = (layers.clone(), passwords);
+
+            let is_stable =
+                layers.is_same_as(&last_read.layers) && passwords == last_read.passwords;
+            let is_retry = !is_requested && layers.is_same_as(&tried.layers);
+            let has_changed = !is_retry || passwords != tried.passwords;
+            let is_new = is_requested || (is_stable && has_changed);
+            last_read = Snapshot { layers: layers.clone(), passwords };
+
             polls = (polls + 1) % POLLS_PER_RETRY;
-            if !(is_new || (is_stable && last_error.is_some() && polls == 0)) {
+            let is_retry_due = is_stable && last_error.is_some() && polls == 0;
+            if !is_new && !is_retry_due {
                 continue;
             }
+
             let error =
                 self.apply(&layers, &mut proxy, is_retry).await.err().map(|why| why.to_string());
             if is_new || error != last_error {
                 proxy.report(error.as_deref());
                 self.log_result(&layers, error.as_deref());
             }
-            (tried, last_error, polls) = (last_read.clone(), error, 0);
+
+            tried = last_read.clone();
+            last_error = error;
+            polls = 0;
         }
     }
 
@@ -79,11 +100,13 @@ impl ConfigReloader {
         })?;
         let next = proxy.running().with(proxy.running().with_addresses_of(&file)?);
         password_files::verify(&next).await?;
+
         let mut groups = proxy.running().each_group().into_iter().zip(next.each_group());
         if !groups.all(|(old, new)| old.has_addresses_of(&new)) {
             preflight::must_be_safe_to_serve(&next).await?;
             proxy.apply(&next, is_retry).await?;
         }
+
         (self.set_log_filter)(&file);
         Ok(())
     }
@@ -92,6 +115,7 @@ impl ConfigReloader {
         if let Some(why) = error {
             return error!(%why, "cannot reload the configuration; keeping the previous one");
         }
+
         info!("configuration reloaded");
         let keys = layers.keys_needing_restart(&self.initial);
         if !keys.is_empty() {

@@ -8,8 +8,7 @@ use redlockd_engine::membership::FencingCounterKind;
 use super::proxy_process::ProxyProcess;
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors};
 use crate::commands::args::DevArgs;
-use crate::config::Origin;
-use crate::config::ProxyConfig;
+use crate::config::{Layers, Origin, ProxyConfig};
 use crate::dev::redis_cluster::RedisCluster;
 use crate::dev::{self, Cluster, DevError, Server};
 
@@ -19,13 +18,15 @@ use crate::dev::{self, Cluster, DevError, Server};
 pub fn run(args: &DevArgs) -> ExitCode {
     // Validate the configuration with placeholder URLs first, so that a bad flag starts no servers.
     let mut layers = args.layers();
-    let is_quorum = |kind: &str| kind.eq_ignore_ascii_case(FencingCounterKind::Quorum.as_str());
-    let designated =
-        layers.value("fencing.counter").map_or(!args.cluster, |kind| !is_quorum(&kind));
+    let quorum = FencingCounterKind::Quorum.as_str();
+    let designated = layers
+        .value("fencing.counter")
+        .map_or(!args.cluster, |kind| !kind.eq_ignore_ascii_case(quorum));
     if designated && args.cluster {
         output::note("dev: --cluster requires fencing.counter = quorum; change or remove that key");
         return ExitCode::from(USAGE);
     }
+
     let placeholder = if args.cluster { "redis+cluster://localhost" } else { "redis://localhost" };
     layers.set("nodes.urls", placeholder.to_owned(), Origin::Dev);
     if designated {
@@ -34,6 +35,7 @@ pub fn run(args: &DevArgs) -> ExitCode {
     if let Err(errors) = ProxyConfig::resolve(&layers) {
         return report_config_errors(&errors);
     }
+
     let (cluster, urls) = match start_servers(args, designated) {
         Ok(started) => started,
         Err(error) => {
@@ -41,29 +43,49 @@ pub fn run(args: &DevArgs) -> ExitCode {
             return ExitCode::from(UNAVAILABLE);
         }
     };
+
+    let layers = layers_with_servers(args, &cluster, &urls);
+    match ProxyConfig::resolve(&layers) {
+        Err(errors) => report_config_errors(&errors),
+        Ok(config) => {
+            output_exit_code(output::lines(&server_list(args, &cluster, &urls)));
+            ProxyProcess::new(config, layers, None).serve(Some(cluster))
+        }
+    }
+}
+
+/// Returns the configuration with the started servers and the defaults for development.
+fn layers_with_servers(args: &DevArgs, cluster: &Cluster, urls: &str) -> Layers {
     let mut layers = args.layers();
     layers.set_default("nodes.bootstrap", "now".to_owned(), Origin::Dev);
     // There is no load balancer to wait for.
     layers.set_default("drain_delay", "0s".to_owned(), Origin::Dev);
     // Keep the startup summary readable: each node logs several lines at the info level.
     layers.set_default("log.level", "warn".to_owned(), Origin::Dev);
-    layers.set("nodes.urls", urls.clone(), Origin::Dev);
+
+    layers.set("nodes.urls", urls.to_owned(), Origin::Dev);
     if let Some(fence) = &cluster.fence {
         layers.set("fencing.url", fence.url(), Origin::Dev);
     }
-    match ProxyConfig::resolve(&layers) {
-        Err(errors) => report_config_errors(&errors),
-        Ok(config) => {
-            let line =
-                |role, server: &Server| format!("{role} {} pid {}", server.address(), server.pid());
-            let role = if args.cluster { "member" } else { "node" };
-            let lines = cluster.nodes.iter().map(|node| line(role, node));
-            let lines = lines.chain(cluster.fence.iter().map(|fence| line("fence", fence)));
-            let lines = lines.chain(args.cluster.then(|| format!("cluster {urls}")));
-            output_exit_code(output::lines(&lines.collect::<Vec<_>>().join("\n")));
-            ProxyProcess::new(config, layers, None).serve(Some(cluster))
-        }
+    layers
+}
+
+/// Returns one line for each started server, and one for the URL of a Redis Cluster.
+fn server_list(args: &DevArgs, cluster: &Cluster, urls: &str) -> String {
+    let role = if args.cluster { "member" } else { "node" };
+    let mut lines = Vec::from_iter(cluster.nodes.iter().map(|node| server_line(role, node)));
+
+    if let Some(counter) = &cluster.fence {
+        lines.push(server_line("fence", counter));
     }
+    if args.cluster {
+        lines.push(format!("cluster {urls}"));
+    }
+    lines.join("\n")
+}
+
+fn server_line(role: &str, server: &Server) -> String {
+    format!("{role} {} pid {}", server.address(), server.pid())
 }
 
 /// Starts the Redis servers, and returns them with the value for `nodes.urls`.
@@ -74,6 +96,7 @@ fn start_servers(args: &DevArgs, designated: bool) -> Result<(Cluster, String), 
         let url = cluster.url();
         return Ok((cluster.into_servers(), url));
     }
+
     let servers = dev::start(args.nodes, designated, program)?;
     let urls: Vec<String> = servers.nodes.iter().map(Server::url).collect();
     Ok((servers, urls.join(",")))

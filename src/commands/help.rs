@@ -19,13 +19,15 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 /// Returns a clap help template that lists the subcommands of `root` under their group headings.
 pub(super) fn template(root: &Command) -> StyledStr {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = GROUPS
         .iter()
         .flat_map(|(_, names)| *names)
         .map(|name| name.len())
         .max()
         .unwrap_or_default();
+
     let mut page = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
     // Writing to a string cannot fail.
     for (heading, names) in GROUPS {
@@ -39,6 +41,7 @@ pub(super) fn template(root: &Command) -> StyledStr {
             let _ = writeln!(page, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }
+
     let _ = write!(
         page,
         "\n{header}Options:{header:#}\n{{options}}\n\nRun `redlockd help COMMAND` for the options of a command."

@@ -62,28 +62,34 @@ fn output_exit_code(outcome: Result<WriteOutcome, String>) -> ExitCode {
 /// Validates the TLS files and the access file before startup, and prints any errors. `Ok` holds a
 /// warning if the certificate expires soon.
 fn check_files(config: &Config) -> Result<Option<String>, ExitCode> {
-    let certificates = config
-        .faces
-        .tls
-        .clone()
-        .map(|tls_files| ServerTls::open(tls_files, AlpnProtocols::Both))
-        .transpose();
-    let access = config.access.file.as_deref();
-    let errors = [
-        certificates.as_ref().err().map(ToString::to_string),
-        access.and_then(|file| {
-            load(file).and_then(|access| check_token_transport(config, &access)).err()
-        }),
-    ];
-    if errors.iter().all(Option::is_none) {
-        return Ok(certificates.ok().flatten().and_then(|tls| certificate_expiry_warning(&tls)));
+    let mut errors = Vec::new();
+    let mut certificates = None;
+    if let Some(files) = &config.faces.tls {
+        match ServerTls::open(files.clone(), AlpnProtocols::Both) {
+            Ok(tls) => certificates = Some(tls),
+            Err(error) => errors.push(error.to_string()),
+        }
     }
-    errors.iter().flatten().for_each(output::note);
+
+    if let Some(file) = &config.access.file {
+        let checked = load(file).and_then(|access| check_token_transport(config, &access));
+        errors.extend(checked.err());
+    }
+
+    if errors.is_empty() {
+        return Ok(certificates.as_ref().and_then(certificate_expiry_warning));
+    }
+    for error in errors {
+        output::note(error);
+    }
     Err(ExitCode::from(USAGE))
 }
 
 fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
-    errors.iter().for_each(output::note);
+    for error in errors {
+        output::note(error);
+    }
+
     let count =
         if errors.len() == 1 { "1 error".to_owned() } else { format!("{} errors", errors.len()) };
     output::note(format_args!("{count} in the configuration"));

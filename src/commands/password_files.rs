@@ -41,7 +41,9 @@ pub(super) fn read(config: &Config) -> PasswordContents {
 pub(super) async fn verify(config: &Config) -> Result<(), StartError> {
     for group in &config.each_group() {
         let tests = logins(group).map(|(address, path)| verify_login(group, address, path));
-        join_all(Vec::from_iter(tests)).await.into_iter().collect::<Result<(), _>>()?;
+        for result in join_all(Vec::from_iter(tests)).await {
+            result?;
+        }
     }
     Ok(())
 }
@@ -55,6 +57,7 @@ async fn verify_login(
     let password = Some(Password::Text(Password::File(path.clone()).read()?));
     let login = RedisAddress { password, ..address.clone() };
     let node = RedisNode::new(&login, group.tls()?, LOGIN_TIMEOUT, false);
+
     match timeout(LOGIN_TIMEOUT, node.connect()).await {
         Ok(Err(error)) if error.to_string().contains("auth:") => {
             Err(format!("{} refuses the password in {}: {error}", address.label(), path.display())

@@ -54,11 +54,13 @@ impl ProxyProcess {
         config_source: Option<ConfigSource>,
     ) -> Self {
         let (filter, handle) = reload::Layer::new(filter(&config));
+
         // Any non-empty `NO_COLOR` value disables colours (see no-color.org).
         let in_colour = std::io::stderr().is_terminal()
             && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
         let lines =
             tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(in_colour);
+
         let registry = tracing_subscriber::registry().with(filter);
         match config.log.format {
             LogFormat::Text => registry.with(lines).init(),
@@ -75,6 +77,7 @@ impl ProxyProcess {
         let result = runtime.block_on(self.run(dev_servers));
         // A task owns the `dev` servers, so dropping the runtime stops them.
         drop(runtime);
+
         match result {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
@@ -88,6 +91,7 @@ impl ProxyProcess {
         // Install the handlers first, so that a signal during startup is not missed.
         let signals =
             [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
+
         let config = self.config.clone();
         if !IS_OPTIMIZED {
             info!("{UNOPTIMIZED_NOTICE}");
@@ -95,9 +99,11 @@ impl ProxyProcess {
         if let Some(warning) = self.layers.max_hold_warning() {
             warn!("{warning}");
         }
+
         let grpc = bind(config.listen, "listen").await?;
         let http = bind(config.metrics_listen, "metrics_listen").await?;
         let addresses = (grpc.local_addr()?, http.local_addr()?);
+
         let shutdown = CancellationToken::new();
         let reload_files = Arc::new(Notify::new());
         let log_filter = self.filter;
@@ -108,11 +114,13 @@ impl ProxyProcess {
             set_log_filter: Box::new(move |config| drop(log_filter.reload(filter(config)))),
             requested: Arc::default(),
         });
+
         // SIGHUP wakes two tasks. One reloads the configuration. The other reloads the certificates
         // and the access file, and reopens the audit log.
         let on_hangup =
             config_reloader.as_ref().map(|it| [it.requested.clone(), reload_files.clone()]);
         spawn_boxed(handle_signals(signals, shutdown.clone(), on_hangup));
+
         let (ready, is_ready) = tokio::sync::oneshot::channel();
         match dev_servers {
             None => {
@@ -132,8 +140,13 @@ impl ProxyProcess {
                 });
             }
         }
-        let on_start = |proxy| drop(config_reloader.map(|it| spawn_boxed(it.run(proxy))));
-        proxy::serve_with(config, grpc, http, shutdown, reload_files, ready, on_start).await
+
+        proxy::serve_with(config, grpc, http, shutdown, reload_files, ready, |proxy| {
+            if let Some(reloader) = config_reloader {
+                spawn_boxed(reloader.run(proxy));
+            }
+        })
+        .await
     }
 }
 
@@ -147,15 +160,19 @@ async fn handle_signals(
     let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
         return error!("cannot install signal handlers; use SIGKILL to stop this process");
     };
+
     loop {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
             _ = hangup.recv() => if let Some(reloads) = &on_hangup {
-                reloads.iter().for_each(|reload| reload.notify_one());
+                for reload in reloads {
+                    reload.notify_one();
+                }
                 continue;
             },
         }
+
         if shutdown.is_cancelled() {
             std::process::exit(1);
         }
@@ -207,6 +224,7 @@ fn announce((grpc, http): (SocketAddr, SocketAddr), config: &Config) {
             json!({ "message": line, "grpc": grpc.to_string(), "http": http.to_string() }),
         ]),
     });
+
     if !grpc.ip().is_loopback() && !config.access.is_in_force() {
         warn!(address = %grpc, "no authentication is enforced: any client that can reach this address can acquire and inspect every \
              lock; set access.file and leave access.enforce on");

@@ -81,6 +81,7 @@ impl Server {
         if let Some(why) = probe.unusable_reason() {
             return Err(ConnectionError::Server(why.into()));
         }
+
         let process = ConnectedServer::new(&*connection, &name, &probe.run_id);
         let (reading, replies) = process.exchange(&*connection, &IdentityUpdate::default()).await?;
         Ok(Self { name, connection, process, reading, record: replies.record })
@@ -88,24 +89,51 @@ impl Server {
 
     /// Stores the identity. The record goes first, so that the new cluster never reads it.
     async fn assign(&self, cluster: ClusterId, keeps_record: bool) -> Result<(), ConnectionError> {
-        let refused = || ConnectionError::Server("the server did not store the change".into());
         if !keeps_record {
-            let change = MembershipRecordChange {
-                expected: self.record.clone(),
-                new: "".into(),
-                lift: None,
-            };
-            let op = Op::Record { key: RECORD_KEY.into(), change };
-            let replies = self.connection.call(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
-            (replies.replies == [Reply::Yes]).then_some(()).ok_or_else(refused)?;
+            self.clear_record().await?;
         }
-        let (mut identity, mut update) = (NodeIdentity::default(), IdentityUpdate::default());
-        (identity.cluster, identity.node) = (Some(cluster), self.name.clone());
-        identity.policy = self.reading.identity.policy.filter(|_| keeps_record);
-        (update.expected, update.new) = (self.reading.text.clone(), Some(identity));
+
+        let mut identity = NodeIdentity::default();
+        identity.cluster = Some(cluster);
+        identity.node = self.name.clone();
+        identity.policy = if keeps_record { self.reading.identity.policy } else { None };
+
+        let mut update = IdentityUpdate::default();
+        update.expected = self.reading.text.clone();
+        update.new = Some(identity);
+
         let (stored, _) = self.process.exchange(&*self.connection, &update).await?;
-        (Some(stored.identity) == update.new).then_some(()).ok_or_else(refused)
+        if Some(stored.identity) != update.new {
+            return Err(change_not_stored());
+        }
+        Ok(())
     }
+
+    async fn clear_record(&self) -> Result<(), ConnectionError> {
+        let change =
+            MembershipRecordChange { expected: self.record.clone(), new: "".into(), lift: None };
+        let op = Op::Record { key: RECORD_KEY.into(), change };
+
+        let replies = self.connection.call(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
+        if replies.replies != [Reply::Yes] {
+            return Err(change_not_stored());
+        }
+        Ok(())
+    }
+
+    fn is_assigned_to(&self, cluster: ClusterId) -> bool {
+        let identity = &self.reading.identity;
+        identity.cluster == Some(cluster) && identity.node == self.name
+    }
+
+    fn stores_another_name(&self) -> bool {
+        let stored = &self.reading.identity.node;
+        !stored.is_empty() && *stored != self.name
+    }
+}
+
+fn change_not_stored() -> ConnectionError {
+    ConnectionError::Server("the server did not store the change".into())
 }
 
 /// Runs `redlockd reassign`.
@@ -115,6 +143,7 @@ fn run(args: &ReassignArgs) -> ExitCode {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
+
     match runtime(1).block_on(reassign(args, &config)) {
         Ok(summary) => output_exit_code(output::lines(&summary)),
         Err(error) => {
@@ -143,34 +172,35 @@ async fn reassign(args: &ReassignArgs, config: &ProxyConfig) -> Result<String, R
     let groups = config.groups.iter().map(|group| group.name.clone());
     let groups = Vec::from_iter(std::iter::once(DEFAULT_GROUP.into()).chain(groups));
     let config = config.each_group().swap_remove(position(&groups, &args.group, "group")?);
-    let (names, tls) = (&config.nodes.names, config.tls()?);
+    let names = &config.nodes.names;
+    let tls = config.tls()?;
     let target = args.node.as_ref().map(|node| position(names, node, "node")).transpose()?;
+
     let reads = names.iter().zip(&config.nodes.addresses).map(|(name, address)| {
         let node = RedisNode::new(address, tls.clone(), CALL_TIMEOUT, true).ignoring_eviction();
         within_timeout(name, Server::read(node, name.clone()))
     });
     let mut servers = join_all(reads).await;
+
     let (targets, cluster) = match target {
         None => (servers, ClusterId::new(SystemEnv.random())),
         Some(node) => {
-            let (server, configured) = (servers.remove(node), config.get(CLUSTER_ID));
+            let server = servers.remove(node);
+            let configured = config.get(CLUSTER_ID);
             let cluster = configured.or_else(|| prevailing_id(servers.iter().flatten()));
             (vec![server], cluster.ok_or(ReassignError::NoClusterId)?)
         }
     };
     let mut targets = targets.into_iter().collect::<Result<Vec<_>, _>>()?;
     let assigned = Vec::from_iter(targets.iter().map(|server| server.name.clone())).join(", ");
-    targets.retain(|Server { reading, name, .. }| {
-        reading.identity.cluster != Some(cluster) || reading.identity.node != *name
-    });
+
+    targets.retain(|server| !server.is_assigned_to(cluster));
     if let Some(server) = targets.iter().find(|server| !server.reading.in_use.is_empty()) {
         return Err(ReassignError::InUse(server.name.clone()));
     }
+
     // A copy under the same names keeps its stored settings.
-    let keeps_records = target.is_none()
-        && targets
-            .iter()
-            .all(|server| ["", &*server.name].contains(&&*server.reading.identity.node));
+    let keeps_records = target.is_none() && !targets.iter().any(Server::stores_another_name);
     for server in &targets {
         within_timeout(&server.name, server.assign(cluster, keeps_records)).await?;
     }

@@ -15,6 +15,7 @@ use crate::config::ProxyConfig;
 /// configuration.
 pub fn run(args: ServeArgs) -> ExitCode {
     disable_huge_pages();
+
     let layers = args.layers();
     let print_status = if args.print_config {
         output_exit_code(output::lines(&layers.print()))
@@ -26,10 +27,13 @@ pub fn run(args: ServeArgs) -> ExitCode {
         Ok(_) if args.print_config => return print_status,
         Ok(config) => config,
     };
+
     match check_files(&config) {
         Err(exit_code) => exit_code,
         Ok(expiry_warning) if args.check_config => {
-            expiry_warning.into_iter().chain(layers.max_hold_warning()).for_each(output::note);
+            for warning in expiry_warning.into_iter().chain(layers.max_hold_warning()) {
+                output::note(warning);
+            }
             output_exit_code(output::lines("the configuration is valid"))
         }
         // The running proxy logs the certificate expiry warning itself.
