@@ -213,7 +213,8 @@ class Guards(ServiceTest):
         for query in queries[:2]:
             service = Service(self.sandbox, Profile())
             proxy = self.serve(service.url + query, *RESUME)
-            service.admin.flushall()
+            service.admin.delete("redlockd:member")
+            wait_until(partial(service.admin.get, "redlockd:member"), "the proxy restores the key")
             self.token(proxy)
 
             for other in set(queries) - {query}:

@@ -3,6 +3,8 @@
 //! Proxies with another slot, or with none, would not see this node's locks. The unprefixed record
 //! key therefore holds a *slot claim*, which is not a valid membership record in any version.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use super::ConnectionError;
 use super::lua_scripts::{RECORD_KEY, RespValue, Scripts};
 use super::pipeline::CommandTransport;
@@ -21,11 +23,21 @@ pub fn claimed_slot(record: &str) -> Option<u16> {
 pub(super) struct GatewaySlot {
     slot: u16,
     commands: SlotCommandRewriter,
+    /// Whether a proxy serves locks over the connection. `redlockd check` must claim nothing.
+    is_in_use: AtomicBool,
 }
 
 impl GatewaySlot {
     pub(super) fn new(slot: u16, scripts: &Scripts) -> Self {
-        Self { slot, commands: SlotCommandRewriter::new(slot, SlotAccess::Gateway, scripts) }
+        Self {
+            slot,
+            commands: SlotCommandRewriter::new(slot, SlotAccess::Gateway, scripts),
+            is_in_use: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn on_accepted(&self) {
+        self.is_in_use.store(true, Ordering::Relaxed);
     }
 
     /// Returns a transport that confines its commands to the slot, and sends them over `socket`.
@@ -33,22 +45,20 @@ impl GatewaySlot {
         SlotTransport { commands: &self.commands, socket }
     }
 
-    /// Stores the slot claim, unless the database has other users. Fails if it does.
-    pub(super) async fn claim(
-        &self,
-        socket: &impl CommandTransport,
-    ) -> Result<(), ConnectionError> {
-        let claim = format!("{CLAIM_PREFIX}{}", self.slot);
-        send(socket, &["SET", RECORD_KEY, &claim, "NX"]).await?;
-        self.check_claim(socket).await
-    }
-
-    /// Fails if other proxies use the database with another slot, or with none.
+    /// Fails if other proxies use the database with another slot, or with none. If the connection is
+    /// in use, also stores a missing claim.
     pub(super) async fn check_claim(
         &self,
         socket: &impl CommandTransport,
     ) -> Result<(), ConnectionError> {
-        let RespValue::Bytes(record) = send(socket, &["GET", RECORD_KEY]).await? else {
+        let mut stored = send(socket, &["GET", RECORD_KEY]).await?;
+        if stored == RespValue::Nil && self.is_in_use.load(Ordering::Relaxed) {
+            let claim = format!("{CLAIM_PREFIX}{}", self.slot);
+            send(socket, &["SET", RECORD_KEY, &claim, "NX"]).await?;
+            stored = send(socket, &["GET", RECORD_KEY]).await?;
+        }
+
+        let RespValue::Bytes(record) = stored else {
             return Ok(());
         };
         let their_url = match claimed_slot(&String::from_utf8_lossy(&record)) {

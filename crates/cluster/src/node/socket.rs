@@ -303,6 +303,12 @@ impl Connection for RedisConnection {
         })
     }
 
+    fn on_accepted(&self) {
+        if let Some(slot) = &self.slot {
+            slot.on_accepted();
+        }
+    }
+
     fn endpoint(&self) -> Option<Arc<str>> {
         self.endpoint.clone()
     }
@@ -356,9 +362,10 @@ impl Connection for RedisConnection {
         };
 
         Box::pin(async move {
-            // The node needs a new record before its first vote, and after each loss of data.
-            if batch.iter().any(|op| matches!(op, Op::Record { .. })) {
-                slot.claim(self).await?;
+            // The node needs a new record before its first vote. The claim can be on another shard
+            // and get lost alone, so each periodic probe checks it too.
+            if batch.iter().any(|op| matches!(op, Op::Record { .. } | Op::Replication { .. })) {
+                slot.check_claim(self).await?;
             }
             self.planner.call(&slot.over(self), batch, limit).await
         })
