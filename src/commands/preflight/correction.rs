@@ -7,7 +7,7 @@ use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::{DiscoveredPrimary, HashSlotProblem, claimed_slot};
 use redlockd_engine::membership::{AnonymousServerConflict, MembershipView};
-use redlockd_engine::preflight::{MembershipStatus, ServerProbe};
+use redlockd_engine::preflight::ServerProbe;
 
 use super::inspection::ObservedServerState;
 use crate::config::{Layers, Origin, ProxyConfig};
@@ -53,14 +53,12 @@ impl Correction {
         }
     }
 
-    /// Returns the correction for the problem of one slot. `servers` are all nodes of its group.
-    pub(super) fn for_slot(placement: &DiscoveredPrimary, servers: &[ServerProbe]) -> Option<Self> {
-        // Other slots would start a second lock service beside the one in use.
-        let mut inspected = servers.iter().flat_map(|probe| &probe.server);
-        let is_new = inspected.all(|server| server.marker == MembershipStatus::None);
-
+    /// Returns the correction for the problem of one slot. `is_new` is whether the group is known to
+    /// be unused.
+    pub(super) fn for_slot(placement: &DiscoveredPrimary, is_new: bool) -> Option<Self> {
         match placement.problem? {
             HashSlotProblem::NotACluster => Some(Self::PlainUrl { slot: None }),
+            // Other slots would start a second lock service beside one that is in use.
             HashSlotProblem::SharedPrimary { .. } if is_new => {
                 let slots = placement.one_slot_per_primary.get(..3).unwrap_or(&[SINGLE_SLOT]);
                 Some(Self::ClusterUrl { slots: slots.to_vec() })

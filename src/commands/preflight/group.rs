@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use redlockd_api::stored_settings::{differences, policy_difference};
 use redlockd_cluster::node::DiscoveredPrimary;
+use redlockd_cluster::node::HashSlotProblem;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::membership::{MembershipView, listed_key_prefixes};
@@ -204,8 +205,17 @@ impl GroupReport {
         members: &MembershipView,
         details: &ServerDetails,
     ) -> Option<Correction> {
+        let is_new = self.servers.iter().all(|probe| match &probe.server {
+            Ok(server) => server.marker == MembershipStatus::None && server.refused.is_empty(),
+            // The slot that votes on the same primary stands for this one.
+            Err(_) => {
+                let problem = details.placements.get(&probe.address).and_then(|it| it.problem);
+                matches!(problem, Some(HashSlotProblem::SharedPrimary { .. }))
+            }
+        });
+
         for placement in details.placements.values() {
-            if let Some(correction) = Correction::for_slot(placement, &self.servers) {
+            if let Some(correction) = Correction::for_slot(placement, is_new) {
                 return Some(correction);
             }
         }
