@@ -25,6 +25,7 @@ use redlockd_engine::reply::Reply;
 use redlockd_engine::routing_table::RoutingTable;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tracing::{Level, debug};
 
 use super::distinct_servers::DistinctServers;
 use super::routing::{RoutingTableListener, SharedRoutingTable};
@@ -37,6 +38,8 @@ pub struct SharedMembershipState {
     servers: Mutex<DistinctServers>,
     /// The number of the incarnation in which [`Self::take_resumption`] last saw each node vote.
     seen_incarnations: Mutex<BTreeMap<NodeIndex, u32>>,
+    /// The phase of each node that the debug log last showed.
+    logged_phases: Mutex<BTreeMap<NodeIndex, &'static str>>,
     epoch: Instant,
     /// The number of system suspends (such as a paused VM) that the proxy has detected on its own
     /// machine.
@@ -84,6 +87,7 @@ impl SharedMembershipState {
             members,
             servers: Mutex::default(),
             seen_incarnations: Mutex::default(),
+            logged_phases: Mutex::default(),
             epoch: now,
             suspend_count: AtomicU32::new(0),
             quorum: AtomicU64::new(quorum.to_bits()),
@@ -122,6 +126,23 @@ impl SharedMembershipState {
         self.tolerates_evictions.store(members.tolerates_evictions(), Ordering::Relaxed);
         if members.take_needs_broadcast() {
             self.call_all();
+        }
+        if tracing::enabled!(Level::DEBUG) {
+            self.log_phase_changes(members);
+        }
+    }
+
+    /// Logs each node whose phase differs from the last call. One node's reply can change the phase
+    /// of any other.
+    #[cold]
+    fn log_phase_changes(&self, members: &MembershipView) {
+        let mut logged = self.logged_phases.lock();
+        for (node, name) in (0..self.probe_requests.len()).zip(members.node_names()) {
+            let to = members.phase_name(node);
+            let from = logged.insert(node, to).unwrap_or("unknown");
+            if from != to {
+                debug!(node = &**name, from, to, "node changed its phase");
+            }
         }
     }
 
