@@ -13,7 +13,7 @@ use redlockd_cluster::node::identity::ConnectedServer;
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
-use redlockd_cluster::node::{BatchRoundTripLimit, Connection, ConnectionError, Node, Op};
+use redlockd_cluster::node::{BatchRoundTripLimit, Connection, ConnectionError, Node, Operation};
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::node_identity::{ClusterId, IdentityReading, IdentityUpdate, NodeIdentity};
@@ -112,9 +112,9 @@ impl Server {
     async fn clear_record(&self) -> Result<(), ConnectionError> {
         let change =
             MembershipRecordChange { expected: self.record.clone(), new: "".into(), lift: None };
-        let op = Op::Record { key: RECORD_KEY.into(), change };
+        let op = Operation::Record { key: RECORD_KEY.into(), change };
 
-        let replies = self.connection.call(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
+        let replies = self.connection.execute(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
         if replies.replies != [Reply::Yes] {
             return Err(change_not_stored());
         }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures::future::BoxFuture;
 use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, NodeTimestamp, Op,
-    PubSubConnection, ServerInfo, ServerSettings,
+    Operation, PubSubConnection, ServerInfo, ServerSettings,
 };
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::membership::ReplicationInfo;
@@ -59,7 +59,7 @@ impl MemoryNode {
         }))
     }
 
-    fn run(&self, batch: &[&Op]) -> BatchReplies {
+    fn run(&self, batch: &[&Operation]) -> BatchReplies {
         let mut data = self.0.data.lock().unwrap_or_else(PoisonError::into_inner);
         let replies = batch.iter().map(|op| data.run(op, &self.0.run_id)).collect();
         // The node's clock advances at the same rate as the proxy's.
@@ -76,9 +76,9 @@ impl MemoryNode {
 }
 
 impl Keyspace {
-    fn run(&mut self, op: &Op, run_id: &Arc<str>) -> Reply {
+    fn run(&mut self, op: &Operation, run_id: &Arc<str>) -> Reply {
         match op {
-            Op::Acquire { key, value, bucket: None, .. } => match self.locks.get(key) {
+            Operation::Acquire { key, value, bucket: None, .. } => match self.locks.get(key) {
                 Some(stored) => Reply::Other(StoredLock {
                     value: Some(stored.as_str().as_bytes().into()),
                     left_ms: Some(10_000),
@@ -89,11 +89,11 @@ impl Keyspace {
                     Reply::Yes
                 }
             },
-            Op::Release { key, value, .. } if self.locks.get(key) == Some(value) => {
+            Operation::Release { key, value, .. } if self.locks.get(key) == Some(value) => {
                 self.locks.remove(key);
                 Reply::Released { heard: Some(0) }
             }
-            Op::Tokens { count, .. } => {
+            Operation::Tokens { count, .. } => {
                 self.token += *count as u64;
                 Reply::Tokens { last: self.token, block_end: BLOCK_END, run_id: run_id.clone() }
             }
@@ -134,6 +134,22 @@ impl Connection for MemoryNode {
     fn call<'a>(
         &'a self,
         batch: &'a [&'a Op],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Op::execute_on(self, batch, limit)
+    }
+
+    fn execute_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        self.execute(batch, limit)
+    }
+
+    fn execute<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
         _: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async { Ok(self.run(batch)) })

@@ -7,22 +7,22 @@ use redlockd_cluster::node::lua_scripts::Scripts;
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, ConnectionError, Key, Op, ReleaseNotification,
+    BatchReplies, BatchRoundTripLimit, ConnectionError, Key, Operation, ReleaseNotification,
 };
 use redlockd_engine::lease::{LockValue, Ttl};
 
 /// Builds a typical batch of a busy proxy, with `ops_per_kind` releases and as many acquires.
-pub fn batch(ops_per_kind: usize) -> Vec<Op> {
+pub fn batch(ops_per_kind: usize) -> Vec<Operation> {
     let key = |number: usize| -> Key { format!("lock:orders/{number}").into() };
     let value = |number: usize| LockValue::new(number as u128, None, None);
     let ttl = Ttl::from_millis(10_000, Ttl::LONGEST).expect("10 s is a valid TTL");
     let wake = Some(ReleaseNotification { sender: "proxy".into() });
-    let releases = (0..ops_per_kind).map(|number| Op::Release {
+    let releases = (0..ops_per_kind).map(|number| Operation::Release {
         key: key(number),
         value: value(number),
         wake: wake.clone(),
     });
-    let sets = (ops_per_kind..2 * ops_per_kind).map(|number| Op::Acquire {
+    let sets = (ops_per_kind..2 * ops_per_kind).map(|number| Operation::Acquire {
         key: key(number),
         value: value(number),
         ttl,
@@ -65,14 +65,14 @@ impl CannedConnection {
         let script_reply = format!("*4\r\n{TIME}${}\r\n{RECORD}\r\n$0\r\n\r\n", RECORD.len());
         let connection =
             Self { planner, reply: script_reply.into_bytes(), outgoing: Mutex::default() };
-        connection.call(&[]).expect("the prepared reply should decode");
+        connection.execute(&[]).expect("the prepared reply should decode");
         Self { reply: reply(ops_per_kind), ..connection }
     }
 
     /// Encodes `batch` as Redis commands and decodes the prepared reply.
-    pub fn call(&self, batch: &[&Op]) -> Result<BatchReplies, ConnectionError> {
+    pub fn call(&self, batch: &[&Operation]) -> Result<BatchReplies, ConnectionError> {
         self.planner
-            .call(self, batch, BatchRoundTripLimit::RoundTrips)
+            .execute(self, batch, BatchRoundTripLimit::RoundTrips)
             .now_or_never()
             .unwrap_or_else(|| {
                 Err(ConnectionError::Closed(

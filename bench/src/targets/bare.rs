@@ -11,7 +11,7 @@ use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{
-    BatchRoundTripLimit, Connection, Key, Node, Op, ReleaseNotification, ServerInfo,
+    BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification, ServerInfo,
 };
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::quorum::Quorum;
@@ -51,7 +51,7 @@ pub struct BareClient {
 
 /// An operation queued for a node, with the vote count that its reply updates.
 struct PendingOperation {
-    op: Op,
+    op: Operation,
     count: Arc<VoteCount>,
 }
 
@@ -109,10 +109,10 @@ async fn send_batches(
 ) {
     let mut batch = Vec::new();
     while posted.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        let ops: Vec<&Op> = batch.iter().map(|sent| &sent.op).collect();
+        let ops: Vec<&Operation> = batch.iter().map(|sent| &sent.op).collect();
         // On an error, stop without counting the batch. Operations that needed this node's reply
         // never complete.
-        let Ok(answer) = connection.call(&ops, BatchRoundTripLimit::RoundTrips).await else {
+        let Ok(answer) = connection.execute(&ops, BatchRoundTripLimit::RoundTrips).await else {
             return;
         };
         for (sent, reply) in batch.drain(..).zip(answer.replies) {
@@ -138,21 +138,21 @@ async fn issue_tokens(
     while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let count = batch.len();
         let last = loop {
-            let tokens = Op::Tokens { key: key.clone(), count };
-            let response = connection.call(&[&tokens], BatchRoundTripLimit::RoundTrips).await;
+            let tokens = Operation::Tokens { key: key.clone(), count };
+            let response = connection.execute(&[&tokens], BatchRoundTripLimit::RoundTrips).await;
             match response.map(|mut response| response.replies.pop()) {
                 Ok(Some(Reply::Tokens { last, .. })) => break last,
                 Ok(_) => end += TOKEN_BLOCK_SIZE,
                 Err(_) => return,
             }
 
-            let block = Op::GiveBlock {
+            let block = Operation::AssignBlock {
                 key: key.clone(),
                 count: 0,
                 end,
                 replid: probe.replication.replid.clone(),
             };
-            if connection.call(&[&block], BatchRoundTripLimit::RoundTrips).await.is_err() {
+            if connection.execute(&[&block], BatchRoundTripLimit::RoundTrips).await.is_err() {
                 return;
             }
         };
@@ -185,7 +185,7 @@ impl VoteCount {
 
 impl NodeConnections {
     /// Sends `op` to all nodes and returns whether it succeeded on a quorum.
-    async fn broadcast(&self, op: Op) -> bool {
+    async fn broadcast(&self, op: Operation) -> bool {
         let count = Arc::new(VoteCount {
             votes_needed: AtomicUsize::new(self.quorum),
             replies_pending: AtomicUsize::new(self.nodes.len()),
@@ -211,8 +211,12 @@ impl LockClient for BareClient {
         let sent = Instant::now();
         let key = Key::from(format!("{}{name}", self.connections.prefix));
         let value = LockValue::new(rand::random(), None, None);
-        let op =
-            Op::Acquire { key: key.clone(), value: value.clone(), ttl: self.ttl, bucket: None };
+        let op = Operation::Acquire {
+            key: key.clone(),
+            value: value.clone(),
+            ttl: self.ttl,
+            bucket: None,
+        };
         if !self.connections.broadcast(op).await {
             return Err(OperationError::contended());
         }
@@ -234,7 +238,7 @@ impl LockClient for BareClient {
 
     async fn release(&mut self, (key, value): Self::Held) -> Result<(), OperationError> {
         let wake = Some(self.connections.wake.clone());
-        if self.connections.broadcast(Op::Release { key, value, wake }).await {
+        if self.connections.broadcast(Operation::Release { key, value, wake }).await {
             return Ok(());
         }
         Err(OperationError::new(

@@ -3,7 +3,7 @@
 use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Op,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Operation,
 };
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::FencingCounterKind;
@@ -17,9 +17,9 @@ const TTL_MS: u64 = 1_000;
 /// Runs `batch` in the batch script.
 pub(super) async fn call(
     connection: &dyn Connection,
-    batch: &[Op],
+    batch: &[Operation],
 ) -> Result<BatchReplies, ConnectionError> {
-    connection.call(&Vec::from_iter(batch), BatchRoundTripLimit::OneRoundTrip).await
+    connection.execute(&Vec::from_iter(batch), BatchRoundTripLimit::OneRoundTrip).await
 }
 
 /// Returns an error for each operation that the server refuses. The test ends with the first batch
@@ -34,17 +34,19 @@ pub(super) async fn check_commands(
     } else {
         // The proxy never deletes keys on the counter server.
         let lease = TestLease::new("");
-        vec![vec![lease.acquire()], vec![Op::probe_writes("", &lease.key, false)]]
+        vec![vec![lease.acquire()], vec![Operation::probe_writes("", &lease.key, false)]]
     };
 
     for batch in batches {
         connection.request_data_loss_check();
-        let replies =
-            match connection.call(&Vec::from_iter(&batch), BatchRoundTripLimit::RoundTrips).await {
-                Ok(replies) => replies.replies,
-                Err(ConnectionError::Server(error)) => return Ok(vec![error.to_string()]),
-                Err(closed) => return Err(closed),
-            };
+        let replies = match connection
+            .execute(&Vec::from_iter(&batch), BatchRoundTripLimit::RoundTrips)
+            .await
+        {
+            Ok(replies) => replies.replies,
+            Err(ConnectionError::Server(error)) => return Ok(vec![error.to_string()]),
+            Err(closed) => return Err(closed),
+        };
 
         let mut errors = Vec::new();
         for reply in replies {
@@ -60,10 +62,10 @@ pub(super) async fn check_commands(
     Ok(Vec::new())
 }
 
-fn lock_node_batches(config: &Config) -> Vec<Vec<Op>> {
+fn lock_node_batches(config: &Config) -> Vec<Vec<Operation>> {
     let has_quorum_counter = config.fencing.counter == FencingCounterKind::Quorum;
     let scratch_key = format!("{}:scratch", TestLease::new("").key);
-    let each_command = vec![Op::test_permissions(scratch_key.into(), has_quorum_counter)];
+    let each_command = vec![Operation::test_permissions(scratch_key.into(), has_quorum_counter)];
 
     // Only the releases and acquires at the start of a batch bypass the batch script.
     let released = TestLease::new(&config.nodes.key_prefix);
@@ -72,18 +74,18 @@ fn lock_node_batches(config: &Config) -> Vec<Vec<Op>> {
 
     let lease = TestLease::new(&config.nodes.key_prefix);
     operations.extend([
-        Op::Replication { key: RECORD_KEY.into() },
+        Operation::Replication { key: RECORD_KEY.into() },
         lease.acquire(),
         lease.renew(HoldMode::Alone),
         lease.release(HoldMode::Alone),
-        Op::Scan { key: lease.key.clone(), from: "0".into(), all: false },
+        Operation::Scan { key: lease.key.clone(), from: "0".into(), all: false },
         lease.join(),
         lease.renew(HoldMode::Shared),
         lease.release(HoldMode::Shared),
     ]);
     if has_quorum_counter {
         // Only read, because a write would change the real counters.
-        operations.push(Op::TellCounters { key: COUNTERS_KEY.into(), from: "0".into() });
+        operations.push(Operation::ReadCounters { key: COUNTERS_KEY.into(), from: "0".into() });
     }
 
     vec![each_command, operations, vec![native.release(HoldMode::Alone)]]
@@ -113,8 +115,8 @@ impl TestLease {
         }
     }
 
-    fn acquire(&self) -> Op {
-        Op::Acquire {
+    fn acquire(&self) -> Operation {
+        Operation::Acquire {
             key: self.key.clone(),
             value: self.value.clone(),
             ttl: ttl(TTL_MS),
@@ -122,10 +124,10 @@ impl TestLease {
         }
     }
 
-    fn join(&self) -> Op {
+    fn join(&self) -> Operation {
         // The lease must outlast a pause of the server, and its own batch releases it.
         let ttl = ttl(10 * TTL_MS);
-        Op::Join {
+        Operation::AcquireShared {
             key: self.key.clone(),
             value: self.value.clone(),
             ttl,
@@ -134,12 +136,12 @@ impl TestLease {
         }
     }
 
-    fn renew(&self, mode: HoldMode) -> Op {
-        Op::renew(mode, self.key.clone(), self.value.clone(), ttl(TTL_MS))
+    fn renew(&self, mode: HoldMode) -> Operation {
+        Operation::renew(mode, self.key.clone(), self.value.clone(), ttl(TTL_MS))
     }
 
-    fn release(&self, mode: HoldMode) -> Op {
-        Op::release(mode, self.key.clone(), self.value.clone(), None)
+    fn release(&self, mode: HoldMode) -> Operation {
+        Operation::release(mode, self.key.clone(), self.value.clone(), None)
     }
 }
 

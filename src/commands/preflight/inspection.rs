@@ -9,8 +9,8 @@ use redlockd_cluster::node::lua_scripts::LockEvent;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, Connection, ConnectionError, DiscoveredPrimary, Key, Node, Op, PubSubChannel,
-    ReleaseNotification, ServerInfo, channel_number,
+    BatchReplies, Connection, ConnectionError, DiscoveredPrimary, Key, Node, Operation,
+    PubSubChannel, ReleaseNotification, ServerInfo, channel_number,
 };
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::membership::listed_key_prefixes;
@@ -204,7 +204,7 @@ async fn check_other_prefixes(
             continue;
         }
 
-        let inspect = Op::Inspect { key: format!("{prefix}redlockd:check").into() };
+        let inspect = Operation::Inspect { key: format!("{prefix}redlockd:check").into() };
         if let Err(ConnectionError::Server(why)) = call(connection, &[inspect]).await {
             refused.push(format!(
                 "cannot restore the locks of other proxies under the key prefix {prefix:?}: {why}"
@@ -256,9 +256,9 @@ async fn check_notifications(
 
     let key: Key = format!("{prefix}{name}").into();
     let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
-    let acquire = Op::Acquire { key: key.clone(), value: value.clone(), ttl, bucket: None };
+    let acquire = Operation::Acquire { key: key.clone(), value: value.clone(), ttl, bucket: None };
     let wake = Some(ReleaseNotification { sender: "check".into() });
-    let release = Op::Release { key: key.clone(), value, wake };
+    let release = Operation::Release { key: key.clone(), value, wake };
     let replies = call(connection, &[acquire, release]).await?.replies;
     if let [_, Reply::Released { heard: None }] = replies[..] {
         return Ok(Some(

@@ -25,7 +25,7 @@ pub fn bench(criterion: &mut Criterion) {
         group.bench_function(BenchmarkId::new("post and take", batch.len()), |bencher| {
             let post_and_take = |batch: Vec<_>| {
                 let posted = batch.len();
-                batch.into_iter().for_each(|op| mailbox.post(op, no_reply.clone(), now));
+                batch.into_iter().for_each(|op| mailbox.submit(op, no_reply.clone(), now));
                 let taken = take(&mailbox);
                 assert_eq!(taken, posted);
             };
@@ -38,7 +38,7 @@ pub fn bench(criterion: &mut Criterion) {
 /// Dequeues the next batch and returns its size. Polls in a loop, because `next_batch` yields
 /// before it returns a batch.
 fn take(mailbox: &OperationQueue) -> usize {
-    let mut next = std::pin::pin!(mailbox.next_batch(MAX_BATCH));
+    let mut next = std::pin::pin!(mailbox.next_entries(MAX_BATCH));
     loop {
         if let Some(batch) = next.as_mut().now_or_never() {
             return batch.len();

@@ -10,7 +10,9 @@ use redlockd::dev::child_process::ChildGuard;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::lua_scripts::COUNTERS_KEY;
 use redlockd_cluster::node::redis::RedisNode;
-use redlockd_cluster::node::{BatchRoundTripLimit, Connection, Key, Node, Op, ReleaseNotification};
+use redlockd_cluster::node::{
+    BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification,
+};
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::reply::Reply;
 use tokio::time::Instant;
@@ -66,9 +68,9 @@ async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
     let address = RedisAddress::parse(&format!("redis+unix://{}", socket.display()))?;
     let connection = RedisNode::new(&address, None, SERVER_TIMEOUT, true).connect().await?;
     connection.probe().await?;
-    let initialize = Op::LiftCounters {
+    let initialize = Operation::RaiseCounters {
         key: COUNTERS_KEY.into(),
-        mark: "".into(),
+        recovery_id: "".into(),
         base: 1 << 50,
         numbers: "".into(),
     };
@@ -98,7 +100,7 @@ async fn run_group(connection: &dyn Connection) -> Result<(), Error> {
     for bucket in 0..CYCLES_PER_GROUP {
         let key = Key::from(format!("lock:bench/{bucket}"));
         let value = LockValue::new(rand::random(), None, None);
-        acquires.push(Op::Acquire {
+        acquires.push(Operation::Acquire {
             key: key.clone(),
             value: value.clone(),
             ttl: Ttl::LONGEST,
@@ -106,7 +108,7 @@ async fn run_group(connection: &dyn Connection) -> Result<(), Error> {
         });
 
         let wake = Some(ReleaseNotification { sender: "bench".into() });
-        releases.push(Op::Release { key, value, wake });
+        releases.push(Operation::Release { key, value, wake });
     }
 
     call(connection, &acquires).await?;
@@ -114,9 +116,9 @@ async fn run_group(connection: &dyn Connection) -> Result<(), Error> {
 }
 
 /// Sends one batch, and fails unless every operation succeeds.
-async fn call(connection: &dyn Connection, ops: &[Op]) -> Result<(), Error> {
+async fn call(connection: &dyn Connection, ops: &[Operation]) -> Result<(), Error> {
     let replies =
-        connection.call(&Vec::from_iter(ops), BatchRoundTripLimit::RoundTrips).await?.replies;
+        connection.execute(&Vec::from_iter(ops), BatchRoundTripLimit::RoundTrips).await?.replies;
     match replies
         .iter()
         .find(|reply| !matches!(reply, Reply::Yes | Reply::Counted { .. } | Reply::Released { .. }))

@@ -7,6 +7,7 @@ mod first_release;
 mod leases;
 mod no_quorum_encoding;
 mod op_encoding;
+mod op_methods;
 mod renamed_methods;
 mod topology_encoding;
 mod url_options_encoding;

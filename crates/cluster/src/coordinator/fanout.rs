@@ -21,7 +21,7 @@ use crate::node::link::NodeLink;
 use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::operation_queue::ReplyHandler;
 use crate::node::time_and_random::Env;
-use crate::node::{Op, ReplyMetadata};
+use crate::node::{Operation, ReplyMetadata};
 use crate::trace::Trace;
 
 /// A server's reply and the metadata that arrived with it.
@@ -29,9 +29,9 @@ pub(super) type ReplyWithMetadata = (Reply, Option<ReplyMetadata>);
 
 /// Sends `op` to one server and returns its reply. Completes within the connection's request
 /// timeout.
-pub(super) async fn ask(link: &NodeLink, op: Op, env: &dyn Env) -> ReplyWithMetadata {
+pub(super) async fn ask(link: &NodeLink, op: Operation, env: &dyn Env) -> ReplyWithMetadata {
     let (sender, answer) = oneshot::channel();
-    link.post(op, Arc::new(OneshotReplyHandler(Mutex::new(Some(sender)))), env.now());
+    link.submit(op, Arc::new(OneshotReplyHandler(Mutex::new(Some(sender)))), env.now());
     // The link replies to every posted operation, so the fallback is not expected to be used.
     answer.await.unwrap_or((
         Reply::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, may_have_landed: true }),
@@ -41,7 +41,8 @@ pub(super) async fn ask(link: &NodeLink, op: Op, env: &dyn Env) -> ReplyWithMeta
 
 /// Returns the latest time on any node's clock in Unix microseconds, or 0 if no node replies.
 pub(super) async fn latest_time(links: &[Arc<NodeLink>], env: &dyn Env) -> u64 {
-    let reads = links.iter().map(|link| ask(link, Op::Inspect { key: BLOCK_KEY.into() }, env));
+    let reads =
+        links.iter().map(|link| ask(link, Operation::Inspect { key: BLOCK_KEY.into() }, env));
     join_all(reads)
         .await
         .into_iter()
@@ -67,11 +68,11 @@ pub(super) fn post_to_all(
     links: &[Arc<NodeLink>],
     reply_to: &Arc<impl ReplyHandler + 'static>,
     now: Instant,
-    op: Op,
+    op: Operation,
 ) {
     let op = Arc::new(op);
     for link in links {
-        link.post(op.clone(), reply_to.clone(), now);
+        link.submit(op.clone(), reply_to.clone(), now);
     }
 }
 
@@ -212,7 +213,7 @@ impl Coordinator {
         &self,
         reply_to: &Arc<impl ReplyHandler + 'static>,
         now: Instant,
-        op: Op,
+        op: Operation,
     ) {
         self.broadcast_traced(&Trace::current(), reply_to, now, op);
     }
@@ -223,7 +224,7 @@ impl Coordinator {
         trace: &Trace,
         reply_to: &Arc<impl ReplyHandler + 'static>,
         now: Instant,
-        op: Op,
+        op: Operation,
     ) {
         match trace.recorder() {
             None => post_to_all(&self.links, reply_to, now, op),

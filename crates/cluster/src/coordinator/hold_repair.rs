@@ -26,7 +26,7 @@ use super::operation_log::{self, Votes};
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::{CopyPrecondition, pack};
 use crate::node::time_and_random::Env;
-use crate::node::{Key, Op};
+use crate::node::{Key, Operation};
 
 /// The number of long holds read or copied per Redis call. A call delays other operations by less
 /// than 1 ms.
@@ -35,7 +35,7 @@ pub(crate) const HOLD_BATCH_SIZE: usize = 50;
 /// One page of a node's list of long holds, with each entry's remaining milliseconds.
 pub(crate) type HoldIndexPage = Vec<(Arc<str>, u64)>;
 
-/// Splits the reply to [`Op::read_hold_index`] into the index entries and the next cursor, which is
+/// Splits the reply to [`Operation::read_hold_index`] into the index entries and the next cursor, which is
 /// `None` after the last page.
 pub(crate) fn index_page(reply: Reply) -> Result<(HoldIndexPage, Option<Arc<str>>), NodeErrorKind> {
     let Reply::Notes(mut page) = reply else { return Err(error_of(reply)) };
@@ -47,7 +47,7 @@ async fn read_index(link: &NodeLink, env: &dyn Env) -> Result<HoldIndexPage, Nod
     let mut members = Vec::new();
     let mut cursor = Some(Arc::from("0"));
     while let Some(from) = cursor {
-        let (reply, _) = ask(link, Op::read_hold_index(from), env).await;
+        let (reply, _) = ask(link, Operation::read_hold_index(from), env).await;
         let (page, next) = index_page(reply)?;
         members.extend(page);
         cursor = next;
@@ -171,11 +171,11 @@ impl<'a> HoldStore<'a> {
         names.iter().map(|name| format!("{}{name}", self.key_prefix).into()).collect()
     }
 
-    async fn ask(&self, node: NodeIndex, op: Op) -> ReplyWithMetadata {
+    async fn ask(&self, node: NodeIndex, op: Operation) -> ReplyWithMetadata {
         ask(&self.links[node], op, self.env).await
     }
 
-    async fn ask_all(&self, op: Op) -> Vec<(NodeIndex, ReplyWithMetadata)> {
+    async fn ask_all(&self, op: Operation) -> Vec<(NodeIndex, ReplyWithMetadata)> {
         let replies = join_all(self.nodes.iter().map(|node| self.ask(node, op.clone()))).await;
         self.nodes.iter().zip(replies).collect()
     }
@@ -188,7 +188,7 @@ impl<'a> HoldStore<'a> {
         let mut readings: Vec<_> =
             keys.iter().map(|key| LockValuesByNode::new(key, &self.index, self.quorum)).collect();
 
-        for (node, (reply, metadata)) in self.ask_all(Op::read_keys(keys)).await {
+        for (node, (reply, metadata)) in self.ask_all(Operation::read_keys(keys)).await {
             let Reply::Scanned { locks, .. } = reply else { return Err(error_of(reply)) };
             let mut locks: BTreeMap<Key, StoredLock> = locks.into_iter().collect();
             let vote = metadata.and_then(|metadata| metadata.vote);
@@ -249,7 +249,7 @@ impl<'a> HoldStore<'a> {
             }
 
             if !index_updates.is_empty() {
-                self.ask_all(Op::update_hold_index(&index_updates)).await;
+                self.ask_all(Operation::update_hold_index(&index_updates)).await;
             }
             let copied = self
                 .copy_to_quorum(self, &keys, &readings, &goals, &CopyPrecondition::Always)
@@ -281,8 +281,9 @@ impl<'a> HoldStore<'a> {
             .index
             .entry_texts(key)
             .flat_map(|(entry, nodes)| nodes.iter().map(move |node| (node, entry.clone())));
-        let deletions = entries
-            .map(|(node, entry)| self.ask(node, Op::drop_moved_hold(key.clone(), entry, table)));
+        let deletions = entries.map(|(node, entry)| {
+            self.ask(node, Operation::drop_moved_hold(key.clone(), entry, table))
+        });
 
         let replies = join_all(deletions).await;
         if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
@@ -361,8 +362,10 @@ impl<'a> HoldStore<'a> {
         let writes = targets.iter().filter_map(|node| {
             let op = match reading.step(node, goal) {
                 NodeHoldUpdate::Keep => return None,
-                NodeHoldUpdate::Store(write) => Op::copy_hold(key.clone(), &write, condition),
-                NodeHoldUpdate::Delete(value) => Op::drop_hold(key.clone(), value, 0),
+                NodeHoldUpdate::Store(write) => {
+                    Operation::copy_hold(key.clone(), &write, condition)
+                }
+                NodeHoldUpdate::Delete(value) => Operation::drop_hold(key.clone(), value, 0),
             };
             Some(async move { (node, self.ask(node, op).await.0) })
         });
@@ -431,7 +434,7 @@ impl<'a> HoldStore<'a> {
             .collect();
         let Some(first) = keys.first() else { return };
 
-        let read = Op::ReadNotes { key: first.clone(), keys: pack(&keys) };
+        let read = Operation::ReadNotes { key: first.clone(), keys: pack(&keys) };
         let mut known: BTreeMap<NodeIndex, HoldIndexPage> = BTreeMap::new();
         for (node, (reply, _)) in source.ask_all(read).await {
             if let Reply::Notes(notes) = reply {
@@ -452,8 +455,12 @@ impl<'a> HoldStore<'a> {
                     _ => 0,
                 };
                 if let Some(ms) = hold.metadata_renewal(own_ms) {
-                    let op =
-                        Op::Describe { key: key.clone(), line: line.clone(), ms, before: None };
+                    let op = Operation::WriteMetadata {
+                        key: key.clone(),
+                        line: line.clone(),
+                        ms,
+                        before: None,
+                    };
                     writes.push(self.ask(node, op));
                 }
             }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::fanout::FanOut;
 use super::{Coordinator, NoQuorum};
-use crate::node::{Op, lua_scripts};
+use crate::node::{Operation, lua_scripts};
 
 /// The current holders of a lock, and what each node stores for it.
 #[derive(Clone, Debug)]
@@ -178,7 +178,11 @@ impl Coordinator {
         let started = self.env.now();
         let fan_out = Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum())));
         let key = self.key(name);
-        self.broadcast(&fan_out, started, Op::Look { keys: lua_scripts::pack([&key]), key });
+        self.broadcast(
+            &fan_out,
+            started,
+            Operation::ReadLocks { keys: lua_scripts::pack([&key]), key },
+        );
         let Some(holders) = fan_out.answer().await else {
             return Err(self.no_quorum_for("too few nodes returned the holders of the shared lock"));
         };
@@ -209,7 +213,7 @@ impl Coordinator {
 
     fn inspect_all(&self, name: &LockName) -> Arc<FanOut<LockHolderQuery>> {
         let fan_out = Arc::new(FanOut::new(LockHolderQuery::new(self.quorum())));
-        self.broadcast(&fan_out, self.env.now(), Op::Inspect { key: self.key(name) });
+        self.broadcast(&fan_out, self.env.now(), Operation::Inspect { key: self.key(name) });
         fan_out
     }
 

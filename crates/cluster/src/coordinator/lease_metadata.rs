@@ -21,7 +21,7 @@ use super::caller_info::CallerInfo;
 use super::fanout::{ask, post_to_all};
 use super::lock_id::LockId;
 use crate::node::operation_queue::DiscardReplyHandler;
-use crate::node::{Key, Op, lua_scripts};
+use crate::node::{Key, Operation, lua_scripts};
 use redlockd_engine::lease_identity::lease_id;
 
 pub(super) fn metadata_key(lease: LeaseId) -> Key {
@@ -33,8 +33,8 @@ fn metadata_key_of(value: &LockValue) -> Key {
 }
 
 /// Returns the operation that deletes a lease's metadata.
-pub(super) fn delete_metadata(lease: LeaseId) -> Op {
-    Op::Describe { key: metadata_key(lease), line: "".into(), ms: 0, before: None }
+pub(super) fn delete_metadata(lease: LeaseId) -> Operation {
+    Operation::WriteMetadata { key: metadata_key(lease), line: "".into(), ms: 0, before: None }
 }
 
 impl Coordinator {
@@ -58,7 +58,7 @@ impl Coordinator {
         self.delete_metadata(lease);
 
         let ms = ceil_millis(LeaseMetadata::key_ttl(ttl));
-        let op = Op::Describe {
+        let op = Operation::WriteMetadata {
             key: metadata_key(lease),
             line: metadata.write().into(),
             ms,
@@ -137,7 +137,7 @@ impl Coordinator {
         let key = metadata_key_of(&id.value);
         let before = before
             .map(|before| if *before == id.value { key.clone() } else { metadata_key_of(before) });
-        let op = Op::Describe { key, line: metadata.write().into(), ms, before };
+        let op = Operation::WriteMetadata { key, line: metadata.write().into(), ms, before };
         post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), op);
     }
 
@@ -150,7 +150,7 @@ impl Coordinator {
     ) -> Vec<Option<u64>> {
         let keys: Vec<Key> = leases.map(metadata_key).collect();
         let Some(first) = keys.first().cloned() else { return Vec::new() };
-        let read = Op::ReadNotes { key: first, keys: lua_scripts::pack(&keys) };
+        let read = Operation::ReadNotes { key: first, keys: lua_scripts::pack(&keys) };
         let (reply, _) = ask(&self.links[node], read, &*self.env).await;
 
         let Reply::Notes(notes) = reply else { return Vec::new() };

@@ -28,7 +28,7 @@ use super::hold_repair::HoldStore;
 use super::lock_id::LockId;
 use super::operation_log::{self, Votes};
 use super::{Coordinator, NoQuorum};
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::operation_queue::DiscardReplyHandler;
 
 /// A newly granted lease with a long hold, which the client has not received yet.
@@ -174,7 +174,11 @@ impl Coordinator {
 
         let quorum = self.quorum();
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(quorum)));
-        self.broadcast(&fan_out, self.now(), Op::extend_hold(self.key(&id.name), &id.value, ms));
+        self.broadcast(
+            &fan_out,
+            self.now(),
+            Operation::extend_hold(self.key(&id.name), &id.value, ms),
+        );
 
         let verdict = fan_out.answer().await;
         if operation_log::is_enabled() {
@@ -240,7 +244,7 @@ impl Coordinator {
     /// Node recovery writes these placeholder values, called guards. Returns whether any node had
     /// one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
-        let op = Op::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
+        let op = Operation::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
         let replies =
             join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
         replies.iter().any(|(reply, _)| *reply == Reply::Yes)

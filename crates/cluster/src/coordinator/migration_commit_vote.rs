@@ -11,7 +11,7 @@ use redlockd_engine::migration::{CommitVoteCounters, CommitVoteReading, CommitVo
 
 use super::Coordinator;
 use super::fanout::ask;
-use crate::node::Op;
+use crate::node::Operation;
 
 /// An action on the ballot that decides whether a migration commits or aborts.
 /// `lua/migration_ballot.lua` describes each action.
@@ -34,7 +34,7 @@ impl CommitVoteAction<'_> {
         self,
         number: u64,
         CommitVoteCounters { commit, abort }: CommitVoteCounters,
-    ) -> Op {
+    ) -> Operation {
         let (action, recovery_id) = match self {
             Self::Read => ("read", "-"),
             Self::Create => ("create", "-"),
@@ -42,7 +42,7 @@ impl CommitVoteAction<'_> {
             Self::Resync(recovery_id) => ("resync", recovery_id),
             Self::ClockStep(recovery_id) => ("step", recovery_id),
         };
-        Op::ballot(format!("{action} {number} {commit} {abort} {recovery_id}"))
+        Operation::ballot(format!("{action} {number} {commit} {abort} {recovery_id}"))
     }
 }
 

@@ -12,7 +12,7 @@ use redlockd_engine::reply::Reply;
 use tracing::warn;
 
 use super::fanout::ask;
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::link::NodeLink;
 use crate::node::membership::SharedMembershipState;
 use crate::node::settings_in_use::{ANNOUNCEMENT_TTL, WAIT_IN_USE_KEY};
@@ -65,7 +65,7 @@ async fn is_wait_announced(
     }
 
     let quorum = membership.quorum();
-    let read = Op::Inspect { key: WAIT_IN_USE_KEY.into() };
+    let read = Operation::Inspect { key: WAIT_IN_USE_KEY.into() };
     let replies = join_all(quorum.members().map(|node| ask(&links[node], read.clone(), env))).await;
     if replies.iter().any(|(reply, _)| matches!(reply, Reply::Other(_))) {
         return Some(true);

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::fanout::ask;
 use super::token::designated_counter::{IssuedToken, TokenReceiver};
 use super::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::link::NodeLink;
 
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
@@ -43,7 +43,7 @@ impl Coordinator {
     /// Writes a key that expires after a second on every node. A node can vote and still reject
     /// writes, for example when it is out of memory.
     pub(crate) async fn probe_writes(&self) -> Result<(), NoQuorum> {
-        let write = Op::Describe {
+        let write = Operation::WriteMetadata {
             key: WRITE_PROBE_KEY.into(),
             line: "probe".into(),
             ms: 1_000,

@@ -17,7 +17,7 @@ use redlockd_engine::vote_tally::VoteTally;
 use tracing::{info, warn};
 
 use super::fanout::ask;
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::link::NodeLink;
 use crate::node::membership::SharedMembershipState;
 use crate::node::settings_in_use::{ANNOUNCEMENT_TTL, MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY};
@@ -82,7 +82,8 @@ async fn is_unused(
 ) -> bool {
     let mut replies = VoteTally::new(membership.quorum(), false);
     let answers =
-        join_all(links.iter().map(|link| ask(link, Op::Inspect { key: key.into() }, env))).await;
+        join_all(links.iter().map(|link| ask(link, Operation::Inspect { key: key.into() }, env)))
+            .await;
     for (node, (reply, metadata)) in answers.into_iter().enumerate() {
         replies.record(node, reply == Reply::Absent, metadata.and_then(|metadata| metadata.vote));
     }

@@ -20,7 +20,7 @@ use tracing::info;
 use super::Coordinator;
 use super::fanout::{FanOut, post_to_all};
 use crate::node::operation_queue::DiscardReplyHandler;
-use crate::node::{Key, Op, lua_scripts};
+use crate::node::{Key, Operation, lua_scripts};
 
 /// The Redis key of the index of all proxies' wait queue reports.
 ///
@@ -102,7 +102,7 @@ impl Coordinator {
     }
 
     fn publish_report(&self, text: String, now: Instant) {
-        let op = Op::Note {
+        let op = Operation::WriteNote {
             key: format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into(),
             text: text.into(),
             ms: REPORT_TTL.as_millis() as u64,
@@ -153,7 +153,7 @@ impl Coordinator {
     pub(super) async fn read_notes(&self, keys: Vec<Key>) -> Vec<Option<MetadataKeyValue>> {
         let Some(key) = keys.first().cloned() else { return Vec::new() };
         let fan_out = Arc::new(FanOut::new(MetadataKeyQuery::new(self.quorum(), keys.len())));
-        let read = Op::ReadNotes { key, keys: lua_scripts::pack(&keys) };
+        let read = Operation::ReadNotes { key, keys: lua_scripts::pack(&keys) };
 
         // This read is not a vote, so it bypasses request tracing.
         post_to_all(&self.links, &fan_out, self.env.now(), read);

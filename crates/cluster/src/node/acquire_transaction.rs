@@ -24,7 +24,7 @@ use redlockd_engine::mutant;
 
 use super::lua_scripts::{COUNTERS_KEY, RespValue};
 use super::resp::{self, RespReply};
-use super::{ConnectionError, Op};
+use super::{ConnectionError, Operation};
 
 /// Whether the Redis ACL allows this connection to run `MULTI` transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,12 +73,12 @@ impl AcquireTransactionState {
 
 /// Returns the index of the fencing token counter that `op` increments, if `op` is an acquire that
 /// increments one.
-pub(super) fn bucket_of(op: &Op) -> Option<u16> {
-    if let Op::Acquire { bucket, .. } = op { *bucket } else { None }
+pub(super) fn bucket_of(op: &Operation) -> Option<u16> {
+    if let Operation::Acquire { bucket, .. } = op { *bucket } else { None }
 }
 
 /// Returns the number of commands in the transaction for `acquires`, including `MULTI` and `EXEC`.
-pub(super) fn command_count(acquires: &[&Op]) -> usize {
+pub(super) fn command_count(acquires: &[&Operation]) -> usize {
     3 + acquires.len() + acquires.iter().filter_map(|op| bucket_of(op)).count()
 }
 
@@ -119,7 +119,7 @@ pub(super) enum AcquireResult {
 /// transaction.
 pub(super) fn decode(
     state: &Mutex<AcquireTransactionState>,
-    acquires: &[&Op],
+    acquires: &[&Operation],
     mut replies: impl Iterator<Item = RespReply>,
 ) -> Result<Vec<AcquireResult>, ConnectionError> {
     let multi = replies.next();
@@ -165,7 +165,7 @@ pub(super) fn decode(
 
 fn decode_results(
     state: &mut AcquireTransactionState,
-    acquires: &[&Op],
+    acquires: &[&Operation],
     mut results: Vec<RespValue>,
 ) -> Vec<AcquireResult> {
     let base = match results.pop() {
@@ -191,7 +191,7 @@ fn decode_results(
 
 /// Consumes the results of one acquire's `SET` and, if it has a bucket, its `HINCRBY`.
 fn decode_acquire(
-    op: &Op,
+    op: &Operation,
     results: &mut impl Iterator<Item = RespValue>,
     base: Option<u64>,
 ) -> AcquireResult {

@@ -13,11 +13,11 @@ use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::ceil_millis;
 
 use super::reserved_keys::IDENTITY_KEY;
-use super::typed_operation::{Operation, pack};
-use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op};
+use super::typed_operation::pack;
+use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
 
 /// Builds the operation that applies `update` and reads the identity.
-pub fn operation(update: &IdentityUpdate) -> Op {
+pub fn operation(update: &IdentityUpdate) -> Operation {
     let mode = match update {
         IdentityUpdate { is_rename: true, .. } => "rename",
         IdentityUpdate { needs_record: true, .. } => "1",
@@ -33,7 +33,7 @@ pub fn operation(update: &IdentityUpdate) -> Op {
     let entries =
         update.in_use.iter().flat_map(|it| [it.to_string(), ceil_millis(it.ttl).to_string()]);
     let words: Vec<Arc<str>> = head.into_iter().chain(entries).map(Arc::from).collect();
-    Operation::Identity { packed_update: &pack(&words) }.on(IDENTITY_KEY)
+    Operation::Identity { key: IDENTITY_KEY.into(), packed_update: pack(&words) }
 }
 
 /// The server process at the other end of a connection.
@@ -62,7 +62,7 @@ impl ConnectedServer {
         update: &IdentityUpdate,
     ) -> Result<(IdentityReading, BatchReplies), ConnectionError> {
         let op = operation(update);
-        let replies = connection.call(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
+        let replies = connection.execute(&[&op], BatchRoundTripLimit::OneRoundTrip).await?;
         Ok((self.decode(&replies, 0)?, replies))
     }
 

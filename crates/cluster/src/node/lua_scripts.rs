@@ -9,8 +9,7 @@ use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::resync_writes::ResyncOp;
 
-use super::typed_operation::Operation;
-use super::{Op, channel_number};
+use super::{Op, Operation, channel_number};
 
 pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 pub(crate) use super::typed_operation::CopyPrecondition;
@@ -92,24 +91,24 @@ const BATCH: &str = concat!(
 
 /// One step of the Lua batch script: run an operation, or only publish its lock event.
 #[derive(Clone, Copy, Debug)]
-pub enum LuaScriptOperation<'a> {
+pub(crate) enum ScriptStep<'a> {
     /// Runs the operation on the node.
-    Run(&'a Op),
+    Run(&'a Operation),
     /// Publishes a "lock granted" event for an acquire that has already run as a plain Redis `SET`.
-    Tell(&'a Op),
+    PublishGrant(&'a Operation),
 }
 
-impl<'a> LuaScriptOperation<'a> {
-    pub(super) fn op(self) -> &'a Op {
+impl<'a> ScriptStep<'a> {
+    pub(super) fn op(self) -> &'a Operation {
         match self {
-            Self::Run(op) | Self::Tell(op) => op,
+            Self::Run(op) | Self::PublishGrant(op) => op,
         }
     }
 
     fn opcode(self) -> &'static str {
         match self {
             Self::Run(op) => opcode(op),
-            Self::Tell(_) => "E",
+            Self::PublishGrant(_) => "E",
         }
     }
 }
@@ -118,7 +117,9 @@ impl<'a> LuaScriptOperation<'a> {
 pub const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
 
 /// Returns the `KEYS` for the Lua script that runs a batch of operations.
-pub fn keys<'a>(requests: &'a [LuaScriptOperation<'a>]) -> impl Iterator<Item = &'a str> + Clone {
+pub(super) fn batch_keys<'a>(
+    requests: &'a [ScriptStep<'a>],
+) -> impl Iterator<Item = &'a str> + Clone {
     HEAD_KEYS
         .into_iter()
         .chain(requests.iter().flat_map(|requests| requests.op().keys()).map(|key| &**key))
@@ -142,10 +143,10 @@ pub enum ScriptArg<'a> {
 ///
 /// It starts with the server's expected `run_id` and the `is_lock_node` flag. Each sequence of
 /// operations of one type then adds its opcode, its length, and the arguments of each operation.
-pub fn encode<'a>(
+pub(super) fn batch_args<'a>(
     run_id: &'a str,
     is_lock_node: bool,
-    requests: &[LuaScriptOperation<'a>],
+    requests: &[ScriptStep<'a>],
 ) -> Vec<ScriptArg<'a>> {
     let mut args = Vec::with_capacity(6 + 3 * requests.len());
     args.extend([ScriptArg::Text(run_id), ScriptArg::Number(u64::from(is_lock_node))]);
@@ -161,23 +162,61 @@ pub fn encode<'a>(
 /// Adds the Redis replication ID of the counter server to the Lua script arguments.
 ///
 /// This keeps the server from issuing tokens from a block that was reserved before a failover.
-/// `args` comes from [`encode`] for that server.
+/// `args` comes from [`batch_args`] for that server.
 pub(super) fn bind_counter<'a>(args: &mut [ScriptArg<'a>], replid: &'a str) {
     if !replid.is_empty() {
         args[1] = ScriptArg::Text(replid);
     }
 }
 
-/// Makes the script take fencing tokens from the clock. `args` comes from [`encode`] for a lock
+/// Makes the script take fencing tokens from the clock. `args` comes from [`batch_args`] for a lock
 /// node.
 pub(super) fn mark_opaque(args: &mut [ScriptArg<'_>]) {
     args[1] = ScriptArg::Number(2);
 }
 
 /// Returns the one-letter code that identifies the operation's type to the batch script.
-fn opcode(op: &Op) -> &'static str {
-    match op.view() {
-        Operation::Plain(op) => plain_opcode(op),
+fn opcode(op: &Operation) -> &'static str {
+    match op {
+        Operation::Acquire { bucket: None, .. } => "A",
+        Operation::Acquire { bucket: Some(_), .. } => "Q",
+        Operation::HandOver { bucket: None, .. } => "X",
+        Operation::HandOver { bucket: Some(_), .. } => "Y",
+        Operation::RaiseBucket { .. } => "B",
+        Operation::ReadCounters { .. } => "G",
+        Operation::RaiseCounters { .. } => "V",
+        Operation::Release { wake: None, .. } => "R",
+        Operation::Release { wake: Some(_), .. } => "W",
+        Operation::Renew { .. } => "N",
+        Operation::Adopt { .. } => "D",
+        Operation::CopyLease { mode: HoldMode::Alone, .. } => "h",
+        Operation::CopyLease { mode: HoldMode::Shared, .. } => "q",
+        Operation::Revoke { .. } => "U",
+        Operation::EndLease { .. } => "r",
+        Operation::Repair { .. } => "H",
+        Operation::AcquireShared { .. } => "J",
+        Operation::ReleaseShared { .. } => "L",
+        Operation::RenewShared { .. } => "P",
+        Operation::RepairShared { .. } => "O",
+        Operation::ReplaceShared { .. } => "Z",
+        Operation::WriterIntent { .. } => "F",
+        Operation::Check { .. } => "c",
+        Operation::Inspect { .. } => "I",
+        Operation::Scan { .. } => "K",
+        Operation::ReadLocks { .. } => "k",
+        Operation::Slots { .. } => "s",
+        Operation::WriteNote { .. } => "n",
+        Operation::WriteMetadata { .. } => "d",
+        Operation::ReadNotes { .. } => "a",
+        Operation::Tokens { .. } => "T",
+        Operation::Record { .. } => "M",
+        Operation::Resync { resync_op: ResyncOp::Hold(..) | ResyncOp::Drop(_), .. } => "t",
+        Operation::Resync { resync_op: ResyncOp::Share(..) | ResyncOp::Unshare(_), .. } => "u",
+        Operation::ExtendLocks { .. } => "l",
+        // This operation is sent as `INFO`, outside the script.
+        Operation::Replication { .. } => "",
+        Operation::AssignBlock { .. } => "S",
+        Operation::RaiseBlock { .. } => "C",
         Operation::AddTombstones { .. } => "e",
         Operation::ReadTombstones { .. } => "f",
         Operation::TestPermissions { .. } => "p",
@@ -191,74 +230,7 @@ fn opcode(op: &Op) -> &'static str {
     }
 }
 
-fn plain_opcode(op: &Op) -> &'static str {
-    match op {
-        Op::Acquire { bucket: None, .. } => "A",
-        Op::Acquire { bucket: Some(_), .. } => "Q",
-        Op::HandOver { bucket: None, .. } => "X",
-        Op::HandOver { bucket: Some(_), .. } => "Y",
-        Op::RaiseBucket { .. } => "B",
-        Op::TellCounters { .. } => "G",
-        Op::LiftCounters { .. } => "V",
-        Op::Release { wake: None, .. } => "R",
-        Op::Release { wake: Some(_), .. } => "W",
-        Op::Renew { .. } => "N",
-        Op::Adopt { .. } => "D",
-        Op::Half { mode: HoldMode::Alone, .. } => "h",
-        Op::Half { mode: HoldMode::Shared, .. } => "q",
-        Op::Revoke { .. } => "U",
-        Op::Keep { .. } => "r",
-        Op::Repair { .. } => "H",
-        Op::Join { .. } => "J",
-        Op::Leave { .. } => "L",
-        Op::Prolong { .. } => "P",
-        Op::Restore { .. } => "O",
-        Op::Swap { .. } => "Z",
-        Op::GoFirst { .. } => "F",
-        Op::Check { .. } => "c",
-        Op::Inspect { .. } => "I",
-        Op::Scan { .. } => "K",
-        Op::Look { .. } => "k",
-        Op::Slots { .. } => "s",
-        Op::Note { .. } => "n",
-        Op::Describe { .. } => "d",
-        Op::ReadNotes { .. } => "a",
-        Op::Tokens { .. } => "T",
-        Op::Record { .. } => "M",
-        Op::Teach { lesson: ResyncOp::Hold(..) | ResyncOp::Drop(_), .. } => "t",
-        Op::Teach { lesson: ResyncOp::Share(..) | ResyncOp::Unshare(_), .. } => "u",
-        Op::Lengthen { .. } => "l",
-        // This operation is sent as `INFO`, outside the script.
-        Op::Replication { .. } => "",
-        Op::GiveBlock { .. } => "S",
-        Op::RaiseBlock { .. } => "C",
-    }
-}
-
-fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
-    use ScriptArg::{Number, Text};
-    match op.view() {
-        Operation::Plain(op) => encode_plain(op, args),
-        Operation::AddTombstones { members, ms, packed_keys } => {
-            args.extend([Text(members), Number(ms), Text(packed_keys)]);
-        }
-        Operation::ProbeWrites { key, has_quorum_counter } => {
-            args.extend([Text(key), Number(has_quorum_counter.into())]);
-        }
-        Operation::WriteHold { action, value, ms } => {
-            args.extend([Text(action), Text(value), Number(ms)]);
-        }
-        Operation::TestPermissions { has_quorum_counter: text }
-        | Operation::ReadTombstones { skip: text }
-        | Operation::Identity { packed_update: text }
-        | Operation::Ballot { request: text }
-        | Operation::ReadHoldIndex { cursor: text }
-        | Operation::UpdateHoldIndex { packed_members: text }
-        | Operation::ScanHolders { cursor: text } => args.push(Text(text)),
-    }
-}
-
-fn encode_plain<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
+fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
     use ScriptArg::{Number, Text};
     let text = |value: &'a LockValue| Text(value.as_str());
     let ms = |ttl: &Ttl| Number(ttl.as_millis());
@@ -266,74 +238,106 @@ fn encode_plain<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
     let number = |bucket: u16| Number(bucket.into());
 
     match op {
-        Op::Release { value, wake, .. } => {
+        Operation::Release { value, wake, .. } => {
             args.push(text(value));
             args.extend(wake.as_ref().map(|wake| Text(&wake.sender)));
         }
-        Op::Acquire { value, ttl, bucket: None, .. } | Op::Renew { value, ttl, .. } => {
+        Operation::Acquire { value, ttl, bucket: None, .. }
+        | Operation::Renew { value, ttl, .. } => {
             args.extend([text(value), ms(ttl)]);
         }
-        Op::Acquire { value, ttl, bucket: Some(bucket), .. } => {
+        Operation::Acquire { value, ttl, bucket: Some(bucket), .. } => {
             args.extend([text(value), ms(ttl), number(*bucket)]);
         }
-        Op::Adopt { old, new, ttl, .. } => args.extend([text(new), ms(ttl), text(old)]),
-        Op::Half { value, before, ttl, bucket, .. } => {
+        Operation::Adopt { old, new, ttl, .. } => args.extend([text(new), ms(ttl), text(old)]),
+        Operation::CopyLease { value, before, ttl, bucket, .. } => {
             args.extend([text(value), ms(ttl), bucket.map_or(Text(""), number), text(before)]);
         }
-        Op::Keep { value, keeper, ms, .. } => args.extend([text(value), text(keeper), Number(*ms)]),
-        Op::Revoke { old, new, .. } => args.extend([text(new), text(old)]),
-        Op::HandOver { old, new, ttl, bucket, .. } => {
+        Operation::EndLease { value, keeper, ms, .. } => {
+            args.extend([text(value), text(keeper), Number(*ms)])
+        }
+        Operation::Revoke { old, new, .. } => args.extend([text(new), text(old)]),
+        Operation::HandOver { old, new, ttl, bucket, .. } => {
             args.extend([text(new), ms(ttl)]);
             args.extend(bucket.map(number));
             args.push(text(old));
         }
-        Op::RaiseBucket { value, bucket, token, .. } => {
+        Operation::RaiseBucket { value, bucket, token, .. } => {
             args.extend([text(value), number(*bucket), Number(*token)]);
         }
-        Op::Join { value, ttl, waited_ms, bucket, .. } => {
+        Operation::AcquireShared { value, ttl, waited_ms, bucket, .. } => {
             let bucket = bucket.map_or(Text(""), number);
             args.extend([text(value), ms(ttl), Number(*waited_ms), bucket]);
         }
-        Op::Leave { value, wake, .. } => {
+        Operation::ReleaseShared { value, wake, .. } => {
             args.extend([text(value), Text(wake.as_ref().map_or("", |wake| &wake.sender))]);
         }
-        Op::Prolong { value, ttl, .. } => args.extend([text(value), ms_or_zero(ttl)]),
-        Op::Swap { old, new, ttl, .. } => args.extend([text(new), ms_or_zero(ttl), text(old)]),
-        Op::GoFirst { who, waited_ms, ms, .. } => {
-            args.extend([Text(who), Number(*waited_ms), Number(*ms)]);
+        Operation::RenewShared { value, ttl, .. } => args.extend([text(value), ms_or_zero(ttl)]),
+        Operation::ReplaceShared { old, new, ttl, .. } => {
+            args.extend([text(new), ms_or_zero(ttl), text(old)])
         }
-        Op::TellCounters { from, .. } => args.push(Text(from)),
-        Op::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
-        Op::Look { keys, .. } | Op::ReadNotes { keys, .. } => args.push(Text(keys)),
-        Op::Note { text, ms, list, .. } => args.extend([Text(text), Number(*ms), Text(list)]),
-        Op::Describe { line, ms, before, .. } => {
+        Operation::WriterIntent { waiter_id, waited_ms, ms, .. } => {
+            args.extend([Text(waiter_id), Number(*waited_ms), Number(*ms)]);
+        }
+        Operation::ReadCounters { from, .. } => args.push(Text(from)),
+        Operation::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
+        Operation::ReadLocks { keys, .. } | Operation::ReadNotes { keys, .. } => {
+            args.push(Text(keys))
+        }
+        Operation::WriteNote { text, ms, list, .. } => {
+            args.extend([Text(text), Number(*ms), Text(list)])
+        }
+        Operation::WriteMetadata { line, ms, before, .. } => {
             args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
         }
-        Op::Slots { slots, request, .. } => args.extend([Number(u64::from(*slots)), Text(request)]),
-        Op::LiftCounters { mark, base, numbers, .. } => {
-            args.extend([Text(mark), Number(*base), Text(numbers)]);
+        Operation::Slots { slots, request, .. } => {
+            args.extend([Number(u64::from(*slots)), Text(request)])
         }
-        Op::Teach { mark, lesson: resync_op, .. } => {
+        Operation::RaiseCounters { recovery_id, base, numbers, .. } => {
+            args.extend([Text(recovery_id), Number(*base), Text(numbers)]);
+        }
+        Operation::Resync { recovery_id, resync_op, .. } => {
             let (value, ms) = match resync_op {
                 ResyncOp::Hold(value, ms) | ResyncOp::Share(value, ms) => (value, *ms),
                 ResyncOp::Drop(value) | ResyncOp::Unshare(value) => (value, 0),
             };
-            args.extend([Text(mark), Text(value), Number(ms)]);
+            args.extend([Text(recovery_id), Text(value), Number(ms)]);
         }
-        Op::Lengthen { mark, ms, from, .. } => args.extend([Text(mark), Number(*ms), Text(from)]),
-        Op::Repair { value, ends_at, .. } | Op::Restore { value, ends_at, .. } => {
+        Operation::ExtendLocks { recovery_id, ms, from, .. } => {
+            args.extend([Text(recovery_id), Number(*ms), Text(from)])
+        }
+        Operation::Repair { value, ends_at, .. }
+        | Operation::RepairShared { value, ends_at, .. } => {
             args.extend([text(value), Number(ends_at.as_millis())]);
         }
-        Op::Tokens { count, .. } => args.push(Number(*count as u64)),
-        Op::GiveBlock { count, end, replid, .. } => {
+        Operation::Tokens { count, .. } => args.push(Number(*count as u64)),
+        Operation::AssignBlock { count, end, replid, .. } => {
             args.extend([Number(*count as u64), Number(*end), Text(replid)]);
         }
-        Op::RaiseBlock { end, owner, .. } => args.extend([Number(*end), Text(owner)]),
-        Op::Record { change: MembershipRecordChange { expected, new, lift }, .. } => {
+        Operation::RaiseBlock { end, owner, .. } => args.extend([Number(*end), Text(owner)]),
+        Operation::Record { change: MembershipRecordChange { expected, new, lift }, .. } => {
             args.extend([Text(expected), Text(new), Text(lift.as_deref().unwrap_or_default())]);
         }
-        Op::Check { value, .. } => args.push(text(value)),
-        Op::Inspect { .. } | Op::Replication { .. } => {}
+        Operation::AddTombstones { members, ms, packed_keys, .. } => {
+            args.extend([Text(members), Number(*ms), Text(packed_keys)]);
+        }
+        Operation::TestPermissions { has_quorum_counter, .. } => {
+            args.push(Text(if *has_quorum_counter { "1" } else { "0" }));
+        }
+        Operation::ProbeWrites { probed_key, has_quorum_counter, .. } => {
+            args.extend([Text(probed_key), Number(u64::from(*has_quorum_counter))]);
+        }
+        Operation::WriteHold { action, value, ms, .. } => {
+            args.extend([Text(action), Text(value), Number(*ms)]);
+        }
+        Operation::ReadTombstones { skip: argument, .. }
+        | Operation::Identity { packed_update: argument, .. }
+        | Operation::Ballot { request: argument, .. }
+        | Operation::ReadHoldIndex { cursor: argument, .. }
+        | Operation::UpdateHoldIndex { packed_members: argument, .. }
+        | Operation::ScanHolders { cursor: argument, .. } => args.push(Text(argument)),
+        Operation::Check { value, .. } => args.push(text(value)),
+        Operation::Inspect { .. } | Operation::Replication { .. } => {}
     }
 }
 
@@ -430,14 +434,17 @@ impl<'a> WaiterWakeupMessage<'a> {
 ///
 /// Releases that do not notify waiters must come first in `releases`. If `channels` is set, the
 /// pub/sub channels of the other releases are appended.
-pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg<'a>> {
-    let sender_id = releases.iter().find_map(|op| sender(op));
-    let silent = releases.iter().filter(|op| sender(op).is_none()).count();
+pub(super) fn fast_release_args<'a>(
+    releases: &[&'a Operation],
+    channels: bool,
+) -> Vec<ScriptArg<'a>> {
+    let sender_id = releases.iter().find_map(|op| notifying_proxy(op));
+    let silent = releases.iter().filter(|op| notifying_proxy(op).is_none()).count();
 
     let mut args = Vec::with_capacity(2 + 2 * releases.len());
     args.extend([ScriptArg::Text(sender_id.unwrap_or_default()), ScriptArg::Number(silent as u64)]);
     for op in releases {
-        if let Op::Release { value, .. } = op {
+        if let Operation::Release { value, .. } = op {
             args.push(ScriptArg::Text(value.as_str()));
         }
     }
@@ -448,6 +455,57 @@ pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg
         );
     }
     args
+}
+
+/// Returns the ID of the proxy that sent the lock release `op`.
+///
+/// Returns `None` unless `op` is a release that notifies waiters at other proxies.
+pub(super) fn notifying_proxy(op: &Operation) -> Option<&str> {
+    match op {
+        Operation::Release { wake: Some(wake), .. } => Some(&wake.sender),
+        _ => None,
+    }
+}
+
+// The released forms of the items above. The proxy does not use them.
+
+/// One step of the Lua batch script: run an operation, or only publish its lock event.
+#[derive(Clone, Copy, Debug)]
+pub enum LuaScriptOperation<'a> {
+    /// Runs the operation on the node.
+    Run(&'a Op),
+    /// Publishes a "lock granted" event for an acquire that has already run as a plain Redis `SET`.
+    Tell(&'a Op),
+}
+
+/// Returns the `KEYS` for the Lua script that runs a batch of operations.
+pub fn keys<'a>(requests: &'a [LuaScriptOperation<'a>]) -> impl Iterator<Item = &'a str> + Clone {
+    HEAD_KEYS.into_iter().chain(requests.iter().map(|request| &**request.op().key()))
+}
+
+/// Encodes the `ARGV` for the Lua script that runs a batch of operations.
+pub fn encode<'a>(
+    run_id: &'a str,
+    is_lock_node: bool,
+    requests: &[LuaScriptOperation<'a>],
+) -> Vec<ScriptArg<'a>> {
+    LuaScriptOperation::with_steps(requests, |steps| {
+        let mut texts = vec![run_id];
+        for (request, step) in requests.iter().zip(steps) {
+            texts.push(step.opcode());
+            texts.extend(request.op().texts());
+        }
+        ScriptArg::borrow_from(texts, &batch_args(run_id, is_lock_node, steps))
+    })
+}
+
+/// Encodes the `ARGV` for `fast_release.lua`. Releases that do not notify waiters must come first.
+///
+/// If `channels` is set, the pub/sub channels of the other releases are appended.
+pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg<'a>> {
+    let operations = Op::to_batch(releases);
+    let args = fast_release_args(&Vec::from_iter(&operations), channels);
+    ScriptArg::borrow_from(releases.iter().flat_map(|op| op.texts()), &args)
 }
 
 /// Returns the ID of the proxy that sent the lock release `op`.
@@ -470,22 +528,26 @@ mod tests {
         let value = LockValue::new(1, None, None);
         let key = || Arc::<str>::from("k");
         for (op, expected) in [
-            (Op::add_tombstones("a b".into(), 5, "1:k".into()), "e|1|a b|5|1:k".to_owned()),
-            (Op::read_tombstones(7), "f|1|7".to_owned()),
-            (Op::test_permissions(key(), true), "p|1|1".to_owned()),
-            (Op::probe_writes("lock:", "k", true), "y|1|lock:k|1".to_owned()),
-            (Op::ballot("read".to_owned()), "b|1|read".to_owned()),
-            (Op::read_hold_index("0".into()), "i|1|0".to_owned()),
-            (Op::update_hold_index(&[(key(), 20)]), "g|1|1:k2:20".to_owned()),
-            (Op::extend_hold(key(), &value, 9), format!("o|1|extend|{}|9", value.as_str())),
-            (Op::drop_hold(key(), "v".into(), 9), "o|1|drop|v|9".to_owned()),
-            (Op::scan_holders(key(), None), "m|1|@0".to_owned()),
-            (Op::read_keys(&[key()]), "K|1|=1:k|0".to_owned()),
-            (Op::scan_prefix("p", "0"), "K|1|0 p|1".to_owned()),
-            (Op::Look { key: key(), keys: "1:k".into() }, "k|1|1:k".to_owned()),
-            (Op::ReadNotes { key: key(), keys: "1:k".into() }, "a|1|1:k".to_owned()),
+            (Operation::add_tombstones("a b".into(), 5, "1:k".into()), "e|1|a b|5|1:k".to_owned()),
+            (Operation::read_tombstones(7), "f|1|7".to_owned()),
+            (Operation::test_permissions(key(), true), "p|1|1".to_owned()),
+            (Operation::probe_writes("lock:", "k", true), "y|1|lock:k|1".to_owned()),
+            (Operation::ballot("read".to_owned()), "b|1|read".to_owned()),
+            (Operation::read_hold_index("0".into()), "i|1|0".to_owned()),
+            (Operation::update_hold_index(&[(key(), 20)]), "g|1|1:k2:20".to_owned()),
+            (Operation::extend_hold(key(), &value, 9), format!("o|1|extend|{}|9", value.as_str())),
+            (Operation::drop_hold(key(), "v".into(), 9), "o|1|drop|v|9".to_owned()),
+            (Operation::scan_holders(key(), None), "m|1|@0".to_owned()),
+            (Operation::read_keys(&[key()]), "K|1|=1:k|0".to_owned()),
+            (Operation::scan_prefix("p", "0"), "K|1|0 p|1".to_owned()),
+            (Operation::ReadLocks { key: key(), keys: "1:k".into() }, "k|1|1:k".to_owned()),
+            (Operation::ReadNotes { key: key(), keys: "1:k".into() }, "a|1|1:k".to_owned()),
         ] {
-            let args = encode("run", true, &[LuaScriptOperation::Run(&op)]);
+            let args = batch_args("run", true, &[ScriptStep::Run(&op)]);
+            let released = Op::from(&op);
+            assert_eq!(Operation::from(&released), op);
+            assert_eq!(encode("run", true, &[LuaScriptOperation::Run(&released)]), args);
+
             let words = args[2..].iter().map(|arg| match arg {
                 ScriptArg::Text(text) => (*text).to_owned(),
                 ScriptArg::Number(number) => number.to_string(),

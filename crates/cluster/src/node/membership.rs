@@ -30,7 +30,7 @@ use tracing::{Level, debug};
 use super::distinct_servers::DistinctServers;
 use super::routing::{RoutingTableListener, SharedRoutingTable};
 use super::settings_in_use::{MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY, WAIT_IN_USE_KEY};
-use super::{BatchReplies, Op, ServerInfo};
+use super::{BatchReplies, Operation, ServerInfo};
 
 /// This proxy's knowledge of which Redis nodes in one group may vote.
 pub struct SharedMembershipState {
@@ -483,9 +483,10 @@ impl VoteEligibility {
     ///
     /// `is_migrating` means that the lock is moving between node groups, so a second group must
     /// also grant it.
-    pub fn rejection(&self, op: &Op, is_migrating: bool) -> Option<&VoteStatus> {
+    pub(crate) fn rejection_of(&self, op: &Operation, is_migrating: bool) -> Option<&VoteStatus> {
         if let Err(status) = &self.vote {
-            let needs_vote = op.granted_ttl().is_some() || matches!(op, Op::RaiseBucket { .. });
+            let needs_vote =
+                op.granted_ttl().is_some() || matches!(op, Operation::RaiseBucket { .. });
             return if needs_vote { Some(status) } else { None };
         }
 

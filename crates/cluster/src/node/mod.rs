@@ -59,6 +59,8 @@ pub use discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 #[doc(hidden)]
 pub use gateway_slot::claimed_slot;
 pub use operation::{Key, Op, ReleaseNotification};
+#[doc(hidden)]
+pub use typed_operation::Operation;
 
 /// The number of network round trips to a Redis node that one batch of operations may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,6 +190,36 @@ pub trait Connection: Send + Sync {
         limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         self.call(batch, limit)
+    }
+
+    /// Runs a batch of the proxy's own operations like [`Connection::call`].
+    ///
+    /// The default converts them, for connections that only know the released [`Op`].
+    #[doc(hidden)]
+    fn execute<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(async move {
+            let ops = Op::from_batch(batch);
+            self.call(&Vec::from_iter(&ops), limit).await
+        })
+    }
+
+    /// Runs a batch of the proxy's own operations like [`Connection::call_overlapping`].
+    ///
+    /// The default converts them, for connections that only know the released [`Op`].
+    #[doc(hidden)]
+    fn execute_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(async move {
+            let ops = Op::from_batch(batch);
+            self.call_overlapping(&Vec::from_iter(&ops), limit).await
+        })
     }
 
     /// Waits until the connection closes, and returns the reason.

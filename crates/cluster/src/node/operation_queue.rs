@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pipeline::is_plain_set;
-use super::{Op, ReplyMetadata};
+use super::{Op, Operation, ReplyMetadata};
 
 /// The maximum number of lease releases queued for an unreachable node.
 ///
@@ -51,6 +51,12 @@ pub trait ReplyHandler: Send + Sync {
     /// Called just before sending.
     fn more_tokens(&self) -> Option<Op> {
         None
+    }
+
+    /// Returns the result of [`Self::more_tokens`] as the proxy's own type.
+    #[doc(hidden)]
+    fn updated_token_request(&self) -> Option<Operation> {
+        self.more_tokens().as_ref().map(Operation::from)
     }
 
     /// Returns whether the operation is for a lock that is migrating between two groups of Redis
@@ -120,18 +126,29 @@ pub struct QueuePermit {
 
 /// An operation that is queued or in flight, with its reply handler.
 pub struct QueuedOp {
-    /// The operation, shared by all nodes that it is sent to.
+    /// The operation.
     pub op: Arc<Op>,
     /// The handler that receives the node's reply.
     pub reply_to: Arc<dyn ReplyHandler>,
-    posted_at: Instant,
-    _permit: QueuePermit,
+    pub(crate) posted_at: Instant,
+    pub(crate) permit: QueuePermit,
 }
 
-impl QueuedOp {
+/// The proxy's own form of the released [`QueuedOp`].
+#[doc(hidden)]
+pub struct QueueEntry {
+    /// The operation, shared by all nodes that it is sent to.
+    pub op: Arc<Operation>,
+    /// The handler that receives the node's reply.
+    pub reply_to: Arc<dyn ReplyHandler>,
+    pub(crate) posted_at: Instant,
+    pub(crate) _permit: QueuePermit,
+}
+
+impl QueueEntry {
     fn refresh_token_count(mut self) -> Self {
-        if let Op::Tokens { .. } = *self.op
-            && let Some(more) = self.reply_to.more_tokens()
+        if let Operation::Tokens { .. } = *self.op
+            && let Some(more) = self.reply_to.updated_token_request()
         {
             self.op = more.into();
         }
@@ -140,7 +157,7 @@ impl QueuedOp {
 
     /// Converts this queued operation to a plain lock release, or returns `None` if the operation
     /// does not release a lock.
-    pub fn into_release(mut self) -> Option<Self> {
+    pub(crate) fn into_release(mut self) -> Option<Self> {
         if mutant!("handover-loses-its-release") && !self.op.is_release() {
             return None;
         }
@@ -166,7 +183,7 @@ pub struct OperationQueue {
 }
 
 struct OperationQueueState {
-    queue: VecDeque<QueuedOp>,
+    queue: VecDeque<QueueEntry>,
     reach: Reachability,
     /// The queue length at which to wake the task that sends batches, or `None` if that task is not
     /// waiting.
@@ -216,7 +233,7 @@ impl OperationQueue {
 
     /// Returns the queue capacity that applies to `op`. Lock releases get twice the normal
     /// capacity, so that other operations cannot crowd them out.
-    fn capacity_for(&self, op: &Op) -> usize {
+    fn capacity_for(&self, op: &Operation) -> usize {
         if op.is_release() { 2 * self.capacity } else { self.capacity }
     }
 
@@ -224,7 +241,13 @@ impl OperationQueue {
     ///
     /// If the queue is full or the node is unreachable, the handler immediately receives an unknown
     /// result. A release for an unreachable node stays queued, up to a limit.
-    pub fn post(&self, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
+    #[doc(hidden)]
+    pub fn submit(
+        &self,
+        op: impl Into<Arc<Operation>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) {
         let op = op.into();
         match self.try_reserve(self.capacity_for(&op)) {
             Some(permit) => self.enqueue(op, reply_to, permit, now, MAX_RELEASES_WHILE_DOWN),
@@ -235,10 +258,10 @@ impl OperationQueue {
     /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
     /// later. Returns `None` if the queue is full.
     ///
-    /// Pass the returned permit to [`OperationQueue::post_reserved`].
-    pub fn post_acquire(
+    /// Pass the returned permit to [`OperationQueue::submit_reserved`].
+    pub(crate) fn submit_acquire(
         &self,
-        op: impl Into<Arc<Op>>,
+        op: impl Into<Arc<Operation>>,
         reply_to: Arc<dyn ReplyHandler>,
         now: Instant,
     ) -> Option<QueuePermit> {
@@ -249,7 +272,7 @@ impl OperationQueue {
             self.refuse(&*reply_to, NodeErrorKind::MailboxFull);
             // A handover must still release the old lease when there is no room for the new one.
             if let (Some(release), Some(to)) = (op.release_of(), reply_to.for_release()) {
-                self.post(release, to, now);
+                self.submit(release, to, now);
             }
             return None;
         };
@@ -259,10 +282,10 @@ impl OperationQueue {
     }
 
     /// Queues an operation with a reserved permit, so it cannot fail for lack of capacity.
-    pub fn post_reserved(
+    pub(crate) fn submit_reserved(
         &self,
         permit: QueuePermit,
-        op: impl Into<Arc<Op>>,
+        op: impl Into<Arc<Operation>>,
         reply_to: Arc<dyn ReplyHandler>,
         now: Instant,
     ) {
@@ -275,7 +298,7 @@ impl OperationQueue {
     /// is shorter than `keep`.
     fn enqueue(
         &self,
-        op: Arc<Op>,
+        op: Arc<Operation>,
         reply_to: Arc<dyn ReplyHandler>,
         permit: QueuePermit,
         now: Instant,
@@ -283,7 +306,7 @@ impl OperationQueue {
     ) {
         let mut state = self.state();
         let Some(error_kind) = state.reach.error_kind() else {
-            state.queue.push_back(QueuedOp { op, reply_to, posted_at: now, _permit: permit });
+            state.queue.push_back(QueueEntry { op, reply_to, posted_at: now, _permit: permit });
 
             // Wake the sender only at the length that it waits for, to avoid useless wake-ups.
             let here = state.queue.len();
@@ -302,7 +325,7 @@ impl OperationQueue {
         };
         if state.queue.len() < keep {
             let entry =
-                QueuedOp { op, reply_to: reply_to.clone(), posted_at: now, _permit: permit };
+                QueueEntry { op, reply_to: reply_to.clone(), posted_at: now, _permit: permit };
             state.queue.extend(entry.into_release());
         }
 
@@ -343,10 +366,10 @@ impl OperationQueue {
         }
 
         // `_dropped` is dropped after the mutex is unlocked.
-        let (kept, _dropped): (VecDeque<QueuedOp>, _) = queue.into_iter().partition(|entry| {
+        let (kept, _dropped): (VecDeque<QueueEntry>, _) = queue.into_iter().partition(|entry| {
             entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl
         });
-        state.queue = kept.into_iter().filter_map(QueuedOp::into_release).collect();
+        state.queue = kept.into_iter().filter_map(QueueEntry::into_release).collect();
         drop(state);
 
         for reply_to in &unanswered {
@@ -357,7 +380,7 @@ impl OperationQueue {
     /// Puts lock releases back at the front of the queue after the connection broke.
     ///
     /// They are resent once the proxy has reconnected and checked the server.
-    pub fn requeue(&self, releases: Vec<QueuedOp>) {
+    pub(crate) fn requeue_entries(&self, releases: Vec<QueueEntry>) {
         let mut state = self.state();
         for entry in releases.into_iter().rev() {
             state.queue.push_front(entry);
@@ -396,7 +419,8 @@ impl OperationQueue {
 
     /// Waits until the queue is not empty, and returns up to `max` operations with lock releases
     /// first. Cancel safe.
-    pub async fn next_batch(&self, max: usize) -> Vec<QueuedOp> {
+    #[doc(hidden)]
+    pub async fn next_entries(&self, max: usize) -> Vec<QueueEntry> {
         // Let the tasks that the last replies woke run first, so that their operations join this
         // batch.
         if self.len() < MIN_EFFICIENT_BATCH {
@@ -413,7 +437,7 @@ impl OperationQueue {
         }
     }
 
-    fn take(&self, max: usize) -> Vec<QueuedOp> {
+    fn take(&self, max: usize) -> Vec<QueueEntry> {
         self.drain(self.state(), max)
     }
 
@@ -422,8 +446,8 @@ impl OperationQueue {
     pub(super) fn take_if_all(
         &self,
         max: usize,
-        allows: impl Fn(&Op) -> bool,
-    ) -> Option<Vec<QueuedOp>> {
+        allows: impl Fn(&Operation) -> bool,
+    ) -> Option<Vec<QueueEntry>> {
         let state = self.state();
         let may_send = state.reach == Reachability::Up
             && state.queue.iter().take(max).all(|entry| allows(&entry.op));
@@ -432,9 +456,9 @@ impl OperationQueue {
 
     /// Removes up to `max` operations from the queue. Returns those that are not cancelled, in
     /// sending order.
-    fn drain(&self, mut state: MutexGuard<'_, OperationQueueState>, max: usize) -> Vec<QueuedOp> {
+    fn drain(&self, mut state: MutexGuard<'_, OperationQueueState>, max: usize) -> Vec<QueueEntry> {
         let count = state.queue.len().min(max);
-        let taken: Vec<QueuedOp> = state.queue.drain(..count).collect();
+        let taken: Vec<QueueEntry> = state.queue.drain(..count).collect();
         // The reply handlers may post to this queue.
         drop(state);
 
@@ -442,7 +466,7 @@ impl OperationQueue {
     }
 
     /// Returns what to send for `entry`, or `None` if all of it is cancelled.
-    fn prepare_to_send(&self, entry: QueuedOp) -> Option<QueuedOp> {
+    fn prepare_to_send(&self, entry: QueueEntry) -> Option<QueueEntry> {
         if entry.reply_to.on_sending(self.node) {
             return Some(entry.refresh_token_count());
         }
@@ -482,7 +506,7 @@ impl OperationQueue {
 ///
 /// Plain `SET`s are sent as native commands (see [`super::pipeline`]). A `SET` is not moved forward
 /// if an operation in the last group uses its key.
-fn reorder_batch(batch: Vec<QueuedOp>) -> Vec<QueuedOp> {
+fn reorder_batch(batch: Vec<QueueEntry>) -> Vec<QueueEntry> {
     let releases = batch.iter().filter(|entry| entry.op.is_release()).count();
     let sets = batch.iter().filter(|entry| is_plain_set(&entry.op)).count();
     if [releases, sets].contains(&batch.len()) || releases + sets == 0 {
@@ -517,7 +541,7 @@ enum SendPriority {
 ///
 /// Lease values are compared by their short tags. A collision only keeps a release from moving to
 /// the front.
-fn orders(batch: &[QueuedOp]) -> Vec<SendPriority> {
+fn orders(batch: &[QueueEntry]) -> Vec<SendPriority> {
     let mut in_use: FxHashSet<u64> =
         FxHashSet::with_capacity_and_hasher(batch.len(), FxBuildHasher);
     in_use.extend(batch.iter().flat_map(|entry| entry.op.ordered_values()).map(LockValue::tag));
@@ -527,7 +551,7 @@ fn orders(batch: &[QueuedOp]) -> Vec<SendPriority> {
     }
 
     let orders = batch.iter().map(|entry| match &*entry.op {
-        Op::Release { value, .. } if !in_use.contains(&value.tag()) => SendPriority::First,
+        Operation::Release { value, .. } if !in_use.contains(&value.tag()) => SendPriority::First,
         op if is_plain_set(op) => SendPriority::Second,
         _ => SendPriority::Last,
     });
@@ -575,17 +599,17 @@ mod tests {
         LockValue::new(nonce, None, None)
     }
 
-    fn acquire(nonce: u128) -> Op {
+    fn acquire(nonce: u128) -> Operation {
         let ttl = Ttl::from_millis(1000, Ttl::LONGEST).unwrap();
-        Op::Acquire { key: "k".into(), value: value(nonce), ttl, bucket: None }
+        Operation::Acquire { key: "k".into(), value: value(nonce), ttl, bucket: None }
     }
 
     fn wake() -> ReleaseNotification {
         ReleaseNotification { sender: "me.1".into() }
     }
 
-    fn release(nonce: u128) -> Op {
-        Op::Release { key: "k".into(), value: value(nonce), wake: None }
+    fn release(nonce: u128) -> Operation {
+        Operation::Release { key: "k".into(), value: value(nonce), wake: None }
     }
 
     fn up(capacity: usize) -> OperationQueue {
@@ -594,20 +618,20 @@ mod tests {
         mailbox
     }
 
-    fn ops(batch: &[QueuedOp]) -> Vec<Op> {
+    fn ops(batch: &[QueueEntry]) -> Vec<Operation> {
         batch.iter().map(|entry| (*entry.op).clone()).collect()
     }
 
     #[test]
     fn a_full_mailbox_refuses_a_set_but_never_its_release() {
         let (mailbox, log, now) = (up(4), Arc::new(ReplyLog::default()), Instant::now());
-        let reserved = mailbox.post_acquire(acquire(1), log.clone(), now);
-        let second = mailbox.post_acquire(acquire(2), log.clone(), now);
+        let reserved = mailbox.submit_acquire(acquire(1), log.clone(), now);
+        let second = mailbox.submit_acquire(acquire(2), log.clone(), now);
         assert!(second.is_some());
-        assert!(mailbox.post_acquire(acquire(3), log.clone(), now).is_none());
+        assert!(mailbox.submit_acquire(acquire(3), log.clone(), now).is_none());
         let full = NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false };
         assert_eq!(*log.replies.lock(), [Reply::Unknown(full)]);
-        mailbox.post_reserved(reserved.unwrap(), release(1), log.clone(), now);
+        mailbox.submit_reserved(reserved.unwrap(), release(1), log.clone(), now);
         assert_eq!(mailbox.len(), 3);
         let in_flight = mailbox.take(9);
         drop(second);
@@ -623,19 +647,19 @@ mod tests {
     fn release_does_not_overtake_operations_on_its_lease() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
         let ttl = Ttl::from_millis(1000, Ttl::LONGEST).unwrap();
-        let renewal = |nonce| Op::Renew { key: "k".into(), value: value(nonce), ttl };
-        let check = |nonce| Op::Check { key: "k".into(), value: value(nonce) };
+        let renewal = |nonce| Operation::Renew { key: "k".into(), value: value(nonce), ttl };
+        let check = |nonce| Operation::Check { key: "k".into(), value: value(nonce) };
         let posted = [renewal(1), check(2), release(1), release(2), release(3)];
         for op in posted {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         assert_eq!(
             ops(&mailbox.take(9)),
             [release(3), renewal(1), check(2), release(1), release(2)]
         );
-        let adoption = Op::Adopt { key: "k".into(), old: value(4), new: value(5), ttl };
+        let adoption = Operation::Adopt { key: "k".into(), old: value(4), new: value(5), ttl };
         for op in [adoption.clone(), release(4), release(5), release(3)] {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         assert_eq!(ops(&mailbox.take(9)), [release(3), adoption, release(4), release(5)]);
     }
@@ -648,10 +672,10 @@ mod tests {
             LockValue::new(3, Some(AcquireAttemptId { request: 5, attempt: 1, try_number }), None)
         };
         let ttl = Ttl::from_millis(1000, Ttl::LONGEST).unwrap();
-        let set = Op::Acquire { key: "k".into(), value: of(2), ttl, bucket: None };
-        let earlier = Op::Release { key: "k".into(), value: of(1), wake: None };
+        let set = Operation::Acquire { key: "k".into(), value: of(2), ttl, bucket: None };
+        let earlier = Operation::Release { key: "k".into(), value: of(1), wake: None };
         for op in [set.clone(), earlier.clone(), release(9)] {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         assert_eq!(ops(&mailbox.take(9)), [release(9), set, earlier]);
     }
@@ -665,7 +689,7 @@ mod tests {
             tokio::task::yield_now().await;
             for nonce in 0..wanted {
                 assert!(!woken.is_finished());
-                mailbox.post(release(nonce as u128), log.clone(), now);
+                mailbox.submit(release(nonce as u128), log.clone(), now);
                 tokio::task::yield_now().await;
             }
             tokio::time::timeout(Duration::from_secs(10), woken).await.expect("woken").unwrap();
@@ -681,7 +705,7 @@ mod tests {
         let woken = tokio::spawn(async move { sender.wait_for_len(9).await });
         tokio::task::yield_now().await;
         assert!(!woken.is_finished(), "flushing an empty mailbox has no effect");
-        mailbox.post(release(1), log, Instant::now());
+        mailbox.submit(release(1), log, Instant::now());
         tokio::task::yield_now().await;
         assert!(!woken.is_finished());
         mailbox.flush();
@@ -692,18 +716,24 @@ mod tests {
     #[test]
     fn sets_follow_releases_unless_their_key_has_other_operations() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
-        let at = |key: &str, op: Op| match op {
-            Op::Acquire { value, ttl, bucket, .. } => {
-                Op::Acquire { key: key.into(), value, ttl, bucket }
+        let at = |key: &str, op: Operation| match op {
+            Operation::Acquire { value, ttl, bucket, .. } => {
+                Operation::Acquire { key: key.into(), value, ttl, bucket }
             }
-            Op::Release { value, wake, .. } => Op::Release { key: key.into(), value, wake },
+            Operation::Release { value, wake, .. } => {
+                Operation::Release { key: key.into(), value, wake }
+            }
             other => other,
         };
-        let inspect = |key: &str| Op::Inspect { key: key.into() };
+        let inspect = |key: &str| Operation::Inspect { key: key.into() };
         let [one, two, three] =
             [("a", 1), ("b", 2), ("c", 3)].map(|(key, nonce)| at(key, acquire(nonce)));
-        let counted =
-            Op::Acquire { key: "d".into(), value: value(4), ttl: Ttl::LONGEST, bucket: Some(7) };
+        let counted = Operation::Acquire {
+            key: "d".into(),
+            value: value(4),
+            ttl: Ttl::LONGEST,
+            bucket: Some(7),
+        };
         // a is inspected first, b is released afterwards, c is plain, d uses the quorum counter.
         let posted = [
             inspect("a"),
@@ -715,13 +745,13 @@ mod tests {
             release(9),
         ];
         for op in posted {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         let order =
             [release(9), counted, three.clone(), inspect("a"), one, two, at("b", release(2))];
         assert_eq!(ops(&mailbox.take(9)), order);
         for op in [three.clone(), release(9)] {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         assert_eq!(ops(&mailbox.take(9)), [release(9), three]);
     }
@@ -741,9 +771,9 @@ mod tests {
         }
     }
 
-    fn hand_over(old: u128, new: u128) -> Op {
+    fn hand_over(old: u128, new: u128) -> Operation {
         let ttl = Ttl::from_millis(1000, Ttl::LONGEST).unwrap();
-        Op::HandOver {
+        Operation::HandOver {
             key: "k".into(),
             old: value(old),
             new: value(new),
@@ -756,12 +786,12 @@ mod tests {
     #[test]
     fn full_mailbox_accepts_releases_including_that_of_a_handover() {
         let (mailbox, log, now) = (up(2), Arc::new(ReplyLog::default()), Instant::now());
-        let _set = mailbox.post_acquire(acquire(1), log.clone(), now).unwrap();
-        mailbox.post(release(5), log.clone(), now);
+        let _set = mailbox.submit_acquire(acquire(1), log.clone(), now).unwrap();
+        mailbox.submit(release(5), log.clone(), now);
         assert!(log.replies.lock().is_empty(), "not refused");
         let heir =
             Arc::new(HandoverHandler { waits: ReplyLog::default(), releases: Arc::default() });
-        assert!(mailbox.post_acquire(hand_over(6, 7), heir.clone(), now).is_none());
+        assert!(mailbox.submit_acquire(hand_over(6, 7), heir.clone(), now).is_none());
         let full =
             Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
         assert_eq!(*heir.waits.replies.lock(), [full]);
@@ -773,7 +803,7 @@ mod tests {
     fn a_repeated_release_does_not_overtake_the_hand_over_of_its_lease() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
         for op in [hand_over(1, 2), release(1), release(2), release(3)] {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         assert_eq!(ops(&mailbox.take(9)), [release(3), hand_over(1, 2), release(1), release(2)]);
     }
@@ -782,7 +812,7 @@ mod tests {
     fn releases_go_first_but_not_before_their_own_set() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
         for op in [acquire(1), release(9), acquire(2), release(2)] {
-            mailbox.post(op, log.clone(), now);
+            mailbox.submit(op, log.clone(), now);
         }
         assert_eq!(ops(&mailbox.take(9)), [release(9), acquire(1), acquire(2), release(2)]);
     }
@@ -790,7 +820,7 @@ mod tests {
     #[test]
     fn cancelled_operation_is_not_sent() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
-        mailbox.post(acquire(1), log.clone(), now);
+        mailbox.submit(acquire(1), log.clone(), now);
         log.cancelled.store(true, Ordering::Relaxed);
         assert!(mailbox.take(9).is_empty());
         assert!(mailbox.is_empty());
@@ -800,15 +830,15 @@ mod tests {
     #[test]
     fn only_releases_outlive_the_connection() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
-        mailbox.post(acquire(1), log.clone(), now);
-        mailbox.post(release(2), log.clone(), now);
+        mailbox.submit(acquire(1), log.clone(), now);
+        mailbox.submit(release(2), log.clone(), now);
         let answered =
             || log.replies.lock().iter().filter(|reply| matches!(reply, Reply::Unknown(_))).count();
         mailbox.set_reach(Reachability::Silent, now);
         assert_eq!(answered(), 2, "both operations fail without waiting for the node");
-        mailbox.post(acquire(3), log.clone(), now);
+        mailbox.submit(acquire(3), log.clone(), now);
         assert_eq!(answered(), 3, "a new operation fails immediately");
-        mailbox.post(release(4), log.clone(), now);
+        mailbox.submit(release(4), log.clone(), now);
         assert_eq!(answered(), 4);
         mailbox.set_reach(Reachability::Down("gone".into()), now);
         assert_eq!(answered(), 4, "no handler is called twice");
@@ -818,13 +848,13 @@ mod tests {
     #[test]
     fn down_node_bounds_queued_releases_but_keeps_cleanups() {
         let (mailbox, log, now) = (up(9_999), Arc::new(ReplyLog::default()), Instant::now());
-        let reserved = mailbox.post_acquire(acquire(1), log.clone(), now).unwrap();
+        let reserved = mailbox.submit_acquire(acquire(1), log.clone(), now).unwrap();
         mailbox.set_reach(Reachability::Down("gone".into()), now);
         for nonce in 2..5_000 {
-            mailbox.post(release(nonce), log.clone(), now);
+            mailbox.submit(release(nonce), log.clone(), now);
         }
         assert_eq!(mailbox.len(), MAX_RELEASES_WHILE_DOWN);
-        mailbox.post_reserved(reserved, release(1), log.clone(), now);
+        mailbox.submit_reserved(reserved, release(1), log.clone(), now);
         assert_eq!(mailbox.len(), MAX_RELEASES_WHILE_DOWN + 1);
     }
 
@@ -833,7 +863,7 @@ mod tests {
         let (mailbox, log, now) = (up(9_999), Arc::new(ReplyLog::default()), Instant::now());
         mailbox.set_reach(Reachability::Silent, now);
         for nonce in 1..=5_000 {
-            mailbox.post(release(nonce), log.clone(), now);
+            mailbox.submit(release(nonce), log.clone(), now);
         }
         assert_eq!(mailbox.len(), 5_000);
     }
@@ -841,7 +871,7 @@ mod tests {
     #[test]
     fn a_release_is_dropped_when_its_key_must_have_expired() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
-        mailbox.post(release(1), log.clone(), now);
+        mailbox.submit(release(1), log.clone(), now);
         mailbox.set_reach(Reachability::Silent, now + Duration::from_secs(301));
         assert!(mailbox.is_empty());
     }

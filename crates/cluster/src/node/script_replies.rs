@@ -7,13 +7,13 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
 use redlockd_engine::resync_guard;
 
-use super::lua_scripts::{LuaScriptOperation, RespValue, sender};
-use super::{BatchReplies, NodeTimestamp, Op};
+use super::lua_scripts::{LuaScriptOperation, RespValue, ScriptStep, notifying_proxy};
+use super::{BatchReplies, NodeTimestamp, Op, Operation};
 
 /// Decodes the reply of the Lua script that runs a batch of operations into one reply per
 /// operation. Fails if the reply is malformed.
-pub fn decode(
-    asked: &[LuaScriptOperation<'_>],
+pub(super) fn decode_batch(
+    asked: &[ScriptStep<'_>],
     reply: Vec<RespValue>,
 ) -> Result<BatchReplies, Arc<str>> {
     let mut entries = reply.into_iter();
@@ -59,7 +59,10 @@ pub fn time(words: &mut impl Iterator<Item = RespValue>) -> Option<NodeTimestamp
 }
 
 /// Decodes the reply of `fast_release.lua` into one reply per release.
-pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc<str>> {
+pub(super) fn decode_fast_release(
+    releases: &[&Operation],
+    reply: RespValue,
+) -> Result<Vec<Reply>, Arc<str>> {
     let numbers = match reply {
         RespValue::Integer(1) => vec![1; releases.len()],
         RespValue::List(entries) if entries.len() == releases.len() => {
@@ -83,8 +86,8 @@ pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc
     Ok(releases.iter().zip(numbers).map(|(op, number)| decode_release(op, number)).collect())
 }
 
-fn decode_release(op: &Op, number: i64) -> Reply {
-    match (number, sender(op)) {
+fn decode_release(op: &Operation, number: i64) -> Reply {
+    match (number, notifying_proxy(op)) {
         (0, _) => Reply::Absent,
         (-2, _) => guard_reply(),
         (_, None) => Reply::Yes,
@@ -113,13 +116,15 @@ fn number(raw: RespValue) -> Option<u64> {
     }
 }
 
-fn entry(op: &Op, raw: RespValue) -> Reply {
+fn entry(op: &Operation, raw: RespValue) -> Reply {
     match (op, raw) {
-        (Op::Tokens { .. } | Op::GiveBlock { .. }, RespValue::List(list)) => decode_tokens(&list),
+        (Operation::Tokens { .. } | Operation::AssignBlock { .. }, RespValue::List(list)) => {
+            decode_tokens(&list)
+        }
         (
-            Op::Acquire { bucket: Some(_), .. }
-            | Op::Join { bucket: Some(_), .. }
-            | Op::Half { bucket: Some(_), .. },
+            Operation::Acquire { bucket: Some(_), .. }
+            | Operation::AcquireShared { bucket: Some(_), .. }
+            | Operation::CopyLease { bucket: Some(_), .. },
             RespValue::List(list),
         ) if matches!(list[..], [RespValue::Integer(_)]) => match list[..] {
             [RespValue::Integer(number)] if number > 0 => {
@@ -129,20 +134,26 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
                 "the node returned an invalid fencing token counter value: {list:?}"
             )),
         },
-        (Op::HandOver { .. }, RespValue::List(list))
+        (Operation::HandOver { .. }, RespValue::List(list))
             if matches!(list[..], [RespValue::Integer(_), ..]) =>
         {
             decode_handover(&list)
         }
-        (Op::TellCounters { .. }, RespValue::List(list)) => decode_buckets(&list),
+        (Operation::ReadCounters { .. }, RespValue::List(list)) => decode_buckets(&list),
 
-        (Op::Release { .. } | Op::Leave { .. }, RespValue::List(list)) => match list[..] {
-            // The script returns -1 if it may not publish, which becomes `None`.
-            [RespValue::Integer(heard)] => Reply::Released { heard: heard.try_into().ok() },
-            [RespValue::Bytes(_), RespValue::Integer(_), ..] => guard_reply(),
-            _ => server_error(format!("unexpected reply from Redis to a lock release: {list:?}")),
-        },
-        (Op::Keep { .. }, RespValue::List(list)) if matches!(list[..], [RespValue::Integer(_)]) => {
+        (Operation::Release { .. } | Operation::ReleaseShared { .. }, RespValue::List(list)) => {
+            match list[..] {
+                // The script returns -1 if it may not publish, which becomes `None`.
+                [RespValue::Integer(heard)] => Reply::Released { heard: heard.try_into().ok() },
+                [RespValue::Bytes(_), RespValue::Integer(_), ..] => guard_reply(),
+                _ => {
+                    server_error(format!("unexpected reply from Redis to a lock release: {list:?}"))
+                }
+            }
+        }
+        (Operation::EndLease { .. }, RespValue::List(list))
+            if matches!(list[..], [RespValue::Integer(_)]) =>
+        {
             Reply::Released {
                 heard: list
                     .into_iter()
@@ -152,7 +163,7 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
             }
         }
 
-        (Op::Slots { .. }, RespValue::List(list)) => match list.as_slice() {
+        (Operation::Slots { .. }, RespValue::List(list)) => match list.as_slice() {
             [RespValue::Bytes(taken), RespValue::Integer(left)] => {
                 Reply::Slots { taken: taken.clone(), full_for_ms: time_left(*left) }
             }
@@ -161,10 +172,22 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
                     .to_owned(),
             ),
         },
-        (Op::ReadNotes { .. }, RespValue::List(list)) => notes(&list),
-        (Op::Scan { .. } | Op::Look { .. } | Op::Lengthen { .. }, RespValue::List(list)) => {
-            decode_scan(&list)
-        }
+        (
+            Operation::ReadNotes { .. }
+            | Operation::ReadTombstones { .. }
+            | Operation::Identity { .. }
+            | Operation::Ballot { .. }
+            | Operation::ReadHoldIndex { .. },
+            RespValue::List(list),
+        ) => notes(&list),
+        (
+            Operation::Scan { .. }
+            | Operation::ReadLocks { .. }
+            | Operation::ExtendLocks { .. }
+            | Operation::UpdateHoldIndex { .. }
+            | Operation::ScanHolders { .. },
+            RespValue::List(list),
+        ) => decode_scan(&list),
 
         (_, RespValue::Integer(1)) => Reply::Yes,
         (_, RespValue::Integer(0)) => Reply::Absent,
@@ -327,16 +350,31 @@ pub fn server_error(what: String) -> Reply {
     })
 }
 
+// The released forms of the decoders. The proxy does not use them.
+
+/// Decodes the reply of the batch script into one reply per operation. Fails if it is malformed.
+pub fn decode(
+    asked: &[LuaScriptOperation<'_>],
+    reply: Vec<RespValue>,
+) -> Result<BatchReplies, Arc<str>> {
+    LuaScriptOperation::with_steps(asked, |steps| decode_batch(steps, reply))
+}
+
+/// Decodes the reply of `fast_release.lua` into one reply per release.
+pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc<str>> {
+    decode_fast_release(&Vec::from_iter(&Op::to_batch(releases)), reply)
+}
+
 #[cfg(test)]
 mod tests {
     use redlockd_engine::lease::LockValue;
 
     use super::*;
-    use crate::node::lua_scripts::{ScriptArg, encode_releases};
+    use crate::node::lua_scripts::{ScriptArg, fast_release_args};
     use crate::node::{ReleaseNotification, channel_number};
 
-    fn inspect() -> Op {
-        Op::Inspect { key: "lock:x".into() }
+    fn inspect() -> Operation {
+        Operation::Inspect { key: "lock:x".into() }
     }
 
     fn reply(entries: Vec<RespValue>) -> Vec<RespValue> {
@@ -349,17 +387,18 @@ mod tests {
     fn a_negative_subscriber_count_is_unknown() {
         let wake = Some(ReleaseNotification { sender: "proxy".into() });
         let release =
-            Op::Release { key: "lock:x".into(), value: LockValue::new(1, None, None), wake };
-        let replies = decode_free(&[&release], RespValue::List(vec![RespValue::Integer(i64::MIN)]));
+            Operation::Release { key: "lock:x".into(), value: LockValue::new(1, None, None), wake };
+        let replies =
+            decode_fast_release(&[&release], RespValue::List(vec![RespValue::Integer(i64::MIN)]));
         assert_eq!(replies, Ok(vec![Reply::Released { heard: None }]));
     }
 
     /// Redis 6.2 ends some script errors with a newline, which the decoder must remove.
     #[test]
     fn each_operation_gets_its_own_reply() {
-        let tokens = Op::Tokens { key: "c".into(), count: 1 };
+        let tokens = Operation::Tokens { key: "c".into(), count: 1 };
         let inspect = inspect();
-        let batch = [&inspect, &inspect, &inspect, &tokens].map(LuaScriptOperation::Run);
+        let batch = [&inspect, &inspect, &inspect, &tokens].map(ScriptStep::Run);
         let numbers = RespValue::List(vec![
             RespValue::Integer(7),
             RespValue::Integer(100),
@@ -372,7 +411,7 @@ mod tests {
             RespValue::List(vec![RespValue::Nil, RespValue::Integer(-1)]),
             numbers,
         ];
-        let decoded = decode(&batch, reply(raw)).unwrap();
+        let decoded = decode_batch(&batch, reply(raw)).unwrap();
         assert_eq!(decoded.time, NodeTimestamp { micros: 1_700_000_000_000_042 });
         assert_eq!((&*decoded.record, &*decoded.block), ("a record", "a block"));
         assert_eq!(decoded.replies[0], Reply::Absent);
@@ -390,25 +429,25 @@ mod tests {
 
     #[test]
     fn fast_release_encodes_and_decodes_wake_ups() {
-        let release = |wake: Option<&str>| Op::Release {
+        let release = |wake: Option<&str>| Operation::Release {
             key: "a".into(),
             value: LockValue::new(7, None, None),
             wake: wake.map(|sender| ReleaseNotification { sender: sender.into() }),
         };
         let (silent, waking) = (release(None), release(Some("me")));
         let releases = [&silent, &waking];
-        let args = encode_releases(&releases, true);
+        let args = fast_release_args(&releases, true);
         let value = LockValue::new(7, None, None);
         let value = || ScriptArg::Text(value.as_str());
         let channel = ScriptArg::Channel(channel_number("", "a"));
         assert_eq!(args, [ScriptArg::Text("me"), ScriptArg::Number(1), value(), value(), channel]);
         assert_eq!(
-            encode_releases(&[&silent], false),
+            fast_release_args(&[&silent], false),
             [ScriptArg::Text(""), ScriptArg::Number(1), value()]
         );
         let heard = |heard| Reply::Released { heard };
         let list = |of: [i64; 2]| RespValue::List(of.map(RespValue::Integer).to_vec());
-        let decoded = |raw| decode_free(&releases, raw).unwrap();
+        let decoded = |raw| decode_fast_release(&releases, raw).unwrap();
         assert_eq!(decoded(RespValue::Integer(1)), [Reply::Yes, heard(Some(0))]);
         assert_eq!(decoded(list([0, 3])), [Reply::Absent, heard(Some(2))]);
         assert_eq!(decoded(list([1, -1])), [Reply::Yes, heard(None)]);
@@ -418,7 +457,7 @@ mod tests {
             RespValue::List(vec![RespValue::Integer(1)]),
             RespValue::List(vec![RespValue::Nil, RespValue::Integer(1)]),
         ] {
-            assert!(decode_free(&releases, bad.clone()).is_err(), "{bad:?}");
+            assert!(decode_fast_release(&releases, bad.clone()).is_err(), "{bad:?}");
         }
     }
 
@@ -435,9 +474,9 @@ mod tests {
             lock(b"lock:b", -1),
         ]
         .concat();
-        let scan = Op::Scan { key: "lock:".into(), from: "0".into(), all: false };
+        let scan = Operation::Scan { key: "lock:".into(), from: "0".into(), all: false };
         let decode_one = |raw| {
-            decode(&[LuaScriptOperation::Run(&scan)], reply(vec![raw])).unwrap().replies.remove(0)
+            decode_batch(&[ScriptStep::Run(&scan)], reply(vec![raw])).unwrap().replies.remove(0)
         };
         let stored =
             |left_ms| StoredLock { value: Some(b"v".as_slice().into()), left_ms, sharers: 0 };
@@ -451,7 +490,7 @@ mod tests {
 
     #[test]
     fn reply_count_mismatch_is_an_error() {
-        assert!(decode(&[LuaScriptOperation::Run(&inspect())], reply(vec![])).is_err());
-        assert!(decode(&[], vec![]).is_err());
+        assert!(decode_batch(&[ScriptStep::Run(&inspect())], reply(vec![])).is_err());
+        assert!(decode_batch(&[], vec![]).is_err());
     }
 }

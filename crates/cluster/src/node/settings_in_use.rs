@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use redlockd_engine::validity::ceil_millis;
 use tokio::time::Instant;
 
-use super::Op;
+use super::Operation;
 
 pub(crate) const NODES_IN_USE_KEY: &str = "redlockd:in-use:nodes";
 pub(crate) const MAX_TTL_IN_USE_KEY: &str = "redlockd:in-use:max-ttl";
@@ -43,7 +43,7 @@ impl SettingsInUseAnnouncer {
         now: Instant,
         probe_interval: Duration,
         keys: Vec<&'static str>,
-    ) -> Vec<Op> {
+    ) -> Vec<Operation> {
         let ttl = ANNOUNCEMENT_TTL.max(INTERVAL_DIVISOR * probe_interval);
         let mut last = self.0.lock();
         if let Some(last) = &*last
@@ -56,7 +56,12 @@ impl SettingsInUseAnnouncer {
         let keys = &last.insert(Announcement { keys, sent_at: now }).keys;
         let ms = ceil_millis(ttl);
         keys.iter()
-            .map(|&key| Op::Describe { key: key.into(), line: "1".into(), ms, before: None })
+            .map(|&key| Operation::WriteMetadata {
+                key: key.into(),
+                line: "1".into(),
+                ms,
+                before: None,
+            })
             .collect()
     }
 }

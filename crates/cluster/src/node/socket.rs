@@ -33,7 +33,7 @@ use super::server_info::{SETTINGS, field, parse_info, settings};
 use super::socket_state::SocketState;
 use super::stream::{self, AsyncStream};
 use super::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, Operation, ServerInfo,
     accepted_passwords, dns_watch,
 };
 use crate::task::spawn_boxed;
@@ -342,14 +342,7 @@ impl Connection for RedisConnection {
         batch: &'a [&'a Op],
         limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
-        Box::pin(async move {
-            let _call = self.calls.lock().await;
-            self.call_overlapping(batch, limit).await
-        })
-    }
-
-    fn allows_overlap(&self) -> bool {
-        true
+        Op::execute_on(self, batch, limit)
     }
 
     fn call_overlapping<'a>(
@@ -357,17 +350,43 @@ impl Connection for RedisConnection {
         batch: &'a [&'a Op],
         limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Op::execute_overlapping_on(self, batch, limit)
+    }
+
+    fn execute<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(async move {
+            let _call = self.calls.lock().await;
+            self.execute_overlapping(batch, limit).await
+        })
+    }
+
+    fn allows_overlap(&self) -> bool {
+        true
+    }
+
+    fn execute_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         let Some(slot) = &self.slot else {
-            return Box::pin(self.planner.call(self, batch, limit));
+            return Box::pin(self.planner.execute(self, batch, limit));
         };
 
         Box::pin(async move {
             // The node needs a new record before its first vote. The claim can be on another shard
             // and get lost alone, so each periodic probe checks it too.
-            if batch.iter().any(|op| matches!(op, Op::Record { .. } | Op::Replication { .. })) {
+            if batch
+                .iter()
+                .any(|op| matches!(op, Operation::Record { .. } | Operation::Replication { .. }))
+            {
                 slot.check_claim(self).await?;
             }
-            self.planner.call(&slot.over(self), batch, limit).await
+            self.planner.execute(&slot.over(self), batch, limit).await
         })
     }
 
@@ -422,7 +441,7 @@ mod tests {
             }
         };
         let (replies, ()) =
-            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
+            tokio::join!(connection.execute(&[], BatchRoundTripLimit::OneRoundTrip), answering);
         assert_eq!(replies.unwrap().time.micros, 7_000_008);
     }
 
@@ -433,7 +452,7 @@ mod tests {
         drop(peer);
         assert!(!closed.await.is_empty());
         assert!(matches!(
-            connection.call(&[], BatchRoundTripLimit::OneRoundTrip).await,
+            connection.execute(&[], BatchRoundTripLimit::OneRoundTrip).await,
             Err(ConnectionError::Closed(_))
         ));
 
@@ -443,7 +462,7 @@ mod tests {
             drop(peer);
         };
         let (replies, ()) =
-            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), hanging_up);
+            tokio::join!(connection.execute(&[], BatchRoundTripLimit::OneRoundTrip), hanging_up);
         assert!(matches!(replies, Err(ConnectionError::Closed(_))), "{replies:?}");
     }
 
@@ -462,9 +481,9 @@ mod tests {
             peer.write_all(&[EMPTY, EMPTY].concat()).await.unwrap();
         };
         let (replies, ()) =
-            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
+            tokio::join!(connection.execute(&[], BatchRoundTripLimit::OneRoundTrip), answering);
         assert!(replies.is_ok() || matches!(replies, Err(ConnectionError::Closed(_))));
-        let mut next = connection.call(&[], BatchRoundTripLimit::OneRoundTrip);
+        let mut next = connection.execute(&[], BatchRoundTripLimit::OneRoundTrip);
         tokio::select! {
             biased;
             outcome = &mut next => assert!(matches!(&outcome, Err(ConnectionError::Closed(_))), "{outcome:?}"),
@@ -521,7 +540,7 @@ mod tests {
             peer.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap();
         };
         let (replies, ()) =
-            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
+            tokio::join!(connection.execute(&[], BatchRoundTripLimit::OneRoundTrip), answering);
         assert!(
             matches!(&replies, Err(ConnectionError::Closed(why)) if why.contains("RESP2")),
             "{replies:?}"
@@ -534,11 +553,11 @@ mod tests {
         let (connection, mut peer) = connected().await;
         tokio::select! {
             biased;
-            _ = connection.call(&[], BatchRoundTripLimit::OneRoundTrip) => panic!("the call finished without a reply"),
+            _ = connection.execute(&[], BatchRoundTripLimit::OneRoundTrip) => panic!("the call finished without a reply"),
             () = read_request(&mut peer) => {}
         }
         peer.write_all(EMPTY).await.unwrap();
-        let next = connection.call(&[], BatchRoundTripLimit::OneRoundTrip).await;
+        let next = connection.execute(&[], BatchRoundTripLimit::OneRoundTrip).await;
         assert!(
             matches!(&next, Err(ConnectionError::Closed(why)) if why.contains("cancelled")),
             "{next:?}"

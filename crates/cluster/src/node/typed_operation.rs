@@ -1,15 +1,18 @@
-//! The operations for which the released enum [`Op`] has no variant.
+//! The operations that a proxy can run on a Redis node.
 //!
 //! A tombstone records that a lease has ended. A long hold is a lock key that outlives its lease,
 //! and the hold index is the sorted set in which a node lists its long holds.
 
+use std::slice;
 use std::sync::Arc;
 
-use redlockd_engine::lease::LockValue;
+use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::long_hold::HoldWrite;
+use redlockd_engine::membership::MembershipRecordChange;
+use redlockd_engine::resync_writes::ResyncOp;
 
-use super::Op;
 use super::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, TOMBSTONE_KEY};
+use super::{Key, NodeTimestamp, ReleaseNotification};
 
 /// The precondition for copying a long hold to a node.
 pub(crate) enum CopyPrecondition {
@@ -23,52 +26,315 @@ pub(crate) enum CopyPrecondition {
 /// The prefix of a cursor that pages through the holders of one shared lock.
 pub(crate) const HOLDER_CURSOR: char = '@';
 
-/// The decoded form of an [`Op`], with a separate variant for each kind of operation.
+/// An operation that runs atomically on one Redis node. Not offered to users.
 ///
-/// Each variant is documented on the `Op` constructor of the same name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation<'a> {
-    /// An ordinary operation, which needs no decoding.
-    Plain(&'a Op),
-    AddTombstones {
-        members: &'a str,
-        ms: u64,
-        packed_keys: &'a str,
+/// The fields are documented on the constructors below, or on the released [`super::Op`].
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Operation {
+    /// Acquires an exclusive lock by setting its Redis key, unless another lease holds the lock.
+    Acquire { key: Key, value: LockValue, ttl: Ttl, bucket: Option<u16> },
+    /// Raises a fencing token counter to at least `token`, if the node still holds the lease.
+    RaiseBucket { key: Key, value: LockValue, bucket: u16, token: u64 },
+    /// Reads one page of the fencing token counters that the node stores.
+    ReadCounters { key: Key, from: Arc<str> },
+    /// Raises several of the node's fencing token counters to given minimum values, usually while
+    /// the node recovers from data loss.
+    RaiseCounters { key: Key, recovery_id: Arc<str>, base: u64, numbers: Arc<str> },
+    /// Releases an exclusive lock by deleting its Redis key, if the key still contains `value`.
+    Release { key: Key, value: LockValue, wake: Option<ReleaseNotification> },
+    /// Releases a lock and grants it to a waiter in one step. See also [`Operation::release_of`].
+    HandOver {
+        key: Key,
+        old: LockValue,
+        new: LockValue,
+        ttl: Ttl,
+        bucket: Option<u16>,
+        wake: ReleaseNotification,
     },
-    ReadTombstones {
-        skip: &'a str,
+    /// Renews an exclusive lease by resetting the TTL of its Redis key, if the key still contains
+    /// `value`.
+    Renew { key: Key, value: LockValue, ttl: Ttl },
+    /// Replaces the value of an exclusive lease, so that another proxy can take the lease over.
+    Adopt { key: Key, old: LockValue, new: LockValue, ttl: Ttl },
+    /// Copies a lease to a second group of Redis nodes while its lock is migrating to that group.
+    CopyLease {
+        key: Key,
+        value: LockValue,
+        before: LockValue,
+        ttl: Ttl,
+        bucket: Option<u16>,
+        mode: HoldMode,
     },
-    TestPermissions {
-        has_quorum_counter: &'a str,
-    },
-    ProbeWrites {
-        key: &'a str,
-        has_quorum_counter: bool,
-    },
-    Ballot {
-        request: &'a str,
-    },
-    /// See [`super::identity::operation`].
-    Identity {
-        packed_update: &'a str,
-    },
-    ReadHoldIndex {
-        cursor: &'a str,
-    },
-    UpdateHoldIndex {
-        packed_members: &'a str,
-    },
-    WriteHold {
-        action: &'a str,
-        value: &'a str,
-        ms: u64,
-    },
-    ScanHolders {
-        cursor: &'a str,
-    },
+    /// Revokes a lease by replacing its secret value, so that the holder cannot renew it.
+    ///
+    /// The TTL is unchanged. The operation also applies if the lease's value has changed because it
+    /// moved to another session.
+    Revoke { key: Key, old: LockValue, new: LockValue },
+    /// Releases a lease, but keeps an exclusive lock unavailable for another `ms` milliseconds.
+    ///
+    /// A shared or revoked lease is released without that delay.
+    EndLease { key: Key, value: LockValue, keeper: LockValue, ms: u64 },
+    /// Restores an exclusive lease on a node that has lost its key.
+    Repair { key: Key, value: LockValue, ends_at: NodeTimestamp },
+    /// Acquires a shared (read) lock, unless the lock is held exclusively or a waiting writer has
+    /// priority.
+    AcquireShared { key: Key, value: LockValue, ttl: Ttl, waited_ms: u64, bucket: Option<u16> },
+    /// Removes a holder from a shared lock.
+    ReleaseShared { key: Key, value: LockValue, wake: Option<ReleaseNotification> },
+    /// Renews a shared lease, or only checks that it is still held.
+    ///
+    /// If the lease with this value is exclusive, a renewal also downgrades it to shared.
+    RenewShared { key: Key, value: LockValue, ttl: Option<Ttl> },
+    /// Restores a shared lease on a node that has lost it.
+    RepairShared { key: Key, value: LockValue, ends_at: NodeTimestamp },
+    /// Replaces an exclusive or shared lease with a shared lease that has a new value.
+    ReplaceShared { key: Key, old: LockValue, new: LockValue, ttl: Option<Ttl> },
+    /// Sets or removes a marker that gives a waiting writer priority over readers.
+    ///
+    /// The marker blocks only readers that have waited less time than the writer.
+    WriterIntent { key: Key, waiter_id: Arc<str>, waited_ms: u64, ms: u64 },
+    /// Checks whether a lease is still held, exclusively or shared. If the lease's value has
+    /// changed, for example through a revocation or a move to another session, returns the new
+    /// value.
+    Check { key: Key, value: LockValue },
+    /// Reads a key's value and remaining TTL.
+    Inspect { key: Key },
+    /// Reads one page of the locks whose keys have a given prefix.
+    Scan { key: Key, from: Arc<str>, all: bool },
+    /// Reads the holders and remaining TTLs of the given locks, including every holder of a shared
+    /// lock.
+    ///
+    /// The reply has the same format as that of `Scan`.
+    ReadLocks { key: Key, keys: Arc<str> },
+    /// Reads which slots of a semaphore are taken.
+    Slots { key: Key, slots: u32, request: Arc<str> },
+    /// Stores a diagnostic report about this proxy's waiters, with a TTL.
+    ///
+    /// Also lists the report in an index, so that other proxies can find it.
+    WriteNote { key: Key, text: Arc<str>, ms: u64, list: Key },
+    /// Stores diagnostic metadata about a lease.
+    WriteMetadata { key: Key, line: Arc<str>, ms: u64, before: Option<Key> },
+    /// Reads the diagnostic information that proxies have stored about waiters and leases, with the
+    /// remaining TTL of each entry.
+    ReadNotes { key: Key, keys: Arc<str> },
+    /// Takes fencing tokens from the counter server.
+    Tokens { key: Key, count: usize },
+    /// Assigns a newly reserved token range to the counter server, and takes `count` tokens from
+    /// it.
+    AssignBlock { key: Key, count: usize, end: u64, replid: Arc<str> },
+    /// Reserves the fencing tokens up to `end`, by storing `end` on the node as the new upper
+    /// limit.
+    ///
+    /// The stored value is never lowered.
+    RaiseBlock { key: Key, end: u64, owner: Arc<str> },
+    /// Replaces the cluster membership data stored on the node, if it still has the expected value.
+    ///
+    /// Can also raise the stored upper end of the reserved range of fencing tokens.
+    Record { key: Key, change: MembershipRecordChange },
+    /// Copies one lease to a node that is recovering from data loss, or deletes the copy if the
+    /// lease has ended.
+    Resync { key: Key, recovery_id: Arc<str>, resync_op: ResyncOp },
+    /// Extends lock TTLs to compensate for a forward jump of the node's clock.
+    ///
+    /// Each operation processes one `SCAN` page of keys.
+    ExtendLocks { key: Key, recovery_id: Arc<str>, ms: u64, from: Arc<str> },
+    /// Reads the node's replication state with `INFO`.
+    Replication { key: Key },
+    /// Stores tombstones.
+    AddTombstones { key: Key, members: Arc<str>, ms: u64, packed_keys: Arc<str> },
+    /// Reads one page of tombstones.
+    ReadTombstones { key: Key, skip: Arc<str> },
+    /// Tests the Redis user's permissions.
+    TestPermissions { key: Key, has_quorum_counter: bool },
+    /// Tests whether the server accepts writes.
+    ProbeWrites { key: Key, probed_key: Key, has_quorum_counter: bool },
+    /// Reads or updates the decision to commit or abort a migration.
+    Ballot { key: Key, request: Arc<str> },
+    /// Updates and reads the server's identity.
+    Identity { key: Key, packed_update: Arc<str> },
+    /// Reads one page of the hold index.
+    ReadHoldIndex { key: Key, cursor: Arc<str> },
+    /// Adds or removes entries of the hold index.
+    UpdateHoldIndex { key: Key, packed_members: Arc<str> },
+    /// Extends, copies or deletes a long hold.
+    WriteHold { key: Key, action: Arc<str>, value: Arc<str>, ms: u64 },
+    /// Reads one page of the holders of a shared lock.
+    ScanHolders { key: Key, cursor: Arc<str> },
 }
 
-impl Op {
+impl Operation {
+    /// Builds the operation that releases an exclusive or shared lease.
+    pub fn release(
+        mode: HoldMode,
+        key: Key,
+        value: LockValue,
+        wake: Option<ReleaseNotification>,
+    ) -> Self {
+        match mode {
+            HoldMode::Exclusive => Self::Release { key, value, wake },
+            HoldMode::Shared => Self::ReleaseShared { key, value, wake },
+        }
+    }
+
+    /// Builds the operation that renews an exclusive or shared lease for `ttl`.
+    pub fn renew(mode: HoldMode, key: Key, value: LockValue, ttl: Ttl) -> Self {
+        match mode {
+            HoldMode::Exclusive => Self::Renew { key, value, ttl },
+            HoldMode::Shared => Self::RenewShared { key, value, ttl: Some(ttl) },
+        }
+    }
+
+    /// Builds the operation that restores a lease on a node that has lost it.
+    pub fn repair(mode: HoldMode, key: Key, value: LockValue, ends_at: NodeTimestamp) -> Self {
+        match mode {
+            HoldMode::Exclusive => Self::Repair { key, value, ends_at },
+            HoldMode::Shared => Self::RepairShared { key, value, ends_at },
+        }
+    }
+
+    /// Builds the operation that moves a lease to another session by replacing the lease's secret
+    /// value.
+    pub fn adopt(mode: HoldMode, key: Key, old: LockValue, new: LockValue, ttl: Ttl) -> Self {
+        match mode {
+            HoldMode::Exclusive => Self::Adopt { key, old, new, ttl },
+            HoldMode::Shared => Self::ReplaceShared { key, old, new, ttl: Some(ttl) },
+        }
+    }
+
+    /// Builds the operation that revokes a lease, so that it expires without further renewals.
+    pub fn revoke(mode: HoldMode, key: Key, old: LockValue, new: LockValue) -> Self {
+        match mode {
+            HoldMode::Exclusive => Self::Revoke { key, old, new },
+            HoldMode::Shared => Self::ReplaceShared { key, old, new, ttl: None },
+        }
+    }
+
+    /// Builds the operation that checks whether a node still holds a lease.
+    pub fn check(mode: HoldMode, key: Key, value: LockValue) -> Self {
+        match mode {
+            HoldMode::Exclusive => Self::Check { key, value },
+            HoldMode::Shared => Self::RenewShared { key, value, ttl: None },
+        }
+    }
+
+    /// Returns the keys that the operation accesses. Batching uses them to preserve the order of
+    /// operations on one key.
+    pub fn keys(&self) -> &[Key] {
+        slice::from_ref(self.key())
+    }
+
+    /// Returns the main Redis key that the operation accesses.
+    pub fn key(&self) -> &Key {
+        match self {
+            Self::Acquire { key, .. }
+            | Self::HandOver { key, .. }
+            | Self::Release { key, .. }
+            | Self::Renew { key, .. }
+            | Self::Adopt { key, .. }
+            | Self::CopyLease { key, .. }
+            | Self::Revoke { key, .. }
+            | Self::EndLease { key, .. }
+            | Self::Repair { key, .. }
+            | Self::AcquireShared { key, .. }
+            | Self::ReleaseShared { key, .. }
+            | Self::RenewShared { key, .. }
+            | Self::RepairShared { key, .. }
+            | Self::ReplaceShared { key, .. }
+            | Self::WriterIntent { key, .. }
+            | Self::Check { key, .. }
+            | Self::Inspect { key }
+            | Self::Scan { key, .. }
+            | Self::Slots { key, .. }
+            | Self::WriteNote { key, .. }
+            | Self::WriteMetadata { key, .. }
+            | Self::ReadNotes { key, .. }
+            | Self::Tokens { key, .. }
+            | Self::Record { key, .. }
+            | Self::ReadLocks { key, .. }
+            | Self::Resync { key, .. }
+            | Self::ExtendLocks { key, .. }
+            | Self::Replication { key }
+            | Self::AssignBlock { key, .. }
+            | Self::RaiseBlock { key, .. }
+            | Self::RaiseBucket { key, .. }
+            | Self::ReadCounters { key, .. }
+            | Self::RaiseCounters { key, .. }
+            | Self::AddTombstones { key, .. }
+            | Self::ReadTombstones { key, .. }
+            | Self::TestPermissions { key, .. }
+            | Self::ProbeWrites { key, .. }
+            | Self::Ballot { key, .. }
+            | Self::Identity { key, .. }
+            | Self::ReadHoldIndex { key, .. }
+            | Self::UpdateHoldIndex { key, .. }
+            | Self::WriteHold { key, .. }
+            | Self::ScanHolders { key, .. } => key,
+        }
+    }
+
+    /// Returns the requested TTL if the operation grants or extends a lease.
+    pub fn granted_ttl(&self) -> Option<Ttl> {
+        match self {
+            Self::Acquire { ttl, .. }
+            | Self::HandOver { ttl, .. }
+            | Self::Renew { ttl, .. }
+            | Self::Adopt { ttl, .. }
+            | Self::CopyLease { ttl, .. }
+            | Self::AcquireShared { ttl, .. } => Some(*ttl),
+            Self::RenewShared { ttl, .. } | Self::ReplaceShared { ttl, .. } => *ttl,
+            _ => None,
+        }
+    }
+
+    /// Returns whether the operation only releases a lease. Such operations are sent first.
+    pub fn is_release(&self) -> bool {
+        matches!(self, Self::Release { .. } | Self::ReleaseShared { .. })
+    }
+
+    /// Returns only the lock release in this operation, or `None` if it releases no lock.
+    ///
+    /// Only the release is resent after a lost connection.
+    pub fn release_of(&self) -> Option<Self> {
+        match self {
+            // Resending `EndLease` is safe, because it never holds the lock beyond the lease's expiry.
+            Self::Release { .. } | Self::ReleaseShared { .. } | Self::EndLease { .. } => {
+                Some(self.clone())
+            }
+            Self::HandOver { key, old, wake, .. } => Some(Self::Release {
+                key: key.clone(),
+                value: old.clone(),
+                wake: Some(wake.clone()),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Returns the secret lease values that this operation reads or writes.
+    ///
+    /// When a batch is reordered, a release of one of these values must stay behind this operation.
+    pub fn ordered_values(&self) -> impl Iterator<Item = &LockValue> {
+        let (one, other) = match self {
+            Self::HandOver { old, new, .. }
+            | Self::Adopt { old, new, .. }
+            | Self::Revoke { old, new, .. }
+            | Self::ReplaceShared { old, new, .. } => (Some(new), Some(old)),
+            Self::EndLease { value, keeper, .. } => (Some(value), Some(keeper)),
+            Self::CopyLease { value, before, .. } => (Some(value), Some(before)),
+            Self::Acquire { value, .. }
+            | Self::Repair { value, .. }
+            | Self::Renew { value, .. }
+            | Self::RaiseBucket { value, .. }
+            | Self::AcquireShared { value, .. }
+            | Self::RenewShared { value, .. }
+            | Self::RepairShared { value, .. }
+            | Self::Check { value, .. } => (Some(value), None),
+            _ => (None, None),
+        };
+        one.into_iter().chain(other)
+    }
+
     /// Builds the operation that stores tombstones.
     ///
     /// `members` lists the tombstones, separated by spaces. They last for `ms` milliseconds.
@@ -76,29 +342,29 @@ impl Op {
     /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). The tombstone
     /// of a long hold lasts as long as its key.
     pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
-        Operation::AddTombstones { members: &members, ms, packed_keys: &packed_keys }
-            .on(TOMBSTONE_KEY)
+        Self::AddTombstones { key: TOMBSTONE_KEY.into(), members, ms, packed_keys }
     }
 
     /// Builds the operation that tests the Redis user's permissions. It runs `permissions.lua` on
     /// the scratch key `key`, and deletes that key.
-    #[doc(hidden)]
     pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
-        let text = if has_quorum_counter { "1" } else { "0" };
-        Operation::TestPermissions { has_quorum_counter: text }.on(key)
+        Self::TestPermissions { key, has_quorum_counter }
     }
 
     /// Builds the operation that tests whether the server accepts writes.
     ///
     /// It runs `write_probe.lua` on the unused key `key_prefix` + `key`.
-    #[doc(hidden)]
     pub fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
-        Operation::ProbeWrites { key: &[key_prefix, key].concat(), has_quorum_counter }.on(key)
+        Self::ProbeWrites {
+            key: key.into(),
+            probed_key: [key_prefix, key].concat().into(),
+            has_quorum_counter,
+        }
     }
 
     /// Builds the operation that runs `action` from `holds.lua` on the lock `key`.
     fn write_hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
-        Operation::WriteHold { action, value: &value, ms }.on(key)
+        Self::WriteHold { key, action: action.into(), value, ms }
     }
 
     /// Builds the operation that turns a lock key into a long hold.
@@ -149,7 +415,7 @@ impl Op {
     ///
     /// The first cursor is `0`.
     pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
-        Operation::ReadHoldIndex { cursor: &from }.on(HOLD_INDEX_KEY)
+        Self::ReadHoldIndex { key: HOLD_INDEX_KEY.into(), cursor: from }
     }
 
     /// Builds the operation that updates the node's hold index.
@@ -160,7 +426,7 @@ impl Op {
             .iter()
             .flat_map(|(member, ms)| [member.clone(), ms.to_string().into()])
             .collect();
-        Operation::UpdateHoldIndex { packed_members: &pack(&words) }.on(HOLD_INDEX_KEY)
+        Self::UpdateHoldIndex { key: HOLD_INDEX_KEY.into(), packed_members: pack(&words) }
     }
 
     /// Builds the operation that reads the given lock keys. For a shared lock, the reply has only
@@ -181,21 +447,21 @@ impl Op {
     ///
     /// They are ordered by latest expiry first. The page starts at offset `skip`.
     pub(crate) fn read_tombstones(skip: usize) -> Self {
-        Operation::ReadTombstones { skip: &skip.to_string() }.on(TOMBSTONE_KEY)
+        Self::ReadTombstones { key: TOMBSTONE_KEY.into(), skip: skip.to_string().into() }
     }
 
     /// Builds the operation that reads or updates the decision to commit or abort a migration.
     ///
     /// See `migration_ballot.lua`.
     pub(crate) fn ballot(request: String) -> Self {
-        Operation::Ballot { request: &request }.on(BALLOT_KEY)
+        Self::Ballot { key: BALLOT_KEY.into(), request: request.into() }
     }
 
     /// Builds the operation that reads one page of the holders of the shared lock `key`. `from` is
     /// the cursor, or `None` for the first page.
     pub(crate) fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
         let cursor = from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into());
-        Operation::ScanHolders { cursor: &cursor }.on(key)
+        Self::ScanHolders { key, cursor }
     }
 }
 

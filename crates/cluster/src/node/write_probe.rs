@@ -11,7 +11,7 @@ use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 
 use super::operation_queue::ReplyHandler;
-use super::{NodeTimestamp, Op, ReplyMetadata};
+use super::{NodeTimestamp, Operation, ReplyMetadata};
 
 /// The Redis key that the proxy writes to test whether a server accepts writes. No lock can use it,
 /// because the `redlockd:` prefix is reserved.
@@ -34,7 +34,7 @@ pub struct WriteProbe(Mutex<WriteProbeState>);
 struct WriteProbeState {
     /// The operation that tests every command that an acquire needs. If `None`, only `SET` is
     /// tested.
-    acquire_test: Option<Op>,
+    acquire_test: Option<Operation>,
     refused: Option<Arc<str>>,
     suspected: bool,
     last_probe: Option<Instant>,
@@ -48,7 +48,7 @@ impl WriteProbe {
     /// Makes the write check use the same Redis commands and key prefix as a lock acquire.
     pub(super) fn test_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
         self.state().acquire_test =
-            Some(Op::probe_writes(key_prefix, PROBE_KEY, has_quorum_counter));
+            Some(Operation::probe_writes(key_prefix, PROBE_KEY, has_quorum_counter));
     }
 
     /// Returns whether [`Self::test_acquires`] has been called.
@@ -69,7 +69,12 @@ impl WriteProbe {
     /// Returns an operation that tests whether the server accepts writes, if such a test is due.
     ///
     /// The write leaves no key behind. If `periodic` is set, healthy servers are tested too.
-    pub fn due(&self, now: Instant, periodic: bool, secret: impl FnOnce() -> u128) -> Option<Op> {
+    pub(crate) fn due_operation(
+        &self,
+        now: Instant,
+        periodic: bool,
+        secret: impl FnOnce() -> u128,
+    ) -> Option<Operation> {
         let mut state = self.state();
         let is_failing = state.suspected || state.refused.is_some();
         if !periodic && !is_failing {
@@ -88,7 +93,7 @@ impl WriteProbe {
         }
 
         // The expiry is in the past, so the key is deleted immediately.
-        Some(Op::Repair {
+        Some(Operation::Repair {
             key: PROBE_KEY.into(),
             value: LockValue::new(secret(), None, None),
             ends_at: NodeTimestamp { micros: 1_000 },
@@ -116,7 +121,8 @@ mod tests {
     #[test]
     fn failing_server_is_probed_often_until_a_write_succeeds() {
         let (writes, begin) = (WriteProbe::default(), Instant::now());
-        let due = |ms| writes.due(begin + Duration::from_millis(ms), true, || 7).is_some();
+        let due =
+            |ms| writes.due_operation(begin + Duration::from_millis(ms), true, || 7).is_some();
         assert!(
             due(0) && !due(9_999) && due(10_000),
             "a healthy server is probed at once and every 10 s"

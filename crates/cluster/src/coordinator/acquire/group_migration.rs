@@ -24,7 +24,7 @@ use crate::coordinator::fanout::{FanOut, ask, latest_time};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::quorum_counter::{NodeTokenCounters, bucket};
 use crate::coordinator::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 
 impl Coordinator {
@@ -115,7 +115,7 @@ impl Coordinator {
     /// Returns whether a quorum of nodes raised the counter while still holding the lease.
     pub(super) async fn raise_bucket_to(&self, id: &LockId, token: Token) -> bool {
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
-        let op = Op::RaiseBucket {
+        let op = Operation::RaiseBucket {
             key: self.key(&id.name),
             value: id.value.clone(),
             bucket: bucket(id.name.as_str()),
@@ -128,7 +128,7 @@ impl Coordinator {
     /// Updates the cluster membership data that is stored on one node. Returns whether the node
     /// confirmed the change.
     pub async fn change_record(&self, node: NodeIndex, change: MembershipRecordChange) -> bool {
-        let op = Op::Record { key: RECORD_KEY.into(), change };
+        let op = Operation::Record { key: RECORD_KEY.into(), change };
         let (reply, _) = ask(&self.links[node], op, &*self.env).await;
         reply == Reply::Yes
     }
@@ -171,9 +171,9 @@ impl Coordinator {
         }
 
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
-        let op = Op::LiftCounters {
+        let op = Operation::RaiseCounters {
             key: COUNTERS_KEY.into(),
-            mark: "".into(),
+            recovery_id: "".into(),
             base: above,
             numbers: "".into(),
         };

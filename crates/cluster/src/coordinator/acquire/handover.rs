@@ -12,7 +12,7 @@ use super::request::KeyRequest;
 use super::vote_collector::{VoteCollector, prepare};
 use crate::coordinator::Coordinator;
 use crate::node::operation_queue::ReplyHandler;
-use crate::node::{Op, ReplyMetadata};
+use crate::node::{Operation, ReplyMetadata};
 
 /// The reply handler for passing a released lock directly to the next waiter. Each node's reply
 /// both confirms the release and votes on the waiter's new lease.
@@ -54,7 +54,7 @@ pub(crate) fn hand_over(
 ) -> Arc<VoteCollector> {
     let round = AcquireRound::new(coordinator.quorum());
     let collector = prepare(coordinator, spec, name.clone(), round, handovers);
-    let op = Arc::new(Op::HandOver {
+    let op = Arc::new(Operation::HandOver {
         key: coordinator.key(name),
         old: old.clone(),
         new: collector.value.clone(),
@@ -74,7 +74,7 @@ pub(crate) fn hand_over(
     let permits = coordinator
         .links
         .iter()
-        .map(|link| link.post_acquire(op.clone(), reply_to.clone(), collector.started));
+        .map(|link| link.submit_acquire(op.clone(), reply_to.clone(), collector.started));
     collector.store_release_permits(permits.enumerate().collect());
     collector
 }

@@ -16,7 +16,7 @@ use redlockd_engine::round::{LeaseRound, LeaseVerdict};
 use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, FencingCounter};
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::lua_scripts::BLOCK_KEY;
 
 impl Coordinator {
@@ -80,11 +80,11 @@ impl Coordinator {
     ) -> (NodeIndex, ReplyWithMetadata) {
         let link = &self.links[node];
         let raise =
-            Op::RaiseBlock { key: BLOCK_KEY.into(), end: token.get(), owner: owner.clone() };
+            Operation::RaiseBlock { key: BLOCK_KEY.into(), end: token.get(), owner: owner.clone() };
         ask(link, raise, &*self.env).await;
 
         // A second call, because a reply reports the ceiling as it was before its batch.
-        let check = Op::check(id.mode, self.key(&id.name), id.value.clone());
+        let check = Operation::check(id.mode, self.key(&id.name), id.value.clone());
         (node, ask(link, check, &*self.env).await)
     }
 }

@@ -16,7 +16,7 @@ use super::request::{AcquireFailure, KeyRequest, request_hash};
 use super::vote_collector::VoteCollector;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::FanOut;
-use crate::node::Op;
+use crate::node::Operation;
 
 /// The maximum number of semaphore slots that an acquire tries before it reports the semaphore as
 /// full.
@@ -126,7 +126,7 @@ pub(super) async fn try_other_slots(
 pub(super) async fn query_slots(coordinator: &Coordinator, spec: &KeyRequest) -> SlotAvailability {
     let fan_out = Arc::new(FanOut::new(SemaphoreSlotQuery::new(coordinator.quorum(), spec.slots)));
     let request = request_hash(spec).map(|hash| format!("{hash:032x}.")).unwrap_or_default().into();
-    let op = Op::Slots { key: coordinator.key(&spec.name), slots: spec.slots, request };
+    let op = Operation::Slots { key: coordinator.key(&spec.name), slots: spec.slots, request };
     coordinator.broadcast(&fan_out, coordinator.env.now(), op);
     fan_out.answer().await
 }

@@ -12,7 +12,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
 use crate::node::operation_queue::DiscardReplyHandler;
 use crate::node::reserved_keys::TURN_PREFIX;
-use crate::node::{Key, Op};
+use crate::node::{Key, Operation};
 
 /// The shortest interval between two writes of one request.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl<'a> TurnRequest<'a> {
         };
 
         self.stored = Some((id, now));
-        self.post(Op::Note {
+        self.post(Operation::WriteNote {
             key: self.key(id),
             text: "1".into(),
             ms: whole_millis(REQUEST_TTL),
@@ -53,7 +53,12 @@ impl<'a> TurnRequest<'a> {
 
     pub(super) fn withdraw(&mut self) {
         if let Some((id, _)) = self.stored.take() {
-            self.post(Op::Describe { key: self.key(id), line: "".into(), ms: 0, before: None });
+            self.post(Operation::WriteMetadata {
+                key: self.key(id),
+                line: "".into(),
+                ms: 0,
+                before: None,
+            });
         }
     }
 
@@ -79,7 +84,7 @@ impl<'a> TurnRequest<'a> {
         format!("{TURN_PREFIX}{}:{}", self.spec.slots, self.coordinator.key(&self.spec.name)).into()
     }
 
-    fn post(&self, op: Op) {
+    fn post(&self, op: Operation) {
         let coordinator = self.coordinator;
         post_to_all(&coordinator.links, &Arc::new(DiscardReplyHandler), coordinator.now(), op);
     }

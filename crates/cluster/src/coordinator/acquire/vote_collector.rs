@@ -31,7 +31,7 @@ use crate::coordinator::{Coordinator, FencingCounter, operation_log};
 use crate::metrics::AttemptOutcome;
 use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::operation_queue::{QueuePermit, ReplyHandler};
-use crate::node::{Op, ReplyMetadata};
+use crate::node::{Operation, ReplyMetadata};
 
 /// A reply handler that counts the nodes' votes for one acquire attempt and then obtains its
 /// fencing token.
@@ -103,14 +103,16 @@ impl VoteCollector {
         let value = self.value.clone();
         let Self { ttl, bucket, .. } = **self;
         let op = Arc::new(match self.mode {
-            HoldMode::Exclusive => Op::Acquire { key, value, ttl, bucket },
-            HoldMode::Shared => Op::Join { key, value, ttl, waited_ms: self.waited_ms(), bucket },
+            HoldMode::Exclusive => Operation::Acquire { key, value, ttl, bucket },
+            HoldMode::Shared => {
+                Operation::AcquireShared { key, value, ttl, waited_ms: self.waited_ms(), bucket }
+            }
         });
 
         let reply_to = self.with_tracing(self.clone());
         let permits = nodes.into_iter().map(|node| {
             let link = &self.coordinator.links[node];
-            (node, link.post_acquire(op.clone(), reply_to.clone(), self.started))
+            (node, link.submit_acquire(op.clone(), reply_to.clone(), self.started))
         });
         self.store_release_permits(permits.collect());
     }
@@ -131,7 +133,7 @@ impl VoteCollector {
     ///
     /// The copy replaces the lease's previous value, `before`.
     pub(super) fn post_migration_copy(self: &Arc<Self>, before: &LockValue) {
-        let op = Arc::new(Op::Half {
+        let op = Arc::new(Operation::CopyLease {
             key: self.coordinator.key(&self.name),
             value: self.value.clone(),
             before: before.clone(),
@@ -142,7 +144,7 @@ impl VoteCollector {
 
         let reply_to = self.with_tracing(self.clone());
         for link in &self.coordinator.links {
-            link.post(op.clone(), reply_to.clone(), self.started);
+            link.submit(op.clone(), reply_to.clone(), self.started);
         }
     }
 
@@ -245,8 +247,8 @@ impl VoteCollector {
         });
 
         for node in nodes {
-            let op = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
-            self.coordinator.links[node].post(op, acks.clone(), now);
+            let op = Operation::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
+            self.coordinator.links[node].submit(op, acks.clone(), now);
         }
     }
 
@@ -278,9 +280,10 @@ impl VoteCollector {
 
                 for (node, token) in nodes {
                     let key = self.coordinator.key(&self.name);
-                    let op = Op::RaiseBucket { key, value: self.value.clone(), bucket, token };
+                    let op =
+                        Operation::RaiseBucket { key, value: self.value.clone(), bucket, token };
                     let reply_to = Arc::new(CounterRaiseReplyHandler(self.clone()));
-                    self.coordinator.links[node].post(op, reply_to, now);
+                    self.coordinator.links[node].submit(op, reply_to, now);
                 }
             }
         }
@@ -324,15 +327,19 @@ impl VoteCollector {
 
         let now = coordinator.env.now();
         let wake = if publish_release { Some(coordinator.wake_up()) } else { None };
-        let op =
-            Arc::new(Op::release(self.mode, coordinator.key(&self.name), self.value.clone(), wake));
+        let op = Arc::new(Operation::release(
+            self.mode,
+            coordinator.key(&self.name),
+            self.value.clone(),
+            wake,
+        ));
         let cleanup = Arc::new(RollbackReplyHandler(self.clone()));
 
         for (node, permit) in releases {
             let link = &coordinator.links[node];
             match permit {
-                Some(permit) => link.post_reserved(permit, op.clone(), cleanup.clone(), now),
-                None => link.post(op.clone(), cleanup.clone(), now),
+                Some(permit) => link.submit_reserved(permit, op.clone(), cleanup.clone(), now),
+                None => link.submit(op.clone(), cleanup.clone(), now),
             }
         }
     }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::request::{AcquireFailure, KeyRequest};
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::operation_queue::DiscardReplyHandler;
 
 /// The TTL of the marker with which a waiting writer blocks new readers. It limits how long an
@@ -86,7 +86,12 @@ impl<'a> WaitingWriterMarker<'a> {
         let now = self.coordinator.now();
         let key = self.coordinator.key(&self.spec.name);
         let waited_ms = whole_millis(self.spec.total_wait(now));
-        let op = Op::GoFirst { key, who: waiter_id.clone(), waited_ms, ms: whole_millis(ttl) };
+        let op = Operation::WriterIntent {
+            key,
+            waiter_id: waiter_id.clone(),
+            waited_ms,
+            ms: whole_millis(ttl),
+        };
         self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, op);
     }
 }

@@ -26,7 +26,7 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::operation_log::{self, Votes};
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::node::operation_queue::{DiscardReplyHandler, ReplyHandler};
-use crate::node::{Key, NodeTimestamp, Op, ReplyMetadata};
+use crate::node::{Key, NodeTimestamp, Operation, ReplyMetadata};
 use crate::trace::Trace;
 
 /// The groups of nodes that store one key of a lease.
@@ -409,11 +409,11 @@ impl KeyOperationDriver {
             DriverAction::Repair { node, mode, ends_at_us } => {
                 let value = self.new_value();
                 let ends_at = NodeTimestamp { micros: ends_at_us };
-                let op = Op::repair(mode, self.key.clone(), value.clone(), ends_at);
+                let op = Operation::repair(mode, self.key.clone(), value.clone(), ends_at);
 
                 let link = &self.serving.links[node];
                 self.serving.renewals.unless_released(&value, || {
-                    link.post(op, Arc::new(DiscardReplyHandler), self.serving.now());
+                    link.submit(op, Arc::new(DiscardReplyHandler), self.serving.now());
                 });
             }
             DriverAction::WakeWaiters => self.serving.wait_queues.on_freed(&self.id.name),
@@ -437,24 +437,37 @@ impl KeyOperationDriver {
         self.inspect(KeyStateMachine::new_value)
     }
 
-    fn to_op(&self, request: NodeRequest, group: &Coordinator, key: Key) -> Op {
+    fn to_op(&self, request: NodeRequest, group: &Coordinator, key: Key) -> Operation {
         let value = self.id.value.clone();
 
         match request {
-            NodeRequest::Check => Op::Check { key, value },
-            NodeRequest::Renew(ttl) => Op::renew(HoldMode::Exclusive, key, value, ttl),
-            NodeRequest::RenewShared(ttl) => Op::renew(HoldMode::Shared, key, value, ttl),
-            NodeRequest::Adopt(mode, ttl) => Op::adopt(mode, key, value, self.new_value(), ttl),
-            NodeRequest::Copy(mode, ttl) => {
-                Op::Half { key, value: self.new_value(), before: value, ttl, bucket: None, mode }
+            NodeRequest::Check => Operation::Check { key, value },
+            NodeRequest::Renew(ttl) => Operation::renew(HoldMode::Exclusive, key, value, ttl),
+            NodeRequest::RenewShared(ttl) => Operation::renew(HoldMode::Shared, key, value, ttl),
+            NodeRequest::Adopt(mode, ttl) => {
+                Operation::adopt(mode, key, value, self.new_value(), ttl)
             }
-            NodeRequest::Revoke => Op::Revoke { key, old: value, new: self.new_value() },
+            NodeRequest::Copy(mode, ttl) => Operation::CopyLease {
+                key,
+                value: self.new_value(),
+                before: value,
+                ttl,
+                bucket: None,
+                mode,
+            },
+            NodeRequest::Revoke => Operation::Revoke { key, old: value, new: self.new_value() },
             NodeRequest::Release => {
-                Op::release(HoldMode::Exclusive, key, value, Some(group.wake_up()))
+                Operation::release(HoldMode::Exclusive, key, value, Some(group.wake_up()))
             }
-            NodeRequest::Leave => Op::release(HoldMode::Shared, key, value, Some(group.wake_up())),
-            NodeRequest::End(ms) => Op::Keep { key, value, keeper: self.new_value(), ms },
-            NodeRequest::Delete => Op::Keep { key, value: self.new_value(), keeper: value, ms: 0 },
+            NodeRequest::Leave => {
+                Operation::release(HoldMode::Shared, key, value, Some(group.wake_up()))
+            }
+            NodeRequest::End(ms) => {
+                Operation::EndLease { key, value, keeper: self.new_value(), ms }
+            }
+            NodeRequest::Delete => {
+                Operation::EndLease { key, value: self.new_value(), keeper: value, ms: 0 }
+            }
             NodeRequest::Tombstone(kind) => group.tombstone(kind, key, &value),
         }
     }

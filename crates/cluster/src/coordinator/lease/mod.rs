@@ -20,7 +20,7 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::LossReason;
 use crate::node::lua_scripts::pack;
-use crate::node::{Key, Op};
+use crate::node::{Key, Operation};
 
 mod in_flight_renewals;
 mod key_operation_driver;
@@ -254,14 +254,14 @@ impl Coordinator {
     ///
     /// The tombstone lasts twice as long as the longest lease, because an in-flight renewal can
     /// extend a leftover copy of the lease once.
-    pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
+    pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Operation {
         let mut members = kind.member(&key, value);
         let mut keys = pack([&key]);
         if let Some(second) = kind.released_value_member(&key, value) {
             members = format!("{members} {second}");
             keys = pack([&key, &key]);
         }
-        Op::add_tombstones(members.into(), 2 * ceil_millis(self.longest_lease()), keys)
+        Operation::add_tombstones(members.into(), 2 * ceil_millis(self.longest_lease()), keys)
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::fanout::ask;
 use super::{Coordinator, NoQuorum};
-use crate::node::{Key, Op, ReplyMetadata, lua_scripts};
+use crate::node::{Key, Operation, ReplyMetadata, lua_scripts};
 use redlockd_engine::lease_identity::lease_id;
 
 mod unordered;
@@ -169,7 +169,7 @@ impl NodeLockScan<'_> {
     /// Returns the next batch of locks, or `None` once the scan is complete.
     pub(super) async fn next(&mut self) -> Result<Option<ScanBatch>, NodeErrorKind> {
         let Some(from) = self.cursor.take() else { return Ok(None) };
-        let op = Op::Scan { key: self.key.clone(), from, all: false };
+        let op = Operation::Scan { key: self.key.clone(), from, all: false };
         let step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
 
         // A cursor is not valid across a server restart.
@@ -316,7 +316,7 @@ impl Coordinator {
     async fn scan_step(
         &self,
         node: NodeIndex,
-        op: Op,
+        op: Operation,
         retry_timeout: Duration,
     ) -> Result<ScanBatch, NodeErrorKind> {
         let retry_until = self.env.now() + retry_timeout;
@@ -339,7 +339,7 @@ impl Coordinator {
 
     /// Sends a scan step once no other step is running on the node. Pauses first if other clients
     /// are active.
-    async fn send_paced(&self, node: NodeIndex, op: Op) -> (Reply, Option<ReplyMetadata>) {
+    async fn send_paced(&self, node: NodeIndex, op: Operation) -> (Reply, Option<ReplyMetadata>) {
         let mut free_from = self.scan_locks[node].lock().await;
         if let Some(at) = *free_from
             && self.client_activity().has_multiple_clients()

@@ -34,7 +34,7 @@ use crate::node::link::NodeLink;
 use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
 use crate::node::time_and_random::Env;
-use crate::node::{Key, Op, ReplyMetadata};
+use crate::node::{Key, Operation, ReplyMetadata};
 use crate::task::spawn_boxed;
 
 mod long_hold_restore;
@@ -286,8 +286,10 @@ impl NodeRecovery {
                 .membership
                 .admission(recovering.node, &recovering.mark, block_end)
                 .ok_or(RecoveryError::RecoverySuperseded(RecoverySuperseded))?;
-            let reply =
-                self.ask(recovering.node, Op::Record { key: RECORD_KEY.into(), change }).await.0;
+            let reply = self
+                .ask(recovering.node, Operation::Record { key: RECORD_KEY.into(), change })
+                .await
+                .0;
             self.membership.request_probe(recovering.node);
 
             // `Absent` means that another proxy changed the membership record concurrently. Retry
@@ -299,7 +301,7 @@ impl NodeRecovery {
         }
     }
 
-    async fn ask(&self, node: NodeIndex, op: Op) -> (Reply, Option<ReplyMetadata>) {
+    async fn ask(&self, node: NodeIndex, op: Operation) -> (Reply, Option<ReplyMetadata>) {
         ask(&self.links[node], op, &*self.env).await
     }
 
@@ -340,7 +342,12 @@ impl NodeRecovery {
 
         let mut from = Arc::from("0");
         loop {
-            let op = Op::Lengthen { key: prefix.clone(), mark: recovering.mark.clone(), ms, from };
+            let op = Operation::ExtendLocks {
+                key: prefix.clone(),
+                recovery_id: recovering.mark.clone(),
+                ms,
+                from,
+            };
             match self.ask(recovering.node, op).await.0 {
                 Reply::Scanned { next, .. } if &*next == "0" => return Ok(()),
                 Reply::Scanned { next, .. } => from = next,

@@ -29,7 +29,7 @@ use super::{
     verify_source,
 };
 use crate::coordinator::hold_repair::{index_page, is_denied};
-use crate::node::{Key, Op, ReplyMetadata, lua_scripts};
+use crate::node::{Key, Operation, ReplyMetadata, lua_scripts};
 
 /// The number of locks copied to a recovering node per call. A batch delays other operations by
 /// less than 1 ms.
@@ -186,7 +186,7 @@ impl<'a> Resync<'a> {
         let mut tombstones = Tombstones::default();
         for source in self.sources.iter() {
             for skip in (0..).step_by(TOMBSTONE_PAGE_SIZE) {
-                let reply = self.request(source, Op::read_tombstones(skip)).await?;
+                let reply = self.request(source, Operation::read_tombstones(skip)).await?;
                 let Reply::Notes(mut page) = reply else { return Err(unexpected(reply)) };
                 page.retain(|(_, left_ms)| *left_ms > 0);
                 let Some(ms) = page.iter().map(|(_, left_ms)| *left_ms).max() else { break };
@@ -199,7 +199,7 @@ impl<'a> Resync<'a> {
                 if mutant!("tombstones-are-not-copied") {
                     continue;
                 }
-                let copy = Op::add_tombstones(members.join(" ").into(), ms, Arc::default());
+                let copy = Operation::add_tombstones(members.join(" ").into(), ms, Arc::default());
                 check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
             }
             self.copy_hold_index(source, &mut tombstones, holds).await?;
@@ -218,7 +218,7 @@ impl<'a> Resync<'a> {
     ) -> Result<(), RecoveryError> {
         let mut cursor = Some(Arc::from("0"));
         while let Some(from) = cursor {
-            let reply = self.request(source, Op::read_hold_index(from)).await?;
+            let reply = self.request(source, Operation::read_hold_index(from)).await?;
             let (page, next) = index_page(reply)?;
             cursor = next;
 
@@ -234,7 +234,7 @@ impl<'a> Resync<'a> {
                 continue;
             }
             if !page.is_empty() {
-                let copy = Op::update_hold_index(&page);
+                let copy = Operation::update_hold_index(&page);
                 check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
             }
         }
@@ -268,7 +268,7 @@ impl<'a> Resync<'a> {
     /// Sends `op` to a source node or to the recovering node, with retries, and returns the reply.
     ///
     /// Fails without a retry if a source node can no longer vote or its incarnation ID has changed.
-    async fn request(&self, node: NodeIndex, op: Op) -> Result<Reply, RecoveryError> {
+    async fn request(&self, node: NodeIndex, op: Operation) -> Result<Reply, RecoveryError> {
         let (reply, metadata) = self.retry(|| self.request_once(node, op.clone())).await?;
 
         if node != self.recovering.node {
@@ -283,7 +283,7 @@ impl<'a> Resync<'a> {
     async fn request_once(
         &self,
         node: NodeIndex,
-        op: Op,
+        op: Operation,
     ) -> Result<(Reply, Option<ReplyMetadata>), RecoveryError> {
         match self.recovery.ask(node, op).await {
             (Reply::Unknown(error), _) => Err(error.kind.into()),
@@ -437,7 +437,8 @@ impl<'a> Resync<'a> {
     ) -> Result<(), RecoveryError> {
         let mut from = Arc::from("0");
         loop {
-            let (next, locks) = self.request_locks(node, Op::scan_prefix(prefix, &from)).await?;
+            let (next, locks) =
+                self.request_locks(node, Operation::scan_prefix(prefix, &from)).await?;
             let truncated = truncated_keys(&locks);
             on_page(locks);
 
@@ -463,7 +464,7 @@ impl<'a> Resync<'a> {
         let mut from = None;
         loop {
             let (next, locks) =
-                self.request_locks(node, Op::scan_holders(key.clone(), from)).await?;
+                self.request_locks(node, Operation::scan_holders(key.clone(), from)).await?;
             on_page(locks);
             if &*next == "0" {
                 return Ok(());
@@ -472,7 +473,11 @@ impl<'a> Resync<'a> {
         }
     }
 
-    async fn request_locks(&self, node: NodeIndex, op: Op) -> Result<ScanReply, RecoveryError> {
+    async fn request_locks(
+        &self,
+        node: NodeIndex,
+        op: Operation,
+    ) -> Result<ScanReply, RecoveryError> {
         match self.request(node, op).await? {
             Reply::Scanned { next, locks } => Ok((next, locks)),
             reply => Err(unexpected(reply)),
@@ -521,7 +526,10 @@ impl<'a> Resync<'a> {
         for part in small.chunks(RESYNC_BATCH_SIZE) {
             let keys = lua_scripts::pack(part);
             let reads = self.sources.iter().map(|source| {
-                let op = Op::Look { key: self.recovery.key_prefix.clone(), keys: keys.clone() };
+                let op = Operation::ReadLocks {
+                    key: self.recovery.key_prefix.clone(),
+                    keys: keys.clone(),
+                };
                 async move { (source, self.request_locks(source, op).await) }
             });
             for (source, result) in join_all(reads).await {
@@ -549,7 +557,11 @@ impl<'a> Resync<'a> {
         let mut requests = Vec::with_capacity(writes.len());
         for (key, resync_op) in writes {
             let mark = self.recovering.mark.clone();
-            let op = Op::Teach { key: key.clone(), mark, lesson: resync_op.clone() };
+            let op = Operation::Resync {
+                key: key.clone(),
+                recovery_id: mark,
+                resync_op: resync_op.clone(),
+            };
             requests.push(self.recovery.ask(self.recovering.node, op));
         }
         let replies = join_all(requests).await;

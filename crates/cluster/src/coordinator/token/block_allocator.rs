@@ -17,7 +17,7 @@ use crate::coordinator::fanout::{FanOut, QuorumReplyCounter, post_to_all};
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::time_and_random::Env;
-use crate::node::{Op, ReplyMetadata};
+use crate::node::{Operation, ReplyMetadata};
 
 /// An allocator that reserves token blocks (ranges of fencing tokens) on a quorum of the lock
 /// nodes.
@@ -49,7 +49,7 @@ impl TokenBlockAllocator {
     ///
     /// Reads the latest reserved block from a quorum first.
     pub async fn next(&self) -> Result<u64, NodeErrorKind> {
-        let replies = self.ask_all(Op::Inspect { key: BLOCK_KEY.into() }, |_| true).await;
+        let replies = self.ask_all(Operation::Inspect { key: BLOCK_KEY.into() }, |_| true).await;
         if !has_matching_quorum(&replies, |_| true) {
             return Err(self.no_quorum("read"));
         }
@@ -70,7 +70,7 @@ impl TokenBlockAllocator {
     ///
     /// `owner` is the Redis run ID of the counter server that will issue the tokens.
     pub async fn take(&self, end: u64, owner: &Arc<str>) -> Result<bool, NodeErrorKind> {
-        let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
+        let raise = Operation::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
         let replies = self.ask_all(raise, has_reserved_block).await;
 
         if has_matching_quorum(&replies, has_reserved_block) {
@@ -86,7 +86,7 @@ impl TokenBlockAllocator {
     ///
     /// Raises the end of the latest token block to at least `end`.
     pub async fn raise(&self, end: u64, owner: &Arc<str>) -> Result<(), NodeErrorKind> {
-        let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
+        let raise = Operation::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
         let replies = self.ask_all(raise, covers_block).await;
 
         if has_matching_quorum(&replies, covers_block) {
@@ -119,7 +119,7 @@ impl TokenBlockAllocator {
     ///
     /// Returns once `accepts` is true for a quorum of replies, or all nodes have replied or timed
     /// out.
-    async fn ask_all(&self, op: Op, accepts: fn(&Reply) -> bool) -> TokenBlockReplies {
+    async fn ask_all(&self, op: Operation, accepts: fn(&Reply) -> bool) -> TokenBlockReplies {
         let poll =
             TokenBlockReplyCollector { replies: VoteTally::new(self.quorum(), None), accepts };
         let fan_out = Arc::new(FanOut::new(poll));

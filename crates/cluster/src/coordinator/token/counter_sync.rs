@@ -16,7 +16,7 @@ use redlockd_engine::reply::{NodeErrorKind, Reply};
 use crate::coordinator::fanout::ask;
 use crate::coordinator::hold_repair::{GroupRoleInRepair, HoldStore, is_denied};
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::membership::SharedMembershipState;
@@ -58,7 +58,8 @@ pub(crate) async fn run(
     {
         // Each node's block was read together with the record that made the handoff due.
         for link in &links {
-            let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end: number, owner: owner.clone() };
+            let raise =
+                Operation::RaiseBlock { key: BLOCK_KEY.into(), end: number, owner: owner.clone() };
             if let Reply::Unknown(why) = ask(link, raise, env).await.0 {
                 return Err(why.kind);
             }

@@ -29,7 +29,7 @@ use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
 use crate::node::operation_queue::ReplyHandler;
 use crate::node::time_and_random::Env;
-use crate::node::{Key, Op, ReplyMetadata};
+use crate::node::{Key, Operation, ReplyMetadata};
 use crate::task::spawn_boxed;
 
 /// The Redis key that stores the fencing token counter.
@@ -164,7 +164,7 @@ impl CounterServerClient {
         self.state.lock()
     }
 
-    async fn ask_counter(&self, op: Op) -> ReplyWithMetadata {
+    async fn ask_counter(&self, op: Operation) -> ReplyWithMetadata {
         ask(&self.link, op, &*self.env).await
     }
 
@@ -243,7 +243,7 @@ impl CounterServerClient {
     /// Returns whether the counter has never been used. Retries until the server replies.
     async fn is_untouched(&self) -> bool {
         loop {
-            match self.ask_counter(Op::Inspect { key: self.key.clone() }).await.0 {
+            match self.ask_counter(Operation::Inspect { key: self.key.clone() }).await.0 {
                 Reply::Absent => return true,
                 // A proxy that uses storage format 1 may have left a `new` marker in the key.
                 Reply::Other(stored) => {
@@ -258,7 +258,7 @@ impl CounterServerClient {
     /// needed.
     async fn probe(&self) -> Result<(), NodeErrorKind> {
         // The connection closes itself if this probe reveals a failover.
-        self.ask_counter(Op::Replication { key: RECORD_KEY.into() }).await;
+        self.ask_counter(Operation::Replication { key: RECORD_KEY.into() }).await;
         if let Some(latest) = TokenBlockEnd::parse(&self.membership.latest_block()) {
             self.min_block_end.fetch_max(latest.number, Ordering::Relaxed);
         }
@@ -270,7 +270,8 @@ impl CounterServerClient {
     async fn fetch_tokens(&self, count: usize) -> Result<TokenBatch, NodeErrorKind> {
         let mut attempts = 0;
         while attempts < MAX_FETCH_ATTEMPTS {
-            let (reply, _) = self.ask_counter(Op::Tokens { key: self.key.clone(), count }).await;
+            let (reply, _) =
+                self.ask_counter(Operation::Tokens { key: self.key.clone(), count }).await;
             let run_id = match reply {
                 Reply::Tokens { last, block_end, run_id } if self.is_current_block(block_end) => {
                     return Ok(TokenBatch { last, block_end, owner: run_id });
@@ -340,7 +341,7 @@ impl CounterServerClient {
 
         let replid =
             self.link.status().probe.map(|probe| probe.replication.replid).unwrap_or_default();
-        let install = Op::GiveBlock { key: self.key.clone(), count, end, replid };
+        let install = Operation::AssignBlock { key: self.key.clone(), count, end, replid };
         match self.ask_counter(install).await.0 {
             Reply::Tokens { last, block_end, run_id } => {
                 info!(node = %self.link.address(), end, "the fencing counter started a new range \
@@ -462,13 +463,14 @@ impl CounterServerClient {
         };
 
         if !receivers.is_empty() {
-            let op = Op::Tokens { key: self.key.clone(), count: tokens_to_request(&receivers) };
+            let op =
+                Operation::Tokens { key: self.key.clone(), count: tokens_to_request(&receivers) };
             let request = TokenRequest {
                 fence: self.clone(),
                 receivers: Mutex::new(receivers),
                 overlaps: AtomicBool::new(false),
             };
-            self.link.post(op, Arc::new(request), self.env.now());
+            self.link.submit(op, Arc::new(request), self.env.now());
         }
     }
 
@@ -585,7 +587,7 @@ impl ReplyHandler for TokenRequest {
     /// Called just before the request is sent. One batch of node replies completes many quorums,
     /// and the first of them posts the request. Without this, the others would wait for two round
     /// trips.
-    fn more_tokens(&self) -> Option<Op> {
+    fn updated_token_request(&self) -> Option<Operation> {
         let mut receivers = self.receivers.lock();
         let queue = &mut *self.fence.queue();
         let more = queue.waiting.len().min(MAX_TOKENS_PER_REQUEST - receivers.len());
@@ -599,7 +601,10 @@ impl ReplyHandler for TokenRequest {
         if more == 0 {
             return None;
         }
-        Some(Op::Tokens { key: self.fence.key.clone(), count: tokens_to_request(&receivers) })
+        Some(Operation::Tokens {
+            key: self.fence.key.clone(),
+            count: tokens_to_request(&receivers),
+        })
     }
 
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {

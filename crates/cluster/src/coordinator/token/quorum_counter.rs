@@ -16,7 +16,7 @@ use crate::coordinator::fanout::ask;
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::COUNTERS_KEY;
 use crate::node::time_and_random::Env;
-use crate::node::{Op, ReplyMetadata};
+use crate::node::{Operation, ReplyMetadata};
 
 /// The number of fencing token counters raised per call, which takes about 1 ms of server time.
 const BUCKETS_PER_CALL: usize = 1_000;
@@ -51,7 +51,7 @@ impl NodeTokenCounters {
         let mut proof = ScanEligibility::default();
 
         loop {
-            match ask(link, Op::TellCounters { key: COUNTERS_KEY.into(), from }, env).await {
+            match ask(link, Operation::ReadCounters { key: COUNTERS_KEY.into(), from }, env).await {
                 (Reply::Counters { base, next, numbers }, Some(metadata)) => {
                     self.base = self.base.max(base);
                     for (bucket, number) in numbers {
@@ -107,9 +107,9 @@ impl NodeTokenCounters {
         for (index, part) in parts.into_iter().enumerate() {
             // If Redis evicts the counters between two calls, the missing base reveals that.
             let base = if index == 0 { self.base } else { 0 };
-            let op = Op::LiftCounters {
+            let op = Operation::RaiseCounters {
                 key: COUNTERS_KEY.into(),
-                mark: recovery_id.clone(),
+                recovery_id: recovery_id.clone(),
                 base,
                 numbers: part.join(",").into(),
             };

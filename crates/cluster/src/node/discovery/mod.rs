@@ -20,7 +20,7 @@ use super::resp::{self, RespReply};
 use super::socket::RedisConnection;
 use super::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Op,
-    PubSubConnection, ServerInfo,
+    Operation, PubSubConnection, ServerInfo,
 };
 
 mod cluster_members;
@@ -249,14 +249,7 @@ impl Connection for DiscoveredConnection {
         batch: &'a [&'a Op],
         limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
-        Box::pin(async move {
-            let _call = self.socket.calls.lock().await;
-            self.call_overlapping(batch, limit).await
-        })
-    }
-
-    fn allows_overlap(&self) -> bool {
-        true
+        Op::execute_on(self, batch, limit)
     }
 
     fn call_overlapping<'a>(
@@ -264,7 +257,30 @@ impl Connection for DiscoveredConnection {
         batch: &'a [&'a Op],
         limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
-        Box::pin(self.socket.planner.call(self, batch, limit))
+        Op::execute_overlapping_on(self, batch, limit)
+    }
+
+    fn execute<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(async move {
+            let _call = self.socket.calls.lock().await;
+            self.execute_overlapping(batch, limit).await
+        })
+    }
+
+    fn allows_overlap(&self) -> bool {
+        true
+    }
+
+    fn execute_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Operation],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(self.socket.planner.execute(self, batch, limit))
     }
 
     fn closed(&self) -> BoxFuture<'static, Arc<str>> {

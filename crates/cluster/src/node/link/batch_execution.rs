@@ -13,8 +13,8 @@ use redlockd_engine::validity::vote_timeout;
 use tokio::time::Instant;
 
 use super::{CallTimeoutState, NodeLink, STALL_GRACE};
-use crate::node::operation_queue::{QueuedOp, Reachability};
-use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op};
+use crate::node::operation_queue::{QueueEntry, Reachability};
+use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
 
 /// The interval between retries while a Redis server rejects every call with an error.
 const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,7 +71,7 @@ impl NodeLink {
     ///
     /// Their results are reported as unknown, because the script might have failed halfway and kept
     /// its earlier writes.
-    pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
+    pub(super) fn fail_rejected_batch(&self, batch: &[QueueEntry], error: Arc<str>) {
         if mutant!("error-is-refusal") {
             let refusal = Reply::Other(StoredLock::default());
             for entry in batch {
@@ -88,7 +88,7 @@ impl NodeLink {
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-        rejected: Vec<QueuedOp>,
+        rejected: Vec<QueueEntry>,
     ) -> Result<(), Arc<str>> {
         if !rejected.is_empty() {
             self.handle_rejected_call(connection, closed, rejected).await?;
@@ -103,11 +103,12 @@ impl NodeLink {
 
     /// Puts the lock releases from a failed batch back in the queue. Unlike other operations,
     /// releases are safe to repeat.
-    pub(super) fn requeue_releases(&self, batch: Vec<QueuedOp>) {
+    pub(super) fn requeue_releases(&self, batch: Vec<QueueEntry>) {
         if mutant!("release-is-not-sent-again") {
             return;
         }
-        self.queue.requeue(batch.into_iter().filter_map(QueuedOp::into_release).collect());
+        self.queue
+            .requeue_entries(batch.into_iter().filter_map(QueueEntry::into_release).collect());
     }
 
     /// Handles a batch that the server rejected as a whole, and retries the lock releases in it.
@@ -119,12 +120,12 @@ impl NodeLink {
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-        batch: Vec<QueuedOp>,
+        batch: Vec<QueueEntry>,
     ) -> Result<(), Arc<str>> {
         match self.bounded_call(connection, closed, &[]).await {
             Ok(_) => {
-                let releases: Vec<QueuedOp> =
-                    batch.into_iter().filter_map(QueuedOp::into_release).collect();
+                let releases: Vec<QueueEntry> =
+                    batch.into_iter().filter_map(QueueEntry::into_release).collect();
                 if releases.is_empty() {
                     Ok(())
                 } else {
@@ -149,11 +150,11 @@ impl NodeLink {
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-        releases: Vec<QueuedOp>,
+        releases: Vec<QueueEntry>,
     ) -> Result<(), Arc<str>> {
         let mut parts = vec![releases];
         while let Some(mut part) = parts.pop() {
-            let ops: Vec<&Op> = part.iter().map(|entry| &*entry.op).collect();
+            let ops: Vec<&Operation> = part.iter().map(|entry| &*entry.op).collect();
             let sent_at = self.env.now();
             match self.bounded_call(connection, closed, &ops).await {
                 Ok(replies) => self.deliver(&part, replies, sent_at, self.env.now()),
@@ -206,11 +207,11 @@ impl NodeLink {
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-        ops: &[&Op],
+        ops: &[&Operation],
     ) -> Result<BatchReplies, ConnectionError> {
         let was_up = self.queue.reach() == Reachability::Up;
         self.apply_data_loss_policy(connection);
-        let call = connection.call(ops, BatchRoundTripLimit::OneRoundTrip);
+        let call = connection.execute(ops, BatchRoundTripLimit::OneRoundTrip);
         let call = self.wait_for(call, self.env.now(), || {
             if was_up {
                 self.set_reach(Reachability::Silent);
@@ -238,16 +239,16 @@ impl NodeLink {
     pub(super) async fn call(
         &self,
         connection: &dyn Connection,
-        batch: Arc<Vec<QueuedOp>>,
+        batch: Arc<Vec<QueueEntry>>,
         sent_at: Instant,
     ) -> Result<BatchReplies, ConnectionError> {
-        let ops: Vec<&Op> = batch.iter().map(|entry| &*entry.op).collect();
+        let ops: Vec<&Operation> = batch.iter().map(|entry| &*entry.op).collect();
         self.apply_data_loss_policy(connection);
         if self.is_data_loss_check_due(&ops, sent_at) {
             connection.request_data_loss_check();
         }
 
-        let call = connection.call_overlapping(&ops, self.round_trip_limit(&ops));
+        let call = connection.execute_overlapping(&ops, self.round_trip_limit(&ops));
         let (stage, outcome) = self.wait_for(call, sent_at, || self.on_call_timeout(&batch)).await;
 
         if !matches!(outcome, Err(ConnectionError::Closed(_))) {
@@ -257,7 +258,7 @@ impl NodeLink {
         outcome
     }
 
-    fn on_call_timeout(&self, batch: &[QueuedOp]) {
+    fn on_call_timeout(&self, batch: &[QueueEntry]) {
         self.fail_batch(batch, &NodeErrorKind::Timeout(self.timing.call), true);
 
         // One pause of the server delays all overlapping calls, but counts as one timeout.
@@ -285,10 +286,12 @@ impl NodeLink {
     }
 
     /// Returns whether a call with `ops` must check for data loss. If so, restarts the interval.
-    fn is_data_loss_check_due(&self, ops: &[&Op], now: Instant) -> bool {
+    fn is_data_loss_check_due(&self, ops: &[&Operation], now: Instant) -> bool {
         let last_check = &mut self.state().last_check;
         let is_due = last_check.is_none_or(|last| now >= last + DATA_LOSS_CHECK_INTERVAL)
-            && ops.iter().any(|op| op.granted_ttl().is_some() || matches!(op, Op::Tokens { .. }));
+            && ops
+                .iter()
+                .any(|op| op.granted_ttl().is_some() || matches!(op, Operation::Tokens { .. }));
         if is_due {
             *last_check = Some(now);
         }
@@ -340,9 +343,11 @@ impl NodeLink {
     ///
     /// More than one is allowed only if `MAX_ROUND_TRIPS` round trips fit within both the call
     /// timeout and the vote deadline of every acquire.
-    fn round_trip_limit(&self, ops: &[&Op]) -> BatchRoundTripLimit {
+    fn round_trip_limit(&self, ops: &[&Operation]) -> BatchRoundTripLimit {
         let votes_within = ops.iter().filter_map(|op| match op {
-            Op::Acquire { ttl, .. } | Op::Join { ttl, .. } => Some(vote_timeout(*ttl)),
+            Operation::Acquire { ttl, .. } | Operation::AcquireShared { ttl, .. } => {
+                Some(vote_timeout(*ttl))
+            }
             _ => None,
         });
         let time = votes_within.chain([self.timing.call]).min();

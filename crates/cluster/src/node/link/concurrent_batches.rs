@@ -13,10 +13,9 @@ use std::time::Duration;
 use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
-use crate::node::Op;
+use crate::node::Operation;
 use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::reserved_keys::TURN_PREFIX;
-use crate::node::typed_operation::Operation;
 
 /// The minimum round-trip time to a server at which batches are sent to it concurrently.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
@@ -96,7 +95,7 @@ pub(super) struct KeysInFlight<'a>(FxHashSet<&'a str>);
 impl<'a> KeysInFlight<'a> {
     /// Collects the keys of `ops`. Returns `None` if one of the operations must not overlap with
     /// any other call.
-    pub(super) fn of(ops: impl Iterator<Item = &'a Op>) -> Option<Self> {
+    pub(super) fn of(ops: impl Iterator<Item = &'a Operation>) -> Option<Self> {
         let mut keys = FxHashSet::default();
         for op in ops {
             match order_of(op) {
@@ -109,7 +108,7 @@ impl<'a> KeysInFlight<'a> {
     }
 
     /// Returns whether `op` may be sent before the calls in flight have finished.
-    pub(super) fn allows(&self, op: &Op) -> bool {
+    pub(super) fn allows(&self, op: &Operation) -> bool {
         match order_of(op) {
             OrderingConstraint::Any => true,
             OrderingConstraint::PerKey => !self.0.contains(&**op.key()),
@@ -128,29 +127,31 @@ enum OrderingConstraint {
     Total,
 }
 
-fn order_of(op: &Op) -> OrderingConstraint {
+fn order_of(op: &Operation) -> OrderingConstraint {
     // While a node is down, every release stores a tombstone. Only operations that run alone read
     // them. No other operation uses the identity.
-    if let Operation::AddTombstones { .. } | Operation::Identity { .. } = op.view() {
+    if let Operation::AddTombstones { .. } | Operation::Identity { .. } = op {
         return OrderingConstraint::Any;
     }
 
     match op {
         // Token requests from different proxies have no order either.
-        Op::Tokens { .. } | Op::Replication { .. } => OrderingConstraint::Any,
-        Op::ReadNotes { key, .. } if key.starts_with(TURN_PREFIX) => OrderingConstraint::Any,
-        Op::Note { key, .. } if key.starts_with(TURN_PREFIX) => OrderingConstraint::PerKey,
-        Op::Acquire { .. }
-        | Op::RaiseBucket { .. }
-        | Op::Release { .. }
-        | Op::HandOver { .. }
-        | Op::Renew { .. }
-        | Op::Check { .. }
-        | Op::Join { .. }
-        | Op::Leave { .. }
-        | Op::Prolong { .. }
-        | Op::Inspect { .. }
-        | Op::Describe { before: None, .. } => OrderingConstraint::PerKey,
+        Operation::Tokens { .. } | Operation::Replication { .. } => OrderingConstraint::Any,
+        Operation::ReadNotes { key, .. } if key.starts_with(TURN_PREFIX) => OrderingConstraint::Any,
+        Operation::WriteNote { key, .. } if key.starts_with(TURN_PREFIX) => {
+            OrderingConstraint::PerKey
+        }
+        Operation::Acquire { .. }
+        | Operation::RaiseBucket { .. }
+        | Operation::Release { .. }
+        | Operation::HandOver { .. }
+        | Operation::Renew { .. }
+        | Operation::Check { .. }
+        | Operation::AcquireShared { .. }
+        | Operation::ReleaseShared { .. }
+        | Operation::RenewShared { .. }
+        | Operation::Inspect { .. }
+        | Operation::WriteMetadata { before: None, .. } => OrderingConstraint::PerKey,
         // The other operations are rare, and many of them use several keys or change the membership.
         _ => OrderingConstraint::Total,
     }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::NodeLink;
 use super::concurrent_batches::{KeysInFlight, NetworkLatency};
 use crate::node::lua_scripts::MAX_BATCH;
-use crate::node::operation_queue::{QueuedOp, Reachability};
+use crate::node::operation_queue::{QueueEntry, Reachability};
 use crate::node::{BatchReplies, Connection, ConnectionError};
 
 type CallResult = Result<BatchReplies, ConnectionError>;
@@ -26,12 +26,12 @@ type CallResult = Result<BatchReplies, ConnectionError>;
 /// A batch that has been sent and is awaiting its replies.
 struct SentBatch {
     /// The batch's operations. The call's future holds the only other reference to them.
-    entries: Arc<Vec<QueuedOp>>,
+    entries: Arc<Vec<QueueEntry>>,
     sent_at: Instant,
 }
 
 impl SentBatch {
-    fn into_entries(self) -> Vec<QueuedOp> {
+    fn into_entries(self) -> Vec<QueueEntry> {
         Arc::into_inner(self.entries).expect("the call's future has been dropped")
     }
 }
@@ -46,7 +46,7 @@ struct UnfinishedBatches<'a> {
     ///
     /// The lock releases among them are retried once no call is in flight. Nothing else is sent
     /// until then.
-    rejected: Vec<QueuedOp>,
+    rejected: Vec<QueueEntry>,
 }
 
 impl NodeLink {
@@ -59,7 +59,7 @@ impl NodeLink {
 
         // The remaining replies must not count, because the reason may be a failover.
         drop(open.calls);
-        let unanswered: Vec<QueuedOp> =
+        let unanswered: Vec<QueueEntry> =
             open.sent.into_iter().flat_map(SentBatch::into_entries).collect();
         self.fail_batch(&unanswered, &NodeErrorKind::ConnectionLost(why.clone()), true);
         self.requeue_releases(unanswered);
@@ -89,7 +89,7 @@ impl NodeLink {
             let next_batch = async {
                 match is_distant {
                     true => self.next_overlapping_batch(&open.sent, &latency).await,
-                    false => self.queue.next_batch(MAX_BATCH).await,
+                    false => self.queue.next_entries(MAX_BATCH).await,
                 }
             };
 
@@ -128,7 +128,7 @@ impl NodeLink {
         &'a self,
         connection: &'a dyn Connection,
         open: &mut UnfinishedBatches<'a>,
-        mut batch: Vec<QueuedOp>,
+        mut batch: Vec<QueueEntry>,
     ) {
         if self.withholds_renewals.load(Ordering::Relaxed) {
             self.refuse_renewals(&mut batch);
@@ -191,8 +191,8 @@ impl NodeLink {
         &self,
         sent: &[SentBatch],
         latency: &NetworkLatency,
-    ) -> Vec<QueuedOp> {
-        let Some(latest) = sent.last() else { return self.queue.next_batch(MAX_BATCH).await };
+    ) -> Vec<QueueEntry> {
+        let Some(latest) = sent.last() else { return self.queue.next_entries(MAX_BATCH).await };
         let operations = sent.iter().map(|batch| batch.entries.len()).sum();
         let Some(pause) = latency.pause(sent.len(), operations) else { return pending().await };
         if latest.sent_at + pause > self.env.now() {

@@ -12,7 +12,7 @@ use super::NodeLink;
 use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::MembershipHandle;
 use crate::node::operation_queue::Reachability;
-use crate::node::{BatchRoundTripLimit, Connection, Op};
+use crate::node::{BatchRoundTripLimit, Connection, Operation};
 
 /// The time for which a proxy waits for its own or another proxy's proof.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,9 +55,9 @@ impl NodeLink {
             }
 
             // An empty call reads the record, which shows another proxy's proof.
-            let op = change.map(|change| Op::Record { key: RECORD_KEY.into(), change });
+            let op = change.map(|change| Operation::Record { key: RECORD_KEY.into(), change });
             let batch = Vec::from_iter(&op);
-            let call = connection.call(&batch, BatchRoundTripLimit::OneRoundTrip);
+            let call = connection.execute(&batch, BatchRoundTripLimit::OneRoundTrip);
             let replies = self.call_before_use(call).await?;
 
             match replies.replies.first() {

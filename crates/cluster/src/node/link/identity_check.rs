@@ -16,7 +16,7 @@ use tracing::warn;
 use super::{NodeLink, RECOVERY_PROBE_INTERVAL};
 use crate::node::identity::{self, ConnectedServer};
 use crate::node::membership::MembershipHandle;
-use crate::node::operation_queue::{QueuedOp, Reachability, ReplyHandler};
+use crate::node::operation_queue::{QueueEntry, Reachability, ReplyHandler};
 use crate::node::typed_operation::Operation;
 use crate::node::{BatchReplies, Connection, ConnectionError, ReplyMetadata, ServerInfo};
 
@@ -188,14 +188,14 @@ impl NodeLink {
             state.has_written = update.new.is_some();
         }
 
-        self.queue.post(identity::operation(&update), self.identity.clone(), now);
+        self.queue.submit(identity::operation(&update), self.identity.clone(), now);
     }
 
     /// Checks the identity in the replies to `batch`, and returns whether there was one. After
     /// `Err`, the replies must be discarded and the connection closed.
     pub(super) fn check_identity(
         &self,
-        batch: &[QueuedOp],
+        batch: &[QueueEntry],
         replies: &BatchReplies,
         sent: Instant,
     ) -> Result<bool, Arc<str>> {
@@ -203,7 +203,7 @@ impl NodeLink {
             return Ok(false);
         }
 
-        let index = batch.iter().position(|it| matches!(it.op.view(), Operation::Identity { .. }));
+        let index = batch.iter().position(|it| matches!(*it.op, Operation::Identity { .. }));
         let reading =
             index.and_then(|at| self.identity.state.lock().server.decode(replies, at).ok());
         let Some((membership, reading)) = self.identity_checker().zip(reading) else {

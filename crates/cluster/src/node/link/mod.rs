@@ -23,7 +23,7 @@ use crate::node::settings_in_use::SettingsInUseAnnouncer;
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
-use crate::node::{Node, Op, ReplyMetadata, ServerInfo};
+use crate::node::{Node, Operation, ReplyMetadata, ServerInfo};
 
 mod batch_execution;
 mod concurrent_batches;
@@ -323,32 +323,37 @@ impl NodeLink {
         self.state().primary.clone()
     }
 
-    /// Queues an operation for this node. See [`OperationQueue::post`].
-    pub fn post(&self, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
-        self.queue.post(op, reply_to, now);
-    }
-
-    /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
-    /// later. See [`OperationQueue::post_acquire`].
-    pub fn post_acquire(
+    /// Queues an operation for this node. See [`OperationQueue::submit`].
+    pub(crate) fn submit(
         &self,
-        op: impl Into<Arc<Op>>,
-        reply_to: Arc<dyn ReplyHandler>,
-        now: Instant,
-    ) -> Option<QueuePermit> {
-        self.queue.post_acquire(op, reply_to, now)
-    }
-
-    /// Queues an operation, using the queue space that `permit` has reserved. See
-    /// [`OperationQueue::post_reserved`].
-    pub fn post_reserved(
-        &self,
-        permit: QueuePermit,
-        op: impl Into<Arc<Op>>,
+        op: impl Into<Arc<Operation>>,
         reply_to: Arc<dyn ReplyHandler>,
         now: Instant,
     ) {
-        self.queue.post_reserved(permit, op, reply_to, now);
+        self.queue.submit(op, reply_to, now);
+    }
+
+    /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
+    /// later. See [`OperationQueue::submit_acquire`].
+    pub(crate) fn submit_acquire(
+        &self,
+        op: impl Into<Arc<Operation>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) -> Option<QueuePermit> {
+        self.queue.submit_acquire(op, reply_to, now)
+    }
+
+    /// Queues an operation, using the queue space that `permit` has reserved. See
+    /// [`OperationQueue::submit_reserved`].
+    pub(crate) fn submit_reserved(
+        &self,
+        permit: QueuePermit,
+        op: impl Into<Arc<Operation>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) {
+        self.queue.submit_reserved(permit, op, reply_to, now);
     }
 
     /// Returns a snapshot of the node's current state.
@@ -564,21 +569,21 @@ impl NodeLink {
     fn queue_probe(&self) -> BoxFuture<'static, ()> {
         let now = self.env.now();
         let is_periodic = self.membership.is_some() || self.writes.tests_acquires();
-        if let Some(op) = self.writes.due(now, is_periodic, || self.env.secret()) {
-            self.queue.post(op, self.writes.clone(), now);
+        if let Some(op) = self.writes.due_operation(now, is_periodic, || self.env.secret()) {
+            self.queue.submit(op, self.writes.clone(), now);
         }
 
         let Some(membership) = &self.membership else {
             return self.env.sleep_until(now + self.timing.look);
         };
-        self.queue.post(
-            Op::Replication { key: RECORD_KEY.into() },
+        self.queue.submit(
+            Operation::Replication { key: RECORD_KEY.into() },
             Arc::new(DiscardReplyHandler),
             now,
         );
         if membership.may_be_new() {
-            self.queue.post(
-                Op::Inspect { key: COUNTERS_KEY.into() },
+            self.queue.submit(
+                Operation::Inspect { key: COUNTERS_KEY.into() },
                 Arc::new(TokenCounterCheckHandler(membership.clone())),
                 now,
             );
@@ -587,7 +592,7 @@ impl NodeLink {
         membership.review();
         self.queue_identity_check(now);
         for op in self.announcer.due(now, self.timing.look, membership.settings_in_use()) {
-            self.queue.post(op, Arc::new(DiscardReplyHandler), now);
+            self.queue.submit(op, Arc::new(DiscardReplyHandler), now);
         }
 
         let pause = if membership.has_recovering_nodes() {

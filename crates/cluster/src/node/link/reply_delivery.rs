@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::{CallTimeoutState, NodeLink};
 use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::VoteEligibility;
-use crate::node::operation_queue::{QueuedOp, Reachability};
-use crate::node::{BatchReplies, Op, ReplyMetadata};
+use crate::node::operation_queue::{QueueEntry, Reachability};
+use crate::node::{BatchReplies, Operation, ReplyMetadata};
 
 impl NodeLink {
     pub(super) fn record_response(&self, stage: CallTimeoutState) {
@@ -44,7 +44,7 @@ impl NodeLink {
 
     pub(super) fn deliver(
         &self,
-        batch: &[QueuedOp],
+        batch: &[QueueEntry],
         replies: BatchReplies,
         sent_at: Instant,
         now: Instant,
@@ -57,7 +57,7 @@ impl NodeLink {
         };
 
         for (entry, mut reply) in batch.iter().zip(replies.replies) {
-            if let Some(status) = eligibility.rejection(&entry.op, entry.reply_to.is_half()) {
+            if let Some(status) = eligibility.rejection_of(&entry.op, entry.reply_to.is_half()) {
                 if let VoteStatus::Elsewhere = status
                     && let Some(membership) = &self.membership
                 {
@@ -85,10 +85,10 @@ impl NodeLink {
     /// quorum.
     ///
     /// The operation might still have taken effect.
-    fn discard_vote(&self, op: &Op, reply: Reply, status: &VoteStatus) -> Reply {
+    fn discard_vote(&self, op: &Operation, reply: Reply, status: &VoteStatus) -> Reply {
         let kind = NodeErrorKind::NoVote(status.clone());
         // A downgraded lease is confirmed with its value, so that the reply shows its mode.
-        let confirms_downgraded = matches!(op, Op::Renew { .. } | Op::Adopt { .. })
+        let confirms_downgraded = matches!(op, Operation::Renew { .. } | Operation::Adopt { .. })
             && matches!(&reply, Reply::Other(stored) if stored.sharers > 0);
 
         match reply {
@@ -114,7 +114,7 @@ impl NodeLink {
     }
 
     /// Fails the operations in `batch` that could extend a stored lease, and removes them.
-    pub(super) fn refuse_renewals(&self, batch: &mut Vec<QueuedOp>) {
+    pub(super) fn refuse_renewals(&self, batch: &mut Vec<QueueEntry>) {
         let Some(membership) = &self.membership else { return };
         for entry in batch.extract_if(.., |entry| may_extend_lease(&entry.op)) {
             let kind = NodeErrorKind::NoVote(membership.vote_status(self.env.now()));
@@ -156,8 +156,8 @@ impl NodeLink {
             && let Some(change) = membership.due_change(now, || self.env.secret())
         {
             self.change.in_flight.store(true, Ordering::Relaxed);
-            self.queue.post(
-                Op::Record { key: RECORD_KEY.into(), change },
+            self.queue.submit(
+                Operation::Record { key: RECORD_KEY.into(), change },
                 self.change.clone(),
                 now,
             );
@@ -187,7 +187,7 @@ impl NodeLink {
 
     pub(super) fn fail_batch(
         &self,
-        batch: &[QueuedOp],
+        batch: &[QueueEntry],
         kind: &NodeErrorKind,
         may_have_landed: bool,
     ) {
@@ -200,14 +200,14 @@ impl NodeLink {
     }
 }
 
-fn may_extend_lease(op: &Op) -> bool {
+fn may_extend_lease(op: &Operation) -> bool {
     matches!(
         op,
-        Op::Renew { .. }
-            | Op::Adopt { .. }
-            | Op::Half { .. }
-            | Op::Prolong { ttl: Some(_), .. }
-            | Op::Swap { ttl: Some(_), .. }
+        Operation::Renew { .. }
+            | Operation::Adopt { .. }
+            | Operation::CopyLease { .. }
+            | Operation::RenewShared { ttl: Some(_), .. }
+            | Operation::ReplaceShared { ttl: Some(_), .. }
     )
 }
 

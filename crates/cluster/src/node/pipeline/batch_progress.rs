@@ -12,19 +12,19 @@ use super::{
 };
 use crate::node::acquire_transaction::{self, AcquireResult, bucket_of};
 use crate::node::lua_scripts::{
-    self, HEAD_KEYS, LuaScriptOperation, RECORD_KEY, RespValue, Script, ScriptArg,
+    self, HEAD_KEYS, RECORD_KEY, RespValue, Script, ScriptArg, ScriptStep,
 };
 use crate::node::resp::{self, RespReply};
 use crate::node::script_replies::{self, server_error};
 use crate::node::server_info::parse_replication;
 use crate::node::{
-    BatchReplies, ConnectionError, NodeTimestamp, Op, PubSubChannel, WAITERS, WATCHERS,
+    BatchReplies, ConnectionError, NodeTimestamp, Operation, PubSubChannel, WAITERS, WATCHERS,
 };
 
 /// The progress of one batch across its round trips.
 pub(super) struct BatchProgress<'a> {
     planner: &'a PipelinePlanner,
-    batch: &'a [&'a Op],
+    batch: &'a [&'a Operation],
     replies: Vec<Option<Reply>>,
     /// The latest reading of the node's membership data and clock during this batch.
     state: Option<MembershipSnapshot>,
@@ -37,13 +37,13 @@ pub(super) struct BatchProgress<'a> {
     ///
     /// Each raises a counter above its base value, and is paired with the batch index of the
     /// acquire that needs it.
-    raises: Vec<(usize, Op)>,
+    raises: Vec<(usize, Operation)>,
 }
 
 impl<'a> BatchProgress<'a> {
     pub(super) fn new(
         planner: &'a PipelinePlanner,
-        batch: &'a [&'a Op],
+        batch: &'a [&'a Operation],
         round_trip: RoundTripCommands,
     ) -> Self {
         let replies = std::iter::repeat_with(|| None).take(batch.len()).collect();
@@ -70,7 +70,7 @@ impl<'a> BatchProgress<'a> {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         for (indexes, eval_mode) in &self.round_trip.free {
             let releases = self.ops(indexes);
-            let args = lua_scripts::encode_releases(
+            let args = lua_scripts::fast_release_args(
                 &releases,
                 self.planner.has_waiters.load(Ordering::Relaxed),
             );
@@ -118,7 +118,7 @@ impl<'a> BatchProgress<'a> {
     ) {
         let operations = self.script_operations(steps);
         let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
-        let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &operations);
+        let mut args = lua_scripts::batch_args(run_id, self.planner.is_lock_node, &operations);
 
         let mut replid = self.planner.monitor.replid.get();
         if mutant!("counter-ignores-replication-id") {
@@ -137,20 +137,20 @@ impl<'a> BatchProgress<'a> {
             out,
             &self.planner.scripts.batch,
             eval_mode,
-            lua_scripts::keys(&operations),
+            lua_scripts::batch_keys(&operations),
             &args,
         );
     }
 
-    fn ops(&self, indexes: &[usize]) -> Vec<&'a Op> {
+    fn ops(&self, indexes: &[usize]) -> Vec<&'a Operation> {
         indexes.iter().map(|index| self.batch[*index]).collect()
     }
 
-    fn script_operations(&self, steps: &[LuaOperationIndex]) -> Vec<LuaScriptOperation<'_>> {
+    fn script_operations(&self, steps: &[LuaOperationIndex]) -> Vec<ScriptStep<'_>> {
         let operations = steps.iter().map(|step| match step {
-            LuaOperationIndex::Run(index) => LuaScriptOperation::Run(self.batch[*index]),
-            LuaOperationIndex::PublishGrant(index) => LuaScriptOperation::Tell(self.batch[*index]),
-            LuaOperationIndex::Raise(index) => LuaScriptOperation::Run(&self.raises[*index].1),
+            LuaOperationIndex::Run(index) => ScriptStep::Run(self.batch[*index]),
+            LuaOperationIndex::PublishGrant(index) => ScriptStep::PublishGrant(self.batch[*index]),
+            LuaOperationIndex::Raise(index) => ScriptStep::Run(&self.raises[*index].1),
         });
         operations.collect()
     }
@@ -245,7 +245,7 @@ impl<'a> BatchProgress<'a> {
         match answer {
             Ok(raw) => {
                 self.planner.release_script_cached.store(true, Ordering::Relaxed);
-                let replies = script_replies::decode_free(&self.ops(&indexes), raw)
+                let replies = script_replies::decode_fast_release(&self.ops(&indexes), raw)
                     .map_err(ConnectionError::Server)?;
                 for (index, reply) in indexes.into_iter().zip(replies) {
                     self.replies[index] = Some(reply);
@@ -305,11 +305,11 @@ impl<'a> BatchProgress<'a> {
             (AcquireResult::Counted(number), _) => (Reply::Counted { number }, None),
             (
                 AcquireResult::BelowBase(token),
-                Op::Acquire { key, value, bucket: Some(bucket), .. },
+                Operation::Acquire { key, value, bucket: Some(bucket), .. },
             ) => {
                 self.raises.push((
                     index,
-                    Op::RaiseBucket {
+                    Operation::RaiseBucket {
                         key: key.clone(),
                         value: value.clone(),
                         bucket: *bucket,
@@ -346,7 +346,7 @@ impl<'a> BatchProgress<'a> {
         match answer {
             Ok(RespValue::List(entries)) => {
                 let BatchReplies { time, record, block, replies, .. } =
-                    script_replies::decode(&self.script_operations(&steps), entries)
+                    script_replies::decode_batch(&self.script_operations(&steps), entries)
                         .map_err(ConnectionError::Server)?;
                 for (step, reply) in steps.into_iter().zip(replies) {
                     self.store_script_reply(step, reply);
@@ -498,7 +498,7 @@ fn is_script_missing(error: &str, eval_mode: ScriptEvalMode) -> bool {
 /// If the acquire has a fencing token counter, a command that increments it follows.
 ///
 /// The encoded options are reused while the TTL stays the same.
-fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
+fn write_sets(out: &mut Vec<u8>, sets: &[&Operation]) {
     let mut head = b"*6\r\n$3\r\nSET\r\n";
     let mut condition: &[u8] = b"$2\r\nNX\r\n";
     if mutant!("set-over-whatever-is-there") {
@@ -509,7 +509,7 @@ fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
     let mut tail = Vec::new();
     let mut tail_is_for = None;
     for op in sets {
-        let Op::Acquire { key, value, ttl, bucket } = op else { continue };
+        let Operation::Acquire { key, value, ttl, bucket } = op else { continue };
         if tail_is_for != Some(*ttl) {
             tail_is_for = Some(*ttl);
             tail.clear();

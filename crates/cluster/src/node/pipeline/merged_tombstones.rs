@@ -8,20 +8,19 @@ use std::iter::repeat_n;
 
 use redlockd_engine::reply::Reply;
 
-use crate::node::Op;
-use crate::node::typed_operation::Operation;
+use crate::node::Operation;
 
 /// A batch in which consecutive tombstone operations with the same TTL have been merged into one.
 pub(super) struct MergedTombstones<'a> {
     /// Groups of consecutive operations, each with its merged replacement.
     ///
     /// The replacement is `None` for a group of one.
-    runs: Vec<(&'a [&'a Op], Option<Op>)>,
+    runs: Vec<(&'a [&'a Operation], Option<Operation>)>,
 }
 
 impl<'a> MergedTombstones<'a> {
     /// Merges the tombstones of `batch`. Returns `None` if there is nothing to merge.
-    pub(super) fn of(batch: &'a [&'a Op]) -> Option<Self> {
+    pub(super) fn of(batch: &'a [&'a Operation]) -> Option<Self> {
         if !batch.windows(2).any(|pair| can_merge(pair[0], pair[1])) {
             return None;
         }
@@ -31,7 +30,7 @@ impl<'a> MergedTombstones<'a> {
     }
 
     /// Returns the operations to send.
-    pub(super) fn batch(&self) -> Vec<&Op> {
+    pub(super) fn batch(&self) -> Vec<&Operation> {
         self.runs.iter().map(|(run, merged)| merged.as_ref().unwrap_or(run[0])).collect()
     }
 
@@ -56,26 +55,26 @@ struct Tombstone<'a> {
 ///
 /// It must list the lock key of each tombstone, because the script pairs tombstones with keys by
 /// position.
-fn tombstone(op: &Op) -> Option<Tombstone<'_>> {
-    match op.view() {
-        Operation::AddTombstones { members, ms, packed_keys } if !packed_keys.is_empty() => {
-            Some(Tombstone { members, ms, packed_keys })
+fn tombstone(op: &Operation) -> Option<Tombstone<'_>> {
+    match op {
+        Operation::AddTombstones { members, ms, packed_keys, .. } if !packed_keys.is_empty() => {
+            Some(Tombstone { members, ms: *ms, packed_keys })
         }
         _ => None,
     }
 }
 
-fn can_merge(one: &Op, next: &Op) -> bool {
+fn can_merge(one: &Operation, next: &Operation) -> bool {
     tombstone(one).is_some_and(|one| tombstone(next).is_some_and(|next| one.ms == next.ms))
 }
 
 /// Returns the operation that replaces `run`, or `None` if the run has a single operation.
-fn merge(run: &[&Op]) -> Option<Op> {
+fn merge(run: &[&Operation]) -> Option<Operation> {
     let tombstones: Vec<Tombstone<'_>> = run.iter().filter_map(|op| tombstone(op)).collect();
     let ms = tombstones.get(1)?.ms;
     let members: Vec<&str> = tombstones.iter().map(|tombstone| tombstone.members).collect();
     let packed_keys: String = tombstones.iter().map(|tombstone| tombstone.packed_keys).collect();
-    Some(Op::add_tombstones(members.join(" ").into(), ms, packed_keys.into()))
+    Some(Operation::add_tombstones(members.join(" ").into(), ms, packed_keys.into()))
 }
 
 #[cfg(test)]
@@ -84,9 +83,10 @@ mod tests {
 
     #[test]
     fn only_consecutive_tombstones_with_keys_and_one_ttl_are_merged() {
-        let add =
-            |members: &str, ms, keys: &str| Op::add_tombstones(members.into(), ms, keys.into());
-        let inspect = || Op::Inspect { key: "other".into() };
+        let add = |members: &str, ms, keys: &str| {
+            Operation::add_tombstones(members.into(), ms, keys.into())
+        };
+        let inspect = || Operation::Inspect { key: "other".into() };
         let ops = [
             add("a", 1, "1:A"),
             add("b", 1, "1:B"),
@@ -95,7 +95,7 @@ mod tests {
             inspect(),
             add("f", 2, "1:F"),
         ];
-        let batch: Vec<&Op> = ops.iter().collect();
+        let batch: Vec<&Operation> = ops.iter().collect();
         let merged = MergedTombstones::of(&batch).unwrap();
         assert_eq!(merged.batch(), [&add("a b", 1, "1:A1:B"), &ops[2], &ops[3], &ops[4], &ops[5]]);
         let reply = |number| Reply::Counted { number };

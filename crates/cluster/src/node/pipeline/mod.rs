@@ -48,7 +48,9 @@ use super::acquire_transaction::{self, AcquireTransactionState, TransactionSuppo
 use super::data_loss_detection::{DataLossDetector, STATISTICS_READS};
 use super::lua_scripts::{self, RespValue, Scripts};
 use super::resp::{self, RespReply};
-use super::{BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, ServerInfo};
+use super::{
+    BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Operation, ServerInfo,
+};
 
 mod batch_progress;
 mod merged_tombstones;
@@ -168,10 +170,11 @@ impl PipelinePlanner {
     }
 
     /// Runs a batch of operations. An error means that the outcome of every operation is unknown.
-    pub async fn call(
+    #[doc(hidden)]
+    pub async fn execute(
         &self,
         wire: &impl CommandTransport,
-        batch: &[&Op],
+        batch: &[&Operation],
         limit: BatchRoundTripLimit,
     ) -> Result<BatchReplies, ConnectionError> {
         let invalidations = self.monitor.invalidations();
@@ -262,7 +265,7 @@ impl PipelinePlanner {
     /// the record atomically with its operations.
     fn first_round_trip(
         &self,
-        batch: &[&Op],
+        batch: &[&Operation],
         limit: BatchRoundTripLimit,
         has_reading: bool,
     ) -> RoundTripCommands {
@@ -276,7 +279,7 @@ impl PipelinePlanner {
             && !self.refused.load(Ordering::Relaxed);
         // A batch that changes the record must be evaluated against the previous record, which only
         // the script returns.
-        let changes_record = batch.iter().any(|op| matches!(op, Op::Record { .. }));
+        let changes_record = batch.iter().any(|op| matches!(op, Operation::Record { .. }));
         let (sets, is_transaction) = if may_use_set && has_reading && !changes_record {
             self.native_acquires(&batch[releases..])
         } else {
@@ -286,8 +289,8 @@ impl PipelinePlanner {
 
         // The release script expects the releases without a wake-up first.
         let mut indexes: Vec<usize> = (0..releases).collect();
-        if batch[..releases].iter().any(|op| lua_scripts::sender(op).is_none()) {
-            indexes.sort_by_key(|at| lua_scripts::sender(batch[*at]).is_some());
+        if batch[..releases].iter().any(|op| lua_scripts::notifying_proxy(op).is_none()) {
+            indexes.sort_by_key(|at| lua_scripts::notifying_proxy(batch[*at]).is_some());
         }
         let eval_mode = if self.release_script_cached.load(Ordering::Relaxed) {
             ScriptEvalMode::Hash
@@ -297,7 +300,7 @@ impl PipelinePlanner {
         let free = if releases > 0 { vec![(indexes, eval_mode)] } else { Vec::new() };
 
         let (info_ops, rest): (Vec<usize>, Vec<usize>) = (sets.end..batch.len())
-            .partition(|index| matches!(batch[*index], Op::Replication { .. }));
+            .partition(|index| matches!(batch[*index], Operation::Replication { .. }));
         let rest: Vec<LuaOperationIndex> = rest.into_iter().map(LuaOperationIndex::Run).collect();
         let reads_state = !batch.is_empty()
             && !is_opaque
@@ -318,7 +321,7 @@ impl PipelinePlanner {
     /// Returns how many leading `ops` are sent as plain `SET`s, and whether to use a transaction.
     ///
     /// `(0, true)` requests an empty transaction, which tests whether the Redis user may run one.
-    fn native_acquires(&self, ops: &[&Op]) -> (usize, bool) {
+    fn native_acquires(&self, ops: &[&Operation]) -> (usize, bool) {
         let counting = self.counting.lock();
         if counting.support == TransactionSupport::Unknown
             && ops.iter().any(|op| bucket_of(op).is_some())
@@ -341,15 +344,17 @@ impl PipelinePlanner {
 }
 
 /// Returns how many leading operations of `batch` fit in one call of the release script.
-fn count_fast_releases(batch: &[&Op]) -> usize {
-    let count = batch.iter().take_while(|op| matches!(op, Op::Release { .. })).count();
+fn count_fast_releases(batch: &[&Operation]) -> usize {
+    let count = batch.iter().take_while(|op| matches!(op, Operation::Release { .. })).count();
     let releases = &batch[..count];
 
     // The release script takes a single sender ID.
-    let first_sender = releases.iter().find_map(|op| lua_scripts::sender(op));
+    let first_sender = releases.iter().find_map(|op| lua_scripts::notifying_proxy(op));
     releases
         .iter()
-        .take_while(|op| lua_scripts::sender(op).is_none_or(|sender| Some(sender) == first_sender))
+        .take_while(|op| {
+            lua_scripts::notifying_proxy(op).is_none_or(|sender| Some(sender) == first_sender)
+        })
         .count()
 }
 
@@ -397,8 +402,8 @@ fn has_rejoined(earlier: &str, later: &str) -> bool {
 }
 
 /// Returns whether `op` is an acquire that can be sent as a native `SET`.
-pub(super) fn is_plain_set(op: &Op) -> bool {
-    matches!(op, Op::Acquire { .. })
+pub(super) fn is_plain_set(op: &Operation) -> bool {
+    matches!(op, Operation::Acquire { .. })
 }
 
 /// The way to invoke a script: by hash (`EVALSHA`) or by source (`EVAL`).
@@ -443,7 +448,7 @@ struct RoundTripCommands {
 const STATE_READS: usize = 3;
 
 impl RoundTripCommands {
-    fn commands(&self, batch: &[&Op]) -> usize {
+    fn commands(&self, batch: &[&Operation]) -> usize {
         let sets = if self.is_transaction {
             acquire_transaction::command_count(&batch[self.sets.clone()])
         } else {

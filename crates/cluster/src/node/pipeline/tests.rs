@@ -85,7 +85,7 @@ fn planner_after(record: Option<&str>) -> PipelinePlanner {
 /// Runs a batch, and returns its result and a summary of the commands in each round trip.
 fn call(
     planner: &PipelinePlanner,
-    batch: &[Op],
+    batch: &[Operation],
     round_trips: &[&'static str],
 ) -> (Result<BatchReplies, ConnectionError>, Vec<String>) {
     call_with_limit(BatchRoundTripLimit::RoundTrips, planner, batch, round_trips)
@@ -94,13 +94,13 @@ fn call(
 fn call_with_limit(
     limit: BatchRoundTripLimit,
     planner: &PipelinePlanner,
-    batch: &[Op],
+    batch: &[Operation],
     round_trips: &[&'static str],
 ) -> (Result<BatchReplies, ConnectionError>, Vec<String>) {
     let wire = ScriptedServer(Mutex::new((round_trips.iter().copied().collect(), Vec::new())));
-    let batch: Vec<&Op> = batch.iter().collect();
+    let batch: Vec<&Operation> = batch.iter().collect();
     let outcome = planner
-        .call(&wire, &batch, limit)
+        .execute(&wire, &batch, limit)
         .now_or_never()
         .expect("the fake server responds immediately");
     let (left, sent) = wire.0.into_inner().unwrap();
@@ -112,8 +112,8 @@ fn value(number: u128) -> LockValue {
     LockValue::new(number, None, None)
 }
 
-fn acquire(key: &str) -> Op {
-    Op::Acquire {
+fn acquire(key: &str) -> Operation {
+    Operation::Acquire {
         key: key.into(),
         value: value(1),
         ttl: Ttl::from_millis(1_000, Ttl::LONGEST).unwrap(),
@@ -121,12 +121,12 @@ fn acquire(key: &str) -> Op {
     }
 }
 
-fn release(key: &str) -> Op {
-    Op::Release { key: key.into(), value: value(1), wake: None }
+fn release(key: &str) -> Operation {
+    Operation::Release { key: key.into(), value: value(1), wake: None }
 }
 
-fn inspect(key: &str) -> Op {
-    Op::Inspect { key: key.into() }
+fn inspect(key: &str) -> Operation {
+    Operation::Inspect { key: key.into() }
 }
 
 /// The responses to a state read: record `m`, time 7 s, and no subscribers.
@@ -186,7 +186,7 @@ fn other_operations_use_the_batch_script_in_order() {
     assert_eq!(sent, ["batch:"]);
     // A batch that changes the record must not read the state afterwards.
     let change = MembershipRecordChange { expected: "m".into(), new: "n".into(), lift: None };
-    let marker = Op::Record { key: RECORD_KEY.into(), change };
+    let marker = Operation::Record { key: RECORD_KEY.into(), change };
     let (_, sent) = call(
         &planner(),
         &[release("a"), acquire("b"), marker],
@@ -233,7 +233,8 @@ fn refused_set_is_retried_by_the_script_with_a_newer_timestamp() {
 fn acquires_use_the_script_after_a_refusal_or_with_one_round_trip() {
     let planner = planner();
     let other = "*2\r\n$1\r\nv\r\n:5\r\n";
-    let sent = |batch: &[Op], round_trips: &[&'static str]| call(&planner, batch, round_trips).1;
+    let sent =
+        |batch: &[Operation], round_trips: &[&'static str]| call(&planner, batch, round_trips).1;
     sent(&[acquire("a")], &[round_trip(&["$-1\r\n", LOOK]), round_trip(&[&script("m", &[other])])]);
     assert_eq!(sent(&[acquire("a")], &[round_trip(&[&script("m", &[other])])]), ["batch:A"]);
     let round_trips = [round_trip(&[":1\r\n", LOOK])];
@@ -421,7 +422,7 @@ fn an_overtaken_call_fails_if_the_record_has_changed_since_it_was_read() {
         let batches = ops.each_ref().map(|op| [op]);
         let [mut first, mut second] = batches
             .each_ref()
-            .map(|batch| planner.call(&server, batch, BatchRoundTripLimit::RoundTrips).boxed());
+            .map(|batch| planner.execute(&server, batch, BatchRoundTripLimit::RoundTrips).boxed());
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         server.respond(&["-NOSCRIPT no\r\n", LOOK]);
         assert!((&mut first).now_or_never().is_none());
@@ -452,7 +453,9 @@ fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
     let ops = [acquire("a"), acquire("b")];
     let batches = ops.each_ref().map(|op| [op]);
     let mut calls = futures::future::join_all(
-        batches.iter().map(|batch| planner.call(&server, batch, BatchRoundTripLimit::RoundTrips)),
+        batches
+            .iter()
+            .map(|batch| planner.execute(&server, batch, BatchRoundTripLimit::RoundTrips)),
     );
     let evicted = ["+OK\r\n", &state, "$14\r\nevicted_keys:5\r\n"].concat();
     for response in [&*evicted, &*evicted, "*2\r\n:5\r\n:1\r\n", "*2\r\n:5\r\n:0\r\n"] {
@@ -465,12 +468,12 @@ fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
 }
 
 /// Returns a planner that sends the acquire of bucket 7 in a transaction, and that acquire.
-fn counting_planner() -> (PipelinePlanner, Op) {
+fn counting_planner() -> (PipelinePlanner, Operation) {
     let planner = planner();
     planner.counting.lock().support = TransactionSupport::Allowed;
     planner.counting.lock().mark_initialized(7);
     let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap();
-    (planner, Op::Acquire { key: "a".into(), value: value(1), ttl, bucket: Some(7) })
+    (planner, Operation::Acquire { key: "a".into(), value: value(1), ttl, bucket: Some(7) })
 }
 
 #[test]
