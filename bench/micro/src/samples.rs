@@ -65,7 +65,7 @@ impl CannedConnection {
         let script_reply = format!("*4\r\n{TIME}${}\r\n{RECORD}\r\n$0\r\n\r\n", RECORD.len());
         let connection =
             Self { planner, reply: script_reply.into_bytes(), outgoing: Mutex::default() };
-        connection.execute(&[]).expect("the prepared reply should decode");
+        connection.call(&[]).expect("the prepared reply should decode");
         Self { reply: reply(ops_per_kind), ..connection }
     }
 
