@@ -37,6 +37,15 @@ fn assert_quorum_voted(line: &str, cluster: &Cluster, vote: &str) {
     assert!(votes >= 2, "expected a quorum of {vote:?} in: {line}");
 }
 
+/// Waits for the log line of a phase change that contains `phases`.
+async fn wait_for_phase_change(proxy: &Proxy, phases: &str) {
+    let line = until(phases, || async {
+        proxy.log().lines().find(|line| line.contains(phases)).map(str::to_owned)
+    })
+    .await;
+    assert_contains(&line, &["DEBUG", "node changed its phase node=", " from="]);
+}
+
 async fn assert_log_explains_operations(level: &str) {
     let mut cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &["--log-level", level]).await;
@@ -85,6 +94,10 @@ async fn assert_log_explains_operations(level: &str) {
     let line = last_line(&proxy, "acquire attempt", "orders/43");
     assert_contains(&line, &[r#"outcome="refused: too few nodes voted to reach a quorum""#]);
     assert_quorum_voted(&line, &cluster, "down: ");
+
+    for phases in [r#" to="voting""#, r#" from="voting" to="#, r#" to="down""#] {
+        wait_for_phase_change(&proxy, phases).await;
+    }
 
     // The competitor's proxy has also received the holder's value, in the nodes' refusals.
     let value = LockId::decode(&grant.lock_id).unwrap().value;
