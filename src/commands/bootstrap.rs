@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use redlockd_cli::output;
+use redlockd_cluster::coordinator::ServerHealth;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
 use redlockd_engine::membership::MembershipView;
@@ -88,8 +89,8 @@ fn group_results(groups: &NodeGroupRouter) -> Vec<String> {
 fn missing(groups: &NodeGroupRouter) -> Vec<String> {
     let mut problems = Vec::new();
     for node in groups.iter().flat_map(NodeGroup::nodes) {
-        let why = node.condition().1;
-        if !why.is_empty() {
+        let (health, why) = node.condition();
+        if health != ServerHealth::Up {
             problems.push(format!("{}: {why}", node.address));
         }
     }

@@ -59,7 +59,7 @@ async fn verify_login(
     let node = RedisNode::new(&login, group.tls()?, LOGIN_TIMEOUT, false);
 
     match timeout(LOGIN_TIMEOUT, node.connect()).await {
-        Ok(Err(error)) if error.to_string().contains("auth:") => {
+        Ok(Err(error)) if error.failure().is_login_refused => {
             Err(format!("{} refuses the password in {}: {error}", address.label(), path.display())
                 .into())
         }

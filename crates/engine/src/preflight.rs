@@ -215,17 +215,29 @@ pub fn findings(servers: &[ServerProbe], timeout: Duration) -> Vec<PreflightFind
     found
 }
 
+/// The reason why a server could not be probed.
+pub(crate) enum ProbeFailure {
+    NoPermission,
+    LoginRefused,
+    UnusableInfo,
+    /// The URL needs another `slots` option.
+    WrongSlots,
+    Unreachable,
+}
+
 fn unreachable_advice(error: &str) -> &'static str {
-    if error.contains("NOPERM") {
-        GRANT_PERMISSION
-    } else if error.contains("WRONGPASS") || error.contains("NOAUTH") {
-        "Correct the Redis user name or password in the proxy's configuration"
-    } else if error.contains("INFO") || error.contains("'info'") {
-        "Use a server that answers INFO as Redis does: the proxy needs it to detect data loss"
-    } else if error.contains("?slots=") {
-        "Until then, the proxy does not use this server"
-    } else {
-        "Start the server, or correct its URL or password in the proxy's configuration"
+    match ProbeFailure::decode(error) {
+        ProbeFailure::NoPermission => GRANT_PERMISSION,
+        ProbeFailure::LoginRefused => {
+            "Correct the Redis user name or password in the proxy's configuration"
+        }
+        ProbeFailure::UnusableInfo => {
+            "Use a server that answers INFO as Redis does: the proxy needs it to detect data loss"
+        }
+        ProbeFailure::WrongSlots => "Until then, the proxy does not use this server",
+        ProbeFailure::Unreachable => {
+            "Start the server, or correct its URL or password in the proxy's configuration"
+        }
     }
 }
 
@@ -453,7 +465,7 @@ fn check_server(
 
 /// The reason why a server has refused a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RefusalCause {
+pub(crate) enum RefusalCause {
     VerbatimScriptReplication,
     Sharded,
     UnknownCommand,
@@ -464,38 +476,6 @@ enum RefusalCause {
 }
 
 impl RefusalCause {
-    /// Classifies an error that contains the server's reply. Redis has no error code for most causes.
-    fn of(error: &str) -> Self {
-        let signs: [(Self, &[&str]); 5] = [
-            (Self::VerbatimScriptReplication, &["non deterministic commands"]),
-            (Self::Sharded, &["CROSSSLOT"]),
-            (
-                Self::UnknownCommand,
-                &["unknown command", "Unknown Redis command", "Unknown command"],
-            ),
-            (
-                Self::NoWrites,
-                &[
-                    "OOM ",
-                    "MISCONF ",
-                    "READONLY ",
-                    "NOREPLICAS ",
-                    "MASTERDOWN ",
-                    "LOADING ",
-                    "BUSY ",
-                ],
-            ),
-            (Self::Acl, &["NOPERM", "ACL", "The user executing", "refused the PUBLISH"]),
-        ];
-
-        for (cause, texts) in signs {
-            if texts.iter().any(|text| error.contains(text)) {
-                return cause;
-            }
-        }
-        Self::Unsupported
-    }
-
     fn name_and_advice(self) -> (&'static str, &'static str) {
         match self {
             Self::VerbatimScriptReplication => (

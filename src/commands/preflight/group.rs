@@ -68,6 +68,8 @@ pub(super) struct GroupReport {
     pub accepted: Vec<PreflightFinding>,
     /// Report lines about the stored settings and the effect of an outage.
     pub notes: Vec<String>,
+    /// The note about outages, if the group has only one node.
+    pub single_node_note: Option<String>,
     /// The change that the configuration needs first, if one is known.
     pub correction: Option<Correction>,
     /// Whether the group may be new and has the `wait` policy.
@@ -114,7 +116,11 @@ impl GroupReport {
         report.add_key_prefixes(config, members);
         let is_reachable = report.servers.iter().any(|probe| probe.server.is_ok());
         if is_reachable && report.correction.is_none() {
-            report.notes.push(maintenance::outage_note(config, members));
+            let note = maintenance::outage_note(config, members);
+            if maintenance::listed_nodes(config, members) == 1 {
+                report.single_node_note = Some(note.clone());
+            }
+            report.notes.push(note);
         }
 
         report.check_bootstrap(config, &stored);

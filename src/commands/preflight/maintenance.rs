@@ -11,8 +11,10 @@ use super::inspection::ObservedServerState;
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
-/// The label that starts the note about a group with only one node.
-pub(super) const SINGLE_NODE: &str = "single-node";
+/// Returns the length of the stored node list, or of the configured one if none is stored.
+pub(super) fn listed_nodes(config: &ProxyConfig, members: &MembershipView) -> usize {
+    members.stored_settings().map_or(config.nodes.addresses.len(), |settings| settings.nodes.len())
+}
 
 /// Returns the note that states which events stop locking, for how long, and how to shorten that.
 ///
@@ -20,12 +22,11 @@ pub(super) const SINGLE_NODE: &str = "single-node";
 pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> String {
     let settings = members.stored_settings();
     let nodes = &config.nodes.addresses;
-    let listed = settings.as_ref().map_or(nodes.len(), |settings| settings.nodes.len());
     let max_ttl =
         settings.as_ref().map_or(config.limits.ttl.longest.as_duration(), |it| it.max_ttl);
 
-    let mut note = match listed {
-        1 => format!("{SINGLE_NODE} {}: ", nodes[0].label()),
+    let mut note = match listed_nodes(config, members) {
+        1 => format!("single-node {}: ", nodes[0].label()),
         2 => "maintenance: with two nodes, ".to_owned(),
         _ => "maintenance: a restart or failover of one node at a time stops no job. If it leaves \
               no majority of the nodes up, "

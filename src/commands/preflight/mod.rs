@@ -23,7 +23,6 @@ mod topology;
 
 use correction::{CorrectedConfig, Correction};
 use group::{GroupReport, ServerDetails};
-use maintenance::SINGLE_NODE;
 use printing::ReportPrinter;
 
 /// The number of corrections that one URL can need: its scheme, its slots and the policy.
@@ -38,6 +37,8 @@ pub struct Report {
     /// Report lines that describe the cluster settings and key prefixes stored on each group's
     /// nodes.
     stored: Vec<String>,
+    /// The notes about outages of the groups that have only one node.
+    single_node_notes: Vec<String>,
     details: ServerDetails,
     /// Whether a group may be new and has the `wait` policy, so that it needs a bootstrap.
     needs_bootstrap: bool,
@@ -75,6 +76,7 @@ impl Report {
             servers: Vec::new(),
             has_spare_servers: true,
             stored: Vec::new(),
+            single_node_notes: Vec::new(),
             details: ServerDetails::default(),
             needs_bootstrap: false,
             bootstraps_used_group: false,
@@ -152,6 +154,7 @@ impl Report {
 
         self.servers.extend(group.servers);
         self.stored.extend(group.notes);
+        self.single_node_notes.extend(group.single_node_note);
         self.accepted.extend(group.accepted);
         self.findings.extend(group.findings);
     }
@@ -211,11 +214,10 @@ pub(super) async fn must_be_safe_to_serve(
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &ProxyConfig,
 ) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, stored: mut notes, has_stopped_group, .. } =
+    let Report { findings, single_node_notes: mut notes, has_stopped_group, .. } =
         Report::inspect(config).await?;
     refuse_unsafe(config, &findings, false)?;
 
-    notes.retain(|line| line.starts_with(SINGLE_NODE));
     if has_stopped_group {
         notes.push(
             "warning: this cluster is not new. If the bootstrap ends its quarantine, a lock can be \

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::Topology;
-use redlockd_cluster::node::{DiscoveredPrimary, HashSlotProblem};
+use redlockd_cluster::node::{
+    ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem,
+};
 use redlockd_engine::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
@@ -73,6 +75,7 @@ fn adapt(
     all: &[InspectedNode<'_>],
 ) -> bool {
     let scheme = if node.address.is_encrypted() { "rediss" } else { "redis" };
+    let failure = ConnectionFailure::decode(&finding.value);
 
     match (finding.name, node.address.topology(), node.problem()) {
         ("replicas", Some(_), _) => return false,
@@ -90,7 +93,7 @@ fn adapt(
             finding.advice = advice;
         }
         ("unreachable", Some(_), _)
-            if finding.value.starts_with("primary ") && !finding.value.contains("auth:") =>
+            if failure.step == ConnectionStep::AnnouncedPrimary && !failure.is_login_refused =>
         {
             finding.advice =
                 "The cluster or the Sentinels announced this address: make it reachable \
@@ -99,7 +102,7 @@ fn adapt(
                     .to_owned();
         }
         ("unreachable", Some(Topology::Sentinel { .. }), _)
-            if finding.value.starts_with(DiscoveredPrimary::NO_SENTINEL_MAJORITY) =>
+            if failure.step == ConnectionStep::SentinelMajority =>
         {
             finding.name = "sentinels";
             finding.advice = "Start the Sentinels, or correct their addresses, their login or the \

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
+use redlockd_cluster::coordinator::acquire::request::Deadlock;
 use redlockd_cluster::coordinator::{NoQuorum, NoQuorumCause, NodeDiagnostic};
 use redlockd_cluster::metrics::RequestOutcome;
 use redlockd_engine::deadlock::{DeadlockCycle, DeadlockParticipant};
@@ -198,8 +199,8 @@ impl ApiError {
     pub fn text(&self) -> String {
         let mut text = self.message.clone();
         if let ApiErrorDetail::Nodes(_, diagnostics) = &self.detail {
-            for NodeDiagnostic { node, said: message } in diagnostics {
-                text.push_str(&format!("\n  {node}: {message}"));
+            for diagnostic in diagnostics {
+                text.push_str(&format!("\n  {}: {}", diagnostic.node, diagnostic.message()));
             }
         }
         text
@@ -368,7 +369,7 @@ impl From<AcquireFailure> for ApiError {
                 Vec::new(),
             ),
 
-            AcquireFailure::Circle(cycle) => Self::deadlock(&cycle),
+            Deadlock(cycle) => Self::deadlock(&cycle),
             AcquireFailure::Draining => Self::draining(),
             AcquireFailure::Deadline => Self::deadline_exceeded(),
 

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use redlockd_cluster::coordinator::NodeDiagnostic;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -26,7 +25,7 @@ impl From<ApiError> for Status {
             let names: usize = diagnostics.iter().map(|diagnostic| diagnostic.node.len()).sum();
             let longest = MAX_DIAGNOSTIC_CHARS.saturating_sub(names) / diagnostics.len().max(1);
             for diagnostic in diagnostics {
-                shorten(&mut diagnostic.said, longest);
+                shorten(diagnostic.message_mut(), longest);
             }
         }
 
@@ -49,7 +48,7 @@ impl From<ApiError> for Status {
             ApiErrorDetail::Nodes(reason, diagnostics) => {
                 let fields = diagnostics
                     .into_iter()
-                    .map(|NodeDiagnostic { node, said: message }| (node.to_string(), message));
+                    .map(|it| (it.node.to_string(), it.message().to_owned()));
                 details.set_error_info(reason, DOMAIN, fields.collect::<HashMap<_, _>>());
             }
         }
@@ -74,7 +73,7 @@ fn shorten(text: &mut String, longest: usize) {
 
 #[cfg(test)]
 mod tests {
-    use redlockd_cluster::coordinator::NoQuorum;
+    use redlockd_cluster::coordinator::{NoQuorum, NodeDiagnostic};
 
     use super::*;
 
@@ -83,10 +82,8 @@ mod tests {
     }
 
     fn no_quorum_status_in(domain: &str, nodes: usize, message: &str) -> Status {
-        let diagnostic = |n| NodeDiagnostic {
-            node: format!("redis-{n}.{domain}:6379").into(),
-            said: message.to_owned(),
-        };
+        let diagnostic =
+            |n| NodeDiagnostic::new(format!("redis-{n}.{domain}:6379").into(), message.to_owned());
         ApiError::from(NoQuorum {
             needed: nodes / 2 + 1,
             nodes: (0..nodes).map(diagnostic).collect(),

@@ -10,7 +10,7 @@ use redlockd_cluster::coordinator::{ServerHealth, ServerStatusSnapshot};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::node::operation_queue::Reachability;
 use redlockd_engine::lease::{LeaseId, OwnerLabel};
-use redlockd_engine::membership::VoteStatus;
+use redlockd_engine::membership::{Recovering, VoteStatus};
 use redlockd_engine::permissions::Permission;
 
 use super::acquire_options::MAX_REASON;
@@ -259,7 +259,7 @@ pub fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto
         primary: String::new(),
         name: String::new(),
         recovering: condition == ServerHealth::Quarantined
-            && matches!(status.vote_status, Some(VoteStatus::Seating { .. })),
+            && matches!(status.vote_status, Some(Recovering { .. })),
         standby,
         evicted_ago: None,
         resumed_ago: None,

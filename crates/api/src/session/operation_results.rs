@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::acquire::request::AcquireFailure;
+use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, Deadlock};
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::metrics::RequestOutcome;
@@ -278,7 +278,7 @@ fn outcome_of(failure: &AcquireFailure) -> RequestOutcome {
             RequestOutcome::ResourceExhausted
         }
         AcquireFailure::Deadline => RequestOutcome::DeadlineExceeded,
-        AcquireFailure::Circle(_) => RequestOutcome::Deadlock,
+        Deadlock(_) => RequestOutcome::Deadlock,
         AcquireFailure::NoQuorum(_)
         | AcquireFailure::NoToken(_)
         | AcquireFailure::TooLate { .. }

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::NodeDiagnostic;
 use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::LeaseStatus;
@@ -326,8 +325,8 @@ impl Session {
         if blocker == RenewalBlocker::NoQuorum
             && let Some(error) = &self.last_renewal_error
         {
-            for NodeDiagnostic { node, said: message } in &error.nodes {
-                text.push_str(&format!("\n  {node}: {message}"));
+            for diagnostic in &error.nodes {
+                text.push_str(&format!("\n  {}: {}", diagnostic.node, diagnostic.message()));
             }
         }
         text

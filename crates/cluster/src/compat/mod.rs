@@ -3,6 +3,7 @@
 
 mod background_scan;
 mod batch_flush_methods;
+mod connection_error_encoding;
 mod first_release;
 mod leases;
 mod no_quorum_encoding;

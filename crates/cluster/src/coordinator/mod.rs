@@ -149,6 +149,24 @@ pub struct NodeDiagnostic {
     pub said: String,
 }
 
+// The standard term for a released field, which cannot be renamed.
+impl NodeDiagnostic {
+    #[doc(hidden)]
+    pub fn new(node: Arc<str>, message: String) -> Self {
+        Self { node, said: message }
+    }
+
+    #[doc(hidden)]
+    pub fn message(&self) -> &str {
+        &self.said
+    }
+
+    #[doc(hidden)]
+    pub fn message_mut(&mut self) -> &mut String {
+        &mut self.said
+    }
+}
+
 /// The error returned when too few nodes replied to decide an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoQuorum {
@@ -570,7 +588,7 @@ impl Coordinator {
         let mut nodes = Vec::new();
         for (node, (address, message)) in self.addresses().zip(messages).enumerate() {
             if quorum.includes(node) {
-                nodes.push(NodeDiagnostic { node: address.clone(), said: message });
+                nodes.push(NodeDiagnostic::new(address.clone(), message));
             }
         }
         NoQuorum { needed: quorum.size(), nodes }

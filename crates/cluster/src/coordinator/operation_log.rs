@@ -73,6 +73,6 @@ pub(super) fn log_request(operation: &'static str, name: &str, owner: Option<&st
 /// Lists each node of a quorum error with its reply.
 pub(super) fn describe_nodes(error: &NoQuorum) -> String {
     let nodes: Vec<String> =
-        error.nodes.iter().map(|node| format!("{}: {}", node.node, node.said)).collect();
+        error.nodes.iter().map(|node| format!("{}: {}", node.node, node.message())).collect();
     nodes.join(" | ")
 }

@@ -53,10 +53,10 @@ impl Coordinator {
         let replies = join_all(links.iter().map(|link| ask(link, write.clone(), &*self.env))).await;
 
         let failures = links.iter().zip(replies).filter_map(|(link, (reply, _))| match reply {
-            Reply::Unknown(error) => Some(NodeDiagnostic {
-                node: link.address().clone(),
-                said: format!("a test write failed: {}", error.kind),
-            }),
+            Reply::Unknown(error) => Some(NodeDiagnostic::new(
+                link.address().clone(),
+                format!("a test write failed: {}", error.kind),
+            )),
             _ => None,
         });
         let nodes: Vec<NodeDiagnostic> = failures.collect();
@@ -77,10 +77,10 @@ impl Coordinator {
         for _ in 0..2 {
             counter.request(Arc::new(ProbeTokenReceiver(sender.clone())));
             if let Err(error) = receiver.recv().await.unwrap_or(Err(NodeErrorKind::NotAwaited)) {
-                let said = format!("the fencing counter issued no token: {error}");
+                let message = format!("the fencing counter issued no token: {error}");
                 return Err(NoQuorum {
                     needed: 1,
-                    nodes: vec![NodeDiagnostic { node: counter.link().address().clone(), said }],
+                    nodes: vec![NodeDiagnostic::new(counter.link().address().clone(), message)],
                 });
             }
         }

@@ -13,6 +13,7 @@ use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
 use crate::node::operation_queue::Reachability;
 use crate::node::time_and_random::Env;
+use crate::node::{ConnectionFailure, ConnectionStep};
 use crate::task::spawn_boxed;
 
 /// How long the new connections may take to become usable.
@@ -92,12 +93,10 @@ impl NodeGroup {
     /// Returns whether the host of every node refuses connections. Unlike silence, that shows that
     /// the servers are stopped.
     fn is_stopped(&self) -> bool {
-        // A stopped server removes its Unix socket.
-        let is_refusal =
-            |why: &str| why.contains("Connection refused") || why.contains("No such file");
-        self.nodes()
-            .iter()
-            .all(|node| matches!(&node.status.reach, Reachability::Down(why) if is_refusal(why)))
+        self.nodes().iter().all(|node| match &node.status.reach {
+            Reachability::Down(why) => ConnectionFailure::decode(why).has_no_listener,
+            _ => false,
+        })
     }
 
     /// Checks that this group is the same cluster as `old`, and that a switch would lose no working
@@ -144,7 +143,9 @@ impl NodeGroup {
             (ServerHealth::Quarantined, _) => server.status.vote_status != Some(VoteStatus::Unread),
             (_, None) => !self.first().has_wrong_server(node),
             (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
-            (_, Some(false)) => !was_up && !why.starts_with("auth:"),
+            (_, Some(false)) => {
+                !was_up && ConnectionFailure::decode(&why).step != ConnectionStep::Login
+            }
         };
         if !is_acceptable {
             return Err(AddressChangeError::NodeFails(name, why));

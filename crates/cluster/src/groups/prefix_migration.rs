@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter, group_error};
 use crate::coordinator::migration_commit_vote::CommitVoteAction;
-use crate::coordinator::{NoQuorum, NodeDiagnostic};
+use crate::coordinator::{NoQuorum, NodeDiagnostic, ServerHealth};
 use crate::node::membership::SharedMembershipState;
 
 /// How long to wait for lagging nodes to store the current routing table.
@@ -321,9 +321,10 @@ async fn check_hold_access(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuo
 fn group_unavailable(group: &NodeGroup) -> NoQuorum {
     let mut nodes = Vec::new();
     for node in group.nodes() {
-        let (_, problem) = node.condition();
-        let message = if problem.is_empty() { "the node is up".to_owned() } else { problem };
-        nodes.push(NodeDiagnostic { node: node.address, said: message });
+        let (health, problem) = node.condition();
+        let message =
+            if health == ServerHealth::Up { "the node is up".to_owned() } else { problem };
+        nodes.push(NodeDiagnostic::new(node.address, message));
     }
     NoQuorum { needed: nodes.len(), nodes }
 }

@@ -411,3 +411,29 @@ pub enum ConnectionError {
     #[error("{0}")]
     Closed(Arc<str>),
 }
+
+/// The facts about a [`ConnectionError`] that decisions depend on. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConnectionFailure {
+    pub step: ConnectionStep,
+    /// Whether nothing listens at an address that was tried.
+    pub has_no_listener: bool,
+    /// Whether a server has refused the credentials, in any step.
+    pub is_login_refused: bool,
+}
+
+/// The step in which a connection has failed. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConnectionStep {
+    /// The login at a configured address.
+    Login,
+    /// The search for a primary on which a majority of the Sentinels agrees.
+    SentinelMajority,
+    /// The connection to a primary that Redis Cluster or the Sentinels have announced.
+    AnnouncedPrimary,
+    Other,
+}

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use redlock_types::text;
 
+use super::ConnectionFailure;
 use super::lua_scripts::RespValue;
 
 /// A server's response to one command. `Err` holds the server's error message.
@@ -14,7 +15,7 @@ pub fn format_error(error: &str) -> Arc<str> {
     let is_auth_error = ["NOAUTH", "WRONGPASS"].iter().any(|word| error.starts_with(word));
     // The message ends up in logs, API responses and terminals.
     let error = text::visible(error);
-    if is_auth_error { format!("auth: {error}").into() } else { error.into() }
+    if is_auth_error { ConnectionFailure::login_message(&error) } else { error.into() }
 }
 
 /// The maximum nesting depth of arrays. No legitimate reply is deeper.

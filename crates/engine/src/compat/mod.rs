@@ -1,7 +1,9 @@
-//! Methods of earlier releases that have been renamed or replaced. The proxy does not call them.
+//! Methods of earlier releases that have been renamed or replaced, and the decoding of released
+//! types that cannot grow. The proxy calls only the decoding.
 
 mod deprecated_method_macro;
 mod first_release;
+mod message_decoding;
 mod migration;
 mod renamed_methods;
 mod vote_counting;

@@ -100,6 +100,10 @@ pub use vote_status::VoteStatus;
 pub use crate::membership_record::{FencingCounterKind, RecoveryReason};
 pub use crate::vote_tally::MembershipProof;
 
+// The standard terms for released variants, which cannot be renamed.
+#[doc(hidden)]
+pub use self::{RecoveryAction::Teach as Resync, VoteStatus::Seating as Recovering};
+
 /// The initial delay before a Redis server may rejoin after another took its place.
 ///
 /// The server rejoins only if the node's hostname still resolves to that server.

@@ -29,12 +29,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::RecoveryAction::{
-    Counters as RestoreCounters, Lengthen as ExtendLocks, Nothing as AdmitAsNew, Teach as Resync,
+    Counters as RestoreCounters, Lengthen as ExtendLocks, Nothing as AdmitAsNew,
 };
 use super::node_lists::NodeList;
 use super::{
     AnonymousServerConflict, MembershipRecordChange, MembershipRecordState, MembershipView,
-    RecoveryAction,
+    RecoveryAction, Resync,
 };
 use crate::cluster_clocks::ClockStep;
 use crate::membership_record::{

@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::VoteStatus::{OutNamed as Superseded, Seating as Recovering};
-use super::MembershipView;
+use self::VoteStatus::OutNamed as Superseded;
 use super::phase::{Phase, UnfitReason};
+use super::{MembershipView, Recovering};
 use crate::membership_record::{RecoveryReason, STANDBY};
 use crate::quorum::NodeIndex;
 use crate::reconfiguration;
@@ -74,12 +74,6 @@ impl VoteStatus {
             }
             _ => None,
         }
-    }
-
-    /// Returns whether the node is a spare: configured, but not in the stored node list.
-    #[doc(hidden)]
-    pub fn is_standby(&self) -> bool {
-        matches!(self, Self::Foreign(why) if why.starts_with(STANDBY))
     }
 
     /// Returns whether the node's recovery is on hold because its old server might still vote.

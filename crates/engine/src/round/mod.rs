@@ -558,6 +558,12 @@ impl AcquireRound {
         (0..self.quorum.nodes()).map(|node| self.describe_vote(node)).collect()
     }
 
+    /// Returns whether `node` has granted the lock, even if its vote does not count.
+    #[doc(hidden)]
+    pub fn has_voted_yes(&self, node: NodeIndex) -> bool {
+        matches!(self.votes[node], VoteState::Yes(_))
+    }
+
     fn describe_vote(&self, node: NodeIndex) -> String {
         match &self.votes[node] {
             VoteState::Queued

@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 
 use super::debug_log;
 pub use super::grant::Grant;
-use super::request::KeyRequest;
 pub use super::request::{AcquireFailure, AcquireSpec, QueuePosition};
+use super::request::{Deadlock, KeyRequest};
 use super::vote_collector::{VoteCollector, VoteResult, prepare};
 use crate::coordinator::{Coordinator, NodeDiagnostic, operation_log};
 use crate::metrics::AttemptOutcome;
@@ -77,7 +77,7 @@ impl AttemptResult {
                 | AcquireFailure::Draining
                 | AcquireFailure::LineFull(_)
                 | AcquireFailure::Overloaded { .. }
-                | AcquireFailure::Circle(_),
+                | Deadlock(_),
             )
             | Self::Abandoned => AttemptOutcome::Abandoned,
         }
@@ -235,10 +235,10 @@ fn evaluate_votes(
             return AttemptResult::Failed(failure_from_loss(coordinator, collector, loss));
         }
         VoteResult::Quorum(Err(why)) if spec.token_required => {
-            return AttemptResult::Failed(AcquireFailure::NoToken(NodeDiagnostic {
-                node: coordinator.counter.display_name(),
-                said: why.to_string(),
-            }));
+            return AttemptResult::Failed(AcquireFailure::NoToken(NodeDiagnostic::new(
+                coordinator.counter.display_name(),
+                why.to_string(),
+            )));
         }
         VoteResult::Quorum(token) => token,
     };

@@ -6,7 +6,7 @@ use redlock_types::text::format_duration;
 use redlockd_engine::lease::OwnerLabel;
 
 use super::grant::Grant;
-use super::request::{AcquireFailure, KeyRequest};
+use super::request::{AcquireFailure, Deadlock, KeyRequest};
 use super::vote_collector::VoteCollector;
 use crate::coordinator::operation_log::{self, Votes, describe_nodes};
 use crate::coordinator::{Coordinator, NoQuorumCause};
@@ -24,17 +24,17 @@ pub(super) fn attempt(
     let quorum = state.round.quorum();
     let counted = state.round.granted_by();
     let mut replies = state.round.report();
-    drop(state);
 
     // The report does not distinguish the grants that the tally has left out.
     for (node, reply) in replies.iter_mut().enumerate() {
-        if reply == "yes" && quorum.includes(node) && !counted.has(node) {
+        if state.round.has_voted_yes(node) && quorum.includes(node) && !counted.has(node) {
             reply.push_str(
                 " (not counted: the node cannot vote, or disagrees with the other voters about a \
                  data loss or the node list)",
             );
         }
     }
+    drop(state);
 
     let outcome = match result {
         Some(Ok(grant)) => match &grant.token {
@@ -124,14 +124,14 @@ fn describe_failure(failure: &AcquireFailure) -> String {
         }
         AcquireFailure::NoQuorum(_) => "too few nodes voted to reach a quorum".to_owned(),
         AcquireFailure::NoToken(counter) => {
-            format!("no fencing token from {}: {}", counter.node, counter.said)
+            format!("no fencing token from {}: {}", counter.node, counter.message())
         }
         AcquireFailure::TooLate { elapsed, ttl } => {
             let elapsed = format_duration(*elapsed);
             let ttl = format_duration(ttl.as_duration());
             format!("the attempt took {elapsed}, and too little is left of the TTL of {ttl}")
         }
-        AcquireFailure::Circle(_) => "the request was aborted to break a deadlock".to_owned(),
+        Deadlock(_) => "the request was aborted to break a deadlock".to_owned(),
         AcquireFailure::Deadline => {
             "the request's deadline has passed, or its client has cancelled it".to_owned()
         }

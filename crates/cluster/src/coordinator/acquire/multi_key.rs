@@ -531,7 +531,7 @@ impl MultiKeyAcquisition<'_> {
             return Ok(Err(NodeErrorKind::ServerError(reason.into())));
         }
         let node = self.coordinator.counter.display_name();
-        Err(AcquireFailure::NoToken(NodeDiagnostic { node, said: reason.to_owned() }))
+        Err(AcquireFailure::NoToken(NodeDiagnostic::new(node, reason.to_owned())))
     }
 }
 

@@ -290,6 +290,10 @@ pub enum AcquireFailure {
     Draining,
 }
 
+// The standard term for a released variant, which cannot be renamed.
+#[doc(hidden)]
+pub use AcquireFailure::Circle as Deadlock;
+
 impl AcquireFailure {
     /// Returns the failure for a lock that is unavailable although no holder is known.
     pub(super) fn contended_without_holder(retry_after: Duration) -> Self {
@@ -305,7 +309,7 @@ impl AcquireFailure {
 
     /// Returns whether the request must end even if its wait is not over.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Self::Deadline | Self::Draining | Self::Circle(_) | Self::LineFull(_))
+        matches!(self, Self::Deadline | Self::Draining | Deadlock(_) | Self::LineFull(_))
     }
 
     /// Returns whether a quorum has reported a holder of the lock.

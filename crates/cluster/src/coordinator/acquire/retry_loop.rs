@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::attempt::{self, AttemptResult, FanOutOrder};
 use super::attempt_limiter;
 use super::grant::Grant;
-use super::request::{AcquireFailure, KeyRequest};
+use super::request::{AcquireFailure, Deadlock, KeyRequest};
 use super::turn_request::TurnRequest;
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
@@ -141,7 +141,7 @@ fn failure_summary(failure: &AcquireFailure) -> String {
             "the nodes replied so late that too little of the lease's TTL remained"
         }
         AcquireFailure::Deadline => "the request deadline expired",
-        AcquireFailure::Circle(_) => "the request was aborted to break a deadlock",
+        Deadlock(_) => "the request was aborted to break a deadlock",
         AcquireFailure::Draining => "the proxy shut down",
     }
     .to_owned()
@@ -444,7 +444,7 @@ fn next(
         return WaiterAction::Attempt(collector);
     }
     if let Some(cycle) = queue.take_deadlock() {
-        return WaiterAction::Fail(AcquireFailure::Circle(cycle));
+        return WaiterAction::Fail(Deadlock(cycle));
     }
 
     if spec.is_semaphore()

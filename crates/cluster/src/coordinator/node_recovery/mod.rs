@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::{
-    FencingCounterKind, RecoveringNode, RecoveryAction, ResumptionDetector,
+    self, FencingCounterKind, RecoveringNode, RecoveryAction, ResumptionDetector,
 };
 use redlockd_engine::migration::CommitVoteCounters;
 use redlockd_engine::mutant;
@@ -218,7 +218,7 @@ impl NodeRecovery {
                     .await?;
                 0
             }
-            RecoveryAction::Teach(sources) => {
+            membership::Resync(sources) => {
                 let locks = Resync::run(self, recovering, sources).await?;
                 self.copy_ballot(recovering, sources).await?;
                 self.copy_counters(recovering, sources).await?;

@@ -556,10 +556,9 @@ impl<'a> Resync<'a> {
     async fn write_batch(&self, writes: &[(Key, ResyncOp)]) -> Result<Vec<Key>, RecoveryError> {
         let mut requests = Vec::with_capacity(writes.len());
         for (key, resync_op) in writes {
-            let mark = self.recovering.mark.clone();
             let op = Operation::Resync {
                 key: key.clone(),
-                recovery_id: mark,
+                recovery_id: self.recovering.mark.clone(),
                 resync_op: resync_op.clone(),
             };
             requests.push(self.recovery.ask(self.recovering.node, op));

@@ -83,9 +83,11 @@ impl Discovery {
             NodeKind::Slot(slot) => (slot.find_primary(&self.dialer, &self.login).await?, None),
             NodeKind::Sentinel(sentinel) => sentinel.find_primary().await?,
         };
-        let mut socket = self.dialer.open(&server, &self.login).await.map_err(|error| {
-            ConnectionError::Closed(format!("primary {}: {error}", server.address).into())
-        })?;
+        let mut socket = self
+            .dialer
+            .open(&server, &self.login)
+            .await
+            .map_err(|error| ConnectionError::at_primary(&server.address, error))?;
         socket.watch_password_file(&self.login);
 
         Ok(Box::new(DiscoveredConnection {

@@ -20,7 +20,7 @@ use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
 use crate::node::socket::RedisConnection;
 use crate::node::time_and_random::{Env, SystemEnv};
-use crate::node::{ConnectionError, DiscoveredPrimary};
+use crate::node::{ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary};
 
 /// The interval at which each Sentinel is queried for the primary.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -187,9 +187,7 @@ impl SentinelQueries {
     fn no_majority(&self, states: &[SentinelState]) -> ConnectionError {
         let answers: Vec<String> =
             (0..states.len()).map(|index| self.describe_sentinel(states, index)).collect();
-        ConnectionError::Closed(
-            format!("{} ({})", DiscoveredPrimary::NO_SENTINEL_MAJORITY, answers.join("; ")).into(),
-        )
+        ConnectionError::no_sentinel_majority(&answers)
     }
 
     /// Queries one Sentinel for the primary once per interval. Never returns.
@@ -275,7 +273,7 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
 
 /// Appends a suggested fix to an error message from a Sentinel.
 fn explain(error: &str) -> String {
-    if error.starts_with("auth:") {
+    if ConnectionFailure::decode(error).step == ConnectionStep::Login {
         "the Sentinel refused the login; set nodes.sentinel_username and \
          nodes.sentinel_password_file"
             .into()

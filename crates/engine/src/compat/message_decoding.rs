@@ -1,0 +1,64 @@
+//! Decodes the causes that released types can carry only as text: `ServerProbe::server`,
+//! `ServerProperties::refused` and [`VoteStatus::Foreign`].
+
+use crate::membership::VoteStatus;
+use crate::membership_record::STANDBY;
+use crate::preflight::{ProbeFailure, RefusalCause};
+
+impl ProbeFailure {
+    pub(crate) fn decode(error: &str) -> Self {
+        if error.contains("NOPERM") {
+            Self::NoPermission
+        } else if error.contains("WRONGPASS") || error.contains("NOAUTH") {
+            Self::LoginRefused
+        } else if error.contains("INFO") || error.contains("'info'") {
+            Self::UnusableInfo
+        } else if error.contains("?slots=") {
+            Self::WrongSlots
+        } else {
+            Self::Unreachable
+        }
+    }
+}
+
+impl RefusalCause {
+    /// Classifies an error that contains the server's reply. Redis has no error code for most causes.
+    pub(crate) fn of(error: &str) -> Self {
+        let signs: [(Self, &[&str]); 5] = [
+            (Self::VerbatimScriptReplication, &["non deterministic commands"]),
+            (Self::Sharded, &["CROSSSLOT"]),
+            (
+                Self::UnknownCommand,
+                &["unknown command", "Unknown Redis command", "Unknown command"],
+            ),
+            (
+                Self::NoWrites,
+                &[
+                    "OOM ",
+                    "MISCONF ",
+                    "READONLY ",
+                    "NOREPLICAS ",
+                    "MASTERDOWN ",
+                    "LOADING ",
+                    "BUSY ",
+                ],
+            ),
+            (Self::Acl, &["NOPERM", "ACL", "The user executing", "refused the PUBLISH"]),
+        ];
+
+        for (cause, texts) in signs {
+            if texts.iter().any(|text| error.contains(text)) {
+                return cause;
+            }
+        }
+        Self::Unsupported
+    }
+}
+
+impl VoteStatus {
+    /// Returns whether the node is a spare: configured, but not in the stored node list.
+    #[doc(hidden)]
+    pub fn is_standby(&self) -> bool {
+        matches!(self, Self::Foreign(why) if why.starts_with(STANDBY))
+    }
+}
