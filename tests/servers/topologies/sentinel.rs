@@ -225,3 +225,32 @@ async fn watch_behind_sentinel_recovers_from_a_killed_connection() {
         next_of_kind(&mut events, WatchEventKind::Complete).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_does_not_leave_a_primary_that_outlives_its_sentinels() {
+    let mut old = start_redis(&[]);
+    let new = start_redis(&[]);
+    let old_sentinels = three_sentinels(&old, "").await;
+    let new_sentinels = three_sentinels(&new, "").await;
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let configure = |sentinels: &[Sentinel]| {
+        let text =
+            format!("[nodes]\non_data_loss = 'resume'\nurls = ['{}']\n", url(ports(sentinels)));
+        std::fs::write(&file, text).unwrap();
+    };
+    configure(&old_sentinels);
+    let proxy = Proxy::start_with_file(file.path(), &[]).await;
+    wait_for_voting(&proxy, 1).await;
+
+    drop(old_sentinels);
+    wait_for_node(&proxy, 0, "the outage", |node| node.detail.contains("refused")).await;
+    configure(&new_sentinels);
+    until("the rejection", || async { proxy.log().contains("stop its old server").then_some(()) })
+        .await;
+    assert_eq!(new.cli(&["EXISTS", "redlockd:member"]), "0");
+
+    old.kill();
+    proxy.process.signal(nix::sys::signal::Signal::SIGHUP);
+    wait_for_node(&proxy, 0, "the new primary", |node| node.primary == new.address()).await;
+}

@@ -24,10 +24,7 @@ impl ConnectionFailure {
             ConnectionStep::Other
         };
 
-        // A stopped server removes its Unix socket.
-        let has_no_listener =
-            message.contains("Connection refused") || message.contains("No such file");
-        Self { step, has_no_listener, is_login_refused: message.contains(LOGIN) }
+        Self { step, is_login_refused: message.contains(LOGIN) }
     }
 
     pub(crate) fn login_message(reply: &str) -> Arc<str> {
@@ -65,7 +62,7 @@ mod tests {
             (primary, ConnectionStep::AnnouncedPrimary, true),
             (ConnectionError::no_sentinel_majority(&[]), ConnectionStep::SentinelMajority, false),
         ] {
-            let expected = ConnectionFailure { step, has_no_listener: false, is_login_refused };
+            let expected = ConnectionFailure { step, is_login_refused };
             assert_eq!(error.failure(), expected);
         }
     }

@@ -378,6 +378,15 @@ impl Coordinator {
         self.links[node].loss_history()
     }
 
+    pub(crate) async fn are_all_nodes_stopped(&self) -> bool {
+        for link in &self.links {
+            if !link.is_stopped().await {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Returns the status of each node in configuration order.
     pub fn nodes(&self) -> Vec<ServerStatusSnapshot> {
         self.links.iter().map(ServerStatusSnapshot::from_link).collect()

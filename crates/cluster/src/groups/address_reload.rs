@@ -11,9 +11,8 @@ use redlockd_engine::mutant;
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
-use crate::node::operation_queue::Reachability;
+use crate::node::ConnectionFailure;
 use crate::node::time_and_random::Env;
-use crate::node::{ConnectionFailure, ConnectionStep};
 use crate::task::spawn_boxed;
 
 /// How long the new connections may take to become usable.
@@ -72,8 +71,8 @@ pub enum AddressChangeError {
     #[error(
         "the new URLs reach none of the nodes that are in use, so they could start a second lock \
          service; another database number counts as another server. Replace one node at a time, \
-         and keep its name in nodes.names. To replace the only node, stop its old server, and then \
-         send SIGHUP to the proxy"
+         and keep its name in nodes.names. To replace the only node, stop its old server and any \
+         Sentinels, and then send SIGHUP to the proxy"
     )]
     NoKnownServer,
     /// The proxy could not grant locks with the new addresses. Contains the reasons.
@@ -90,26 +89,16 @@ impl NodeGroup {
         self.coordinators().try_for_each(|coordinator| coordinator.ready())
     }
 
-    /// Returns whether the host of every node refuses connections. Unlike silence, that shows that
-    /// the servers are stopped.
-    fn is_stopped(&self) -> bool {
-        self.nodes().iter().all(|node| match &node.status.reach {
-            Reachability::Down(why) => ConnectionFailure::decode(why).has_no_listener,
-            _ => false,
-        })
-    }
-
     /// Checks that this group is the same cluster as `old`, and that a switch would lose no working
-    /// node and no quorum.
-    fn check_works_like(&self, old: &Self, is_retry: bool) -> Result<(), AddressChangeError> {
+    /// node and no quorum. `is_old_stopped` is whether all servers of `old` are known to be stopped.
+    fn check_works_like(&self, old: &Self, is_old_stopped: bool) -> Result<(), AddressChangeError> {
         for (node, (name, server)) in self.named_nodes().enumerate() {
             self.check_node_works_like(old, node, name, server)?;
         }
 
         let continues =
             self.membership().zip(old.membership()).is_none_or(|(new, old)| new.continues(old));
-        // A retry could coincide with a restart of the old servers.
-        let replaces_all = !is_retry && old.is_stopped() && self.node_names() == old.node_names();
+        let replaces_all = is_old_stopped && self.node_names() == old.node_names();
         let mut is_same_cluster = continues || replaces_all;
         if mutant!("reload-needs-no-known-server") {
             is_same_cluster = true;
@@ -143,9 +132,7 @@ impl NodeGroup {
             (ServerHealth::Quarantined, _) => server.status.vote_status != Some(VoteStatus::Unread),
             (_, None) => !self.first().has_wrong_server(node),
             (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
-            (_, Some(false)) => {
-                !was_up && ConnectionFailure::decode(&why).step != ConnectionStep::Login
-            }
+            (_, Some(false)) => !was_up && !ConnectionFailure::decode(&why).is_login_refused,
         };
         if !is_acceptable {
             return Err(AddressChangeError::NodeFails(name, why));
@@ -221,7 +208,17 @@ impl NodeGroupRouter {
         let deadline = env.now() + CONNECT_TIMEOUT;
         loop {
             env.sleep_until(env.now() + POLL_INTERVAL).await;
-            match next.check_works_like(old, is_retry) {
+
+            let mut result = next.check_works_like(old, false);
+            // A retry could coincide with a restart of the old servers.
+            if matches!(result, Err(AddressChangeError::NoKnownServer))
+                && !is_retry
+                && old.first().are_all_nodes_stopped().await
+            {
+                result = next.check_works_like(old, true);
+            }
+
+            match result {
                 Ok(()) => break,
                 Err(error) if env.now() >= deadline => {
                     for coordinator in next.coordinators() {

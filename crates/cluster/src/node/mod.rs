@@ -89,6 +89,12 @@ pub trait Node: Send + Sync + 'static {
         Box::pin(tcp_connect::is_refused(endpoint))
     }
 
+    /// Returns whether every address in the node's URL refuses connections.
+    #[doc(hidden)]
+    fn refuses_connections(&self) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Opens a connection for pub/sub messages only.
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>>;
 
@@ -418,8 +424,6 @@ pub enum ConnectionError {
 #[non_exhaustive]
 pub struct ConnectionFailure {
     pub step: ConnectionStep,
-    /// Whether nothing listens at an address that was tried.
-    pub has_no_listener: bool,
     /// Whether a server has refused the credentials, in any step.
     pub is_login_refused: bool,
 }

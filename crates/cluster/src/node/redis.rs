@@ -33,7 +33,7 @@ use super::resp::format_error;
 use super::secret_mask::SecretMask;
 use super::socket::RedisConnection;
 use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
-use super::{accepted_passwords, tcp_connect};
+use super::{accepted_passwords, stream, tcp_connect};
 pub use crate::hash::sha1;
 
 /// The capacity of the buffer for unread pub/sub messages. A subscriber that overflows it loses
@@ -252,6 +252,10 @@ impl Node for RedisNode {
             Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
             None => Box::pin(self.open_connection()),
         }
+    }
+
+    fn refuses_connections(&self) -> BoxFuture<'_, bool> {
+        Box::pin(stream::is_refused(&self.address))
     }
 
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {

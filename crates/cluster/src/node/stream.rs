@@ -12,7 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
-use super::address::Transport;
+use super::address::topology::Topology;
+use super::address::{RedisAddress, Transport};
 use super::tcp_connect;
 
 /// A TCP, TLS or Unix byte stream.
@@ -40,6 +41,28 @@ pub(super) async fn connect(
             Ok((stream, peer))
         }
     }
+}
+
+/// Returns whether nothing listens at any host or socket in `address`.
+pub(super) async fn is_refused(address: &RedisAddress) -> bool {
+    if let Transport::Unix { path } = &address.transport {
+        // A stopped server removes its socket.
+        let signs = [io::ErrorKind::ConnectionRefused, io::ErrorKind::NotFound];
+        return UnixStream::connect(path).await.is_err_and(|error| signs.contains(&error.kind()));
+    }
+
+    let hosts = match address.topology() {
+        Some(Topology::Slot { seeds: hosts, .. } | Topology::Sentinel { sentinels: hosts, .. }) => {
+            hosts
+        }
+        None => return tcp_connect::is_refused(&address.label()).await,
+    };
+    for host in hosts {
+        if !tcp_connect::is_refused(&host.to_string()).await {
+            return false;
+        }
+    }
+    true
 }
 
 /// Opens a TCP connection that the kernel closes if data stays unacknowledged for `user_timeout`.

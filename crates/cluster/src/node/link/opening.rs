@@ -61,6 +61,23 @@ impl NodeLink {
         Ok(connection)
     }
 
+    /// Returns whether every known address of the node refuses connections. Unlike silence, that shows
+    /// that its server is stopped.
+    pub(crate) async fn is_stopped(&self) -> bool {
+        let primary = self.primary();
+        let test = async {
+            // The primary can outlive the Sentinels or cluster members in the URL.
+            if let Some(primary) = &primary
+                && !self.node.is_stopped(primary).await
+            {
+                return Ok(false);
+            }
+            Ok(self.node.refuses_connections().await)
+        };
+
+        !self.is_up() && self.call_before_use(test).await == Ok(true)
+    }
+
     fn validate_placement(&self, placement: &DiscoveredPrimary) -> Result<(), Reachability> {
         self.state().primary = Some(placement.primary.clone());
         self.state().is_slot = placement.is_slot;
