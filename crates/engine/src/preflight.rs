@@ -152,7 +152,10 @@ pub struct PreflightFinding {
 impl fmt::Display for PreflightFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = if self.node.is_empty() { String::new() } else { format!(" {}", self.node) };
-        write!(f, "{} {}{node}: {}. {}", self.severity.as_str(), self.name, self.value, self.advice)
+        if self.name != self.severity.as_str() {
+            write!(f, "{} ", self.severity.as_str())?;
+        }
+        write!(f, "{}{node}: {}. {}", self.name, self.value.trim_end_matches('.'), self.advice)
     }
 }
 
@@ -220,8 +223,8 @@ pub(crate) enum ProbeFailure {
     NoPermission,
     LoginRefused,
     UnusableInfo,
-    /// The URL needs another `slots` option.
-    WrongSlots,
+    /// A wrong slot or certificate, whose message has its own remedy.
+    Explained,
     Unreachable,
 }
 
@@ -234,9 +237,10 @@ fn unreachable_advice(error: &str) -> &'static str {
         ProbeFailure::UnusableInfo => {
             "Use a server that answers INFO as Redis does: the proxy needs it to detect data loss"
         }
-        ProbeFailure::WrongSlots => "Until then, the proxy does not use this server",
+        ProbeFailure::Explained => "Until then, the proxy does not use this server",
         ProbeFailure::Unreachable => {
-            "Start the server, or correct its URL or password in the proxy's configuration"
+            "Start the server, or correct its URL or password in the proxy's configuration. A TLS port \
+             needs rediss://, and a Redis Cluster has no database numbers"
         }
     }
 }

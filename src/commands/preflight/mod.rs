@@ -217,6 +217,9 @@ pub(super) async fn must_be_safe_to_bootstrap(
     let Report { findings, single_node_notes: mut notes, has_stopped_group, .. } =
         Report::inspect(config).await?;
     refuse_unsafe(config, &findings, false)?;
+    if let Some(finding) = findings.iter().find(|finding| finding.name == "anonymous") {
+        return Err(finding.to_string().into());
+    }
 
     if has_stopped_group {
         notes.push(

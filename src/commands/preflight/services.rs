@@ -82,6 +82,8 @@ pub(super) fn unverified_tls_finding(address: &RedisAddress) -> Option<Preflight
         value: "the server's certificate is not verified, so anyone on the network path can read \
                 the password and change locks"
             .to_owned(),
-        advice: "If the provider publishes its CA, set nodes.tls_ca_file instead".to_owned(),
+        advice: "If the provider publishes its CA, set nodes.tls_ca_file and remove the URL's TLS \
+                 option"
+            .to_owned(),
     })
 }

@@ -226,7 +226,7 @@ fn settings_findings(
 ) -> Vec<PreflightFinding> {
     let mut found = Vec::new();
 
-    if placement.requires_full_coverage {
+    if placement.requires_full_coverage && placement.one_slot_per_primary.len() > 1 {
         found.push(warning(
             "full-coverage",
             "",

@@ -185,6 +185,7 @@ class Guards(ServiceTest):
     def test_an_anonymous_server_works_only_alone_under_resume(self):
         service = Service(self.sandbox, IMITATIONS["upstash"])
         other = Service(self.sandbox, Profile())
+        self.assertIn("--nodes-on-data-loss resume", redlockd("bootstrap", "--nodes-urls", service.url).stderr)
         self.assert_grants_nothing(service.url, "--nodes-bootstrap", "now")
         self.assert_grants_nothing(service.url, *RESUME, "--fencing-url", other.url)
         self.assert_grants_nothing(other.url, *RESUME, "--fencing-url", service.url)

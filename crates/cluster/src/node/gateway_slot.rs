@@ -70,7 +70,8 @@ impl GatewaySlot {
         let why = format!(
             "this proxy would not see the locks of other proxies on the database; use its URL \
              {their_url}, as they do. To change the slot, stop them, wait until their locks have \
-             expired, and delete the key {RECORD_KEY}"
+             expired, and delete the key {RECORD_KEY}. That loses their long holds and the markers \
+             of their --once-per jobs"
         );
         Err(ConnectionError::Closed(why.into()))
     }

@@ -13,8 +13,8 @@ impl ProbeFailure {
             Self::LoginRefused
         } else if error.contains("INFO") || error.contains("'info'") {
             Self::UnusableInfo
-        } else if error.contains("?slots=") {
-            Self::WrongSlots
+        } else if error.contains("?slots=") || error.contains("?ssl_cert_reqs=") {
+            Self::Explained
         } else {
             Self::Unreachable
         }
