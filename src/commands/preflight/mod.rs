@@ -102,18 +102,18 @@ impl Report {
     /// Adds a finding with the flags that make the server usable, if `config` has one URL and such
     /// flags exist. `layers` is the source of `config`.
     pub(super) async fn add_working_flags(&mut self, config: &ProxyConfig, layers: &Layers) {
-        if let Some(flags) = self.find_working_flags(config, layers).await {
+        if let Some(advice) = self.working_flags_advice(config, layers).await {
             self.findings.push(PreflightFinding {
                 name: "flags",
                 severity: FindingSeverity::Warning,
                 node: "".into(),
                 value: "the server grants no locks with this configuration".to_owned(),
-                advice: format!("It passes the tests with: {flags}"),
+                advice,
             });
         }
     }
 
-    async fn find_working_flags(&self, config: &ProxyConfig, layers: &Layers) -> Option<String> {
+    async fn working_flags_advice(&self, config: &ProxyConfig, layers: &Layers) -> Option<String> {
         // Flags configure only the default group.
         if config.each_group().len() > 1 {
             return None;
@@ -126,7 +126,15 @@ impl Report {
             let report = Self::inspect(&corrected.config).await.ok()?;
             match report.correction {
                 Some(next) => correction = next,
-                None if report.can_grant(config) => return Some(corrected.flags(layers)),
+                None if report.can_grant(config) => {
+                    let next_step = if report.needs_bootstrap {
+                        "`redlockd bootstrap` once, and then "
+                    } else {
+                        ""
+                    };
+                    let flags = corrected.flags(layers);
+                    return Some(format!("Run {next_step}`redlockd serve` with: {flags}"));
+                }
                 None => return None,
             }
         }
