@@ -4,7 +4,7 @@
 //! recorded a later incarnation for it. Any other node might have lost locks, regardless of its
 //! persistence settings. It gets a new incarnation ID, the other nodes record that ID, and it is
 //! resynced from them before it votes again. If too few nodes can act as sources, it is quarantined
-//! until every lease that it might have lost has expired.
+//! until every lease that it might have lost has expired. The `resume` policy skips that wait.
 //!
 //! Every batch of replies includes the node's record and clock, so there is no gap between checking
 //! a node and counting its vote. The state here is one proxy's view. Decisions that affect all

@@ -241,7 +241,7 @@ impl NodeMembership {
             Phase::Superseded => {
                 self.process.superseded_since.get_or_insert(self.last_reply.received_at);
             }
-            // The node has just reconnected, so keep the earlier state.
+            // The record is not evaluated yet, as after a reconnect, so keep the earlier state.
             Phase::Unverified => {}
             _ => self.process.superseded_since = None,
         }

@@ -6,7 +6,7 @@
 //!
 //! | From | Event or transition | To |
 //! | --- | --- | --- |
-//! | any | the proxy connects, or must check for a failover | `Unverified` |
+//! | any | the proxy connects, checks for a failover or completes the record | `Unverified` |
 //! | `Unverified` | the record is read and checked | the record's phase |
 //! | `Voting`, `Recovering` | restart, failover, flush or eviction | `LostData` |
 //! | `Voting`, `Recovering` | another server gets a later incarnation ID | `Superseded` |
@@ -16,7 +16,7 @@
 //! | `Recovering` | a [`RecoveryAction`], then [`MembershipView::admission_change`] | `Voting` |
 //! | `Voting` | another node is added or removed | `Reconfiguring` |
 //! | `Reconfiguring` | [`Transition::Refresh`] commits the new list | `Voting` |
-//! | any | the node is removed, followed by [`Transition::Retire`] | `Standby` |
+//! | any | the node is removed; [`Transition::Retire`] then marks its record | `Standby` |
 //! | `Standby` | the node is added | `LostData` |
 //! | any | an [`UnfitReason`] arises | `Unfit` |
 //! | `Unfit` | an operator resolves the conflict | the record's phase |
