@@ -115,13 +115,21 @@ pub(super) struct NodeLockScan<'a> {
     run_id: Option<Arc<str>>,
     /// The cursor for the next step, or `None` once the scan is complete.
     cursor: Option<Arc<str>>,
+    /// Whether `key` is a shared lock whose holders are scanned, as opposed to a prefix.
+    scans_holders: bool,
     retry_timeout: Duration,
 }
 
 impl NodeLockScan<'_> {
     /// Starts a scan of the holders of the shared lock `key` on the same node.
     pub(super) fn holders_of(&self, key: Key) -> Self {
-        Self { key, cursor: Some("@0".into()), run_id: self.run_id.clone(), ..*self }
+        Self {
+            key,
+            cursor: Some("@0".into()),
+            scans_holders: true,
+            run_id: self.run_id.clone(),
+            ..*self
+        }
     }
 
     /// Restricts the scan to the given keys, which it reads in a single step.
@@ -169,7 +177,11 @@ impl NodeLockScan<'_> {
     /// Returns the next batch of locks, or `None` once the scan is complete.
     pub(super) async fn next(&mut self) -> Result<Option<ScanBatch>, NodeErrorKind> {
         let Some(from) = self.cursor.take() else { return Ok(None) };
-        let op = Operation::Scan { key: self.key.clone(), from, all: false };
+        let op = if self.scans_holders {
+            Operation::scan_holders(self.key.clone(), Some(from))
+        } else {
+            Operation::Scan { key: self.key.clone(), from, all: false }
+        };
         let step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
 
         // A cursor is not valid across a server restart.
@@ -304,6 +316,7 @@ impl Coordinator {
             key,
             run_id: self.node_run_id(node),
             cursor: Some("0".into()),
+            scans_holders: false,
             retry_timeout: Duration::ZERO,
         }
     }
