@@ -365,8 +365,11 @@ fn failed_fast_release_is_retried_only_if_nothing_changed() {
 /// No vote counts without the membership record and the time.
 #[test]
 fn failed_state_read_fails_the_call() {
-    let [heads, time, listeners] =
-        ["*2\r\n$1\r\nm\r\n$-1\r\n", "*2\r\n$1\r\n7\r\n$1\r\n0\r\n", "*0\r\n"];
+    let [heads, time, listeners] = [
+        "*2\r\n$1\r\nm\r\n$-1\r\n",
+        "*2\r\n$1\r\n7\r\n$1\r\n0\r\n",
+        "*4\r\n$1\r\nw\r\n:0\r\n$1\r\nw\r\n:0\r\n",
+    ];
     let outcome = |parts: [&str; 3]| {
         call(&planner(), &[acquire("a")], &[round_trip(&["+OK\r\n", &parts.concat()])]).0
     };
@@ -374,11 +377,14 @@ fn failed_state_read_fails_the_call() {
     assert!(outcome([heads, "-BUSY\r\n", listeners]).is_err());
     assert!(outcome([heads, ":1\r\n", listeners]).is_err());
     assert_eq!(&*outcome(["-WRONGTYPE\r\n", time, listeners]).unwrap().record, "");
-    assert_eq!(
-        &*outcome(["$-1\r\n", time, "-NOPERM\r\n"]).unwrap().record,
-        "",
-        "a missing PUBSUB permission does not fail the call"
-    );
+
+    let round_trips = [
+        round_trip(&["+OK\r\n", heads, time, "-NOPERM\r\n"]),
+        round_trip(&[&script("m", &[":1\r\n"])]),
+    ];
+    let (replies, sent) = call(&planner(), &[acquire("a")], &round_trips);
+    assert_eq!(replies.unwrap().replies, [Reply::Yes]);
+    assert_eq!(sent[1], "batch:E", "without PUBSUB, the grant is published for possible watchers");
 }
 
 /// A fake server that sends each response when the test supplies it.
