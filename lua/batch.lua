@@ -1,6 +1,6 @@
 -- Runs a batch of operations on one node in a single call.
 --
--- The batch script is the concatenation of listeners.lua, this file, the operation files and
+-- The batch script joins portability.lua, listeners.lua, this file, the operation files and
 -- batch_end.lua (see `node/lua_scripts.rs`). It handles everything that neither fast_release.lua
 -- nor a plain SET does. Each operation file adds its functions to `operations` and their argument
 -- counts to `arity`, under the operation's letter.

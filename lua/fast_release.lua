@@ -1,6 +1,6 @@
 -- Releases many exclusive locks in one call. This script handles most of a proxy's releases.
 --
--- The script is the concatenation of listeners.lua, this file, events.lua and fast_release_end.lua.
+-- The script joins portability.lua, listeners.lua, this file, events.lua and fast_release_end.lua.
 -- Most calls return before events.lua. That matters because every call creates each function that
 -- it passes, and creating one costs as much as releasing a lock.
 --

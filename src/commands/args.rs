@@ -166,7 +166,8 @@ pub struct ServeArgs {
 /// Arguments of `redlockd check`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit codes: 0 no problems found, 1 problems found, 64 invalid configuration, 69 a server is unreachable."
+    after_help = "Exit codes: 0 no problems found, or only risks that the configuration accepts, \
+        1 problems found, 64 invalid configuration, 69 a server is unreachable."
 )]
 pub struct CheckArgs {
     /// Read the configuration from this TOML file
