@@ -64,8 +64,10 @@ class ServiceTest(unittest.TestCase):
             self.assertEqual(proxy.process.poll(), 69, self.log())
             return
         self.assertNotIn("lock_id", proxy.acquire("refused", "--wait", "1s"))
-        self.assertRegex(proxy.run("nodes").stdout, "unfit|down")
+        wait_until(lambda: re.search("unfit|down", proxy.run("nodes").stdout), "the proxy rejects the node")
+        self.assertNotIn("lock_id", proxy.acquire("refused"))
         proxy.process.kill()
+        proxy.process.wait()
 
     def succeeds(self, result):
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
@@ -222,6 +224,21 @@ class Guards(ServiceTest):
                 self.assertIn(query or "without ?slots=", check(service.url + other, *RESUME).stdout)
                 self.assert_grants_nothing(service.url + other, *RESUME)
             self.token(proxy)
+
+    def test_a_refused_slot_works_after_the_advised_steps(self):
+        service = Service(self.sandbox, Profile())
+        old = self.serve(service.url + "?slots=1", *RESUME)
+        before = self.token(old)
+
+        new = ServiceProxy(self.sandbox, service.url + "?slots=2", *RESUME)
+        new.start()
+        wait_until(lambda: "delete the key redlockd:member" in self.log(), "the proxy names the remedy")
+
+        old.process.terminate()
+        old.process.wait()
+        service.admin.delete("redlockd:member")
+        new.wait_until_ready()
+        self.assertGreater(self.token(new), before)
 
     def test_check_finds_all_flags_at_once(self):
         sharded = Service(self.sandbox, replace(IMITATIONS["upstash"], lua="lua51", is_sharded=True))
