@@ -30,7 +30,7 @@ end
 
 local function acquire(key, value, ttl)
   -- On Kvrocks, SET NX overwrites a key of another type, such as a shared lock.
-  local is_taken = args[2] == '2' and read(key) ~= nil
+  local is_taken = is_opaque and read(key) ~= nil
   if is_taken or not call('SET', key, value, 'NX', 'PX', ttl) then
     local stored = read(key)
     if not stored or not supersedes(value, stored) then return describe_key(key, stored) end

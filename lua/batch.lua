@@ -26,6 +26,8 @@
 
 -- The run_id of this server process. A connection never outlives the process that it probed.
 local run_id = args[1]
+local is_opaque = args[2] == '2'
+local is_lock_node = is_opaque or args[2] == '1'
 -- `key` is the index of the last key whose operation has an entry in `reply`.
 local reply, key = try('TIME'), 2
 if reply.err then return {err = reply.err .. ' (TIME in a script)'} end

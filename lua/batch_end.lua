@@ -24,7 +24,7 @@ end
 -- Every vote carries the record, so that a node that has just been flushed cannot vote. A key of
 -- another type reads as missing.
 local block
-if args[2] == '1' or args[2] == '2' then
+if is_lock_node then
   local heads = try('MGET', keys[1], keys[2])
   if heads.err then return heads end
   record, block = heads[1] or '', heads[2]

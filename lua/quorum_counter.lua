@@ -46,7 +46,7 @@ end
 
 local function count(bucket, least)
   -- An opaque node can fail over to older counters unnoticed, so its tokens follow its clock.
-  if args[2] == '2' then least = math.max(least, reply[1] * 1000000 + reply[2] - 1) end
+  if is_opaque then least = math.max(least, reply[1] * 1000000 + reply[2] - 1) end
   local number = call('HINCRBY', counters, bucket, 1)
   if number <= least then
     number = least + 1

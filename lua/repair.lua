@@ -11,7 +11,7 @@
 arity.H = 2
 operations.H = function(key, value, ends_at)
   -- See `is_taken` in acquire.lua.
-  if args[2] == '2' and read(key) ~= nil then return 0 end
+  if is_opaque and read(key) ~= nil then return 0 end
   if not has_ended(key, value) and call('SET', key, value, 'NX', 'PXAT', ends_at) then return 1 end
   return 0
 end

@@ -15,7 +15,7 @@ local counter_format = 'run %s %.0f %s'
 -- The replication ID under which the block was stored, and that of this connection. They differ
 -- after a failback, which keeps the run_id but can restore an older count.
 local replid_key = 'redlockd:fence:replid'
-local replid = args[2] ~= '0' and args[2] ~= '1' and args[2] ~= '2' and args[2]
+local replid = not is_lock_node and args[2] ~= '0' and args[2]
 
 local function take_tokens(name, count)
   if replid and try('GET', replid_key) ~= replid then return nil end
