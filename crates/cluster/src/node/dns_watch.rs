@@ -19,7 +19,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Waits until `host` no longer resolves to `peer`, and leads to another usable Redis process than
 /// the one with `run_id`. `open` connects to the hostname.
 ///
-/// A failed lookup changes nothing, and neither does another address of the same server.
+/// A failed lookup changes nothing, and neither does another address of the same server. A server
+/// without a `run_id` cannot be recognized, so each new address counts as another server.
 pub(super) async fn moved<Server: Connection, Opening>(
     host: &str,
     peer: SocketAddr,
