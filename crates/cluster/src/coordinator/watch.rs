@@ -460,9 +460,11 @@ impl Coordinator {
         subscribed: &[BTreeSet<PubSubChannel>],
         channels: &[PubSubChannel],
     ) -> Option<Arc<str>> {
-        let unsubscribed = subscribed
-            .iter()
-            .position(|of_node| channels.iter().any(|channel| !of_node.contains(channel)))?;
+        // The events of a standby node do not count towards a quorum.
+        let unsubscribed = self
+            .quorum()
+            .members()
+            .find(|node| channels.iter().any(|channel| !subscribed[*node].contains(channel)))?;
         Some(self.links[unsubscribed].address().clone())
     }
 

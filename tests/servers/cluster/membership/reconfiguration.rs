@@ -120,6 +120,21 @@ async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
     assert!(!status.message().contains(&cluster.nodes[4].address()), "{status:?}");
 }
 
+#[tokio::test]
+async fn a_watch_is_complete_while_a_standby_node_is_down() {
+    let mut cluster = fresh_cluster(5);
+    drop(proxy_for(&cluster, 3, false, MAX_TTL).await);
+    let proxy = proxy_for(&cluster, 5, false, MAX_TTL).await;
+    cluster.nodes[4].kill();
+
+    let mut client = proxy.client().await;
+    let mut events = client.watch(proto::WatchRequest::default()).await.unwrap().into_inner();
+    let completion = async {
+        while events.message().await.unwrap().unwrap().kind() != proto::WatchEventKind::Complete {}
+    };
+    tokio::time::timeout(TEST_TIMEOUT, completion).await.expect("the watch stays in a gap");
+}
+
 /// Renews one lease until `is_over`. Fails if that lease is denied or lapses.
 async fn keep_one_lease(proxy: &Proxy, is_over: &AtomicBool) {
     let mut client = proxy.client().await;
