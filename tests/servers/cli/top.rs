@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::pty::{Winsize, openpty};
+use nix::sys::signal::Signal;
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use redlockd::proto::AcquireRequest;
 
@@ -127,4 +128,30 @@ async fn top_shows_the_locks_that_any_one_node_lacks() {
         run(&proxy, &["top"]).stdout.contains("\n3 locks").then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn top_quits_while_the_proxy_does_not_respond() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", silent.local_addr().unwrap());
+    for key in [Some(b"\x03"), None] {
+        let terminal =
+            openpty(&Winsize { ws_row: 40, ws_col: 132, ws_xpixel: 0, ws_ypixel: 0 }, None)
+                .unwrap();
+        let is_raw =
+            || !tcgetattr(&terminal.slave).unwrap().local_flags.contains(LocalFlags::ICANON);
+        let [input, output] = [(); 2].map(|()| Stdio::from(terminal.slave.try_clone().unwrap()));
+        let mut process =
+            Process::spawn(redlockd().args(["top", "--server", &url]).stdin(input).stdout(output));
+        until("raw mode", async || is_raw().then_some(())).await;
+
+        match key {
+            Some(key) => File::from(terminal.master.try_clone().unwrap()).write_all(key).unwrap(),
+            None => process.signal(Signal::SIGTERM),
+        }
+
+        // A request that runs into its timeout would cause another exit code.
+        assert_eq!(process.wait_for_exit().await.code(), Some(DONE), "{key:?}");
+        assert!(!is_raw());
+    }
 }

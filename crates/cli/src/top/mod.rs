@@ -77,7 +77,8 @@ async fn show_until_quit(
     in_colour: bool,
 ) -> Result<(), CliError> {
     let mut screen = AlternateScreenGuard::open().map_err(CliError::output)?;
-    let mut snapshot = fetch_snapshot(&calls, args).await?;
+    let Some(first) = screen.unless_quit(fetch_snapshot(&calls, args)).await else { return Ok(()) };
+    let mut snapshot = first?;
     let mut failure = None;
 
     loop {
@@ -100,7 +101,10 @@ async fn show_until_quit(
             }
         }
 
-        match fetch_snapshot(&calls, args).await {
+        let Some(fetched) = screen.unless_quit(fetch_snapshot(&calls, args)).await else {
+            return Ok(());
+        };
+        match fetched {
             Ok(new) => {
                 snapshot = new;
                 failure = None;
@@ -108,7 +112,9 @@ async fn show_until_quit(
             Err(error) => {
                 failure = Some(error);
                 // Reconnect to whichever configured proxy is reachable.
-                if let Ok(new) = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await {
+                let connect = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT);
+                let Some(connected) = screen.unless_quit(connect).await else { return Ok(()) };
+                if let Ok(new) = connected {
                     calls = new;
                 }
             }

@@ -115,6 +115,15 @@ impl AlternateScreenGuard {
         matches!(output::written(&format!("\x1b[H{lines}\x1b[J")), Ok(WriteOutcome::Yes))
     }
 
+    /// Runs `work`. Returns `None` if the user quits before it finishes.
+    pub(super) async fn unless_quit<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            _ = self.terminated.recv() => None,
+            _ = self.keys.recv() => None,
+            output = work => Some(output),
+        }
+    }
+
     /// Waits for the next event. Safe to cancel.
     pub(super) async fn next_event(&mut self) -> TerminalEvent {
         tokio::select! {
