@@ -252,7 +252,11 @@ impl UnixSocketListener {
     fn try_bind(path: &Path) -> Result<Self, String> {
         let is_socket =
             std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
-        if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+        // Other errors, such as a missing permission, also occur while a process is listening.
+        if is_socket
+            && std::os::unix::net::UnixStream::connect(path)
+                .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        {
             std::fs::remove_file(path)
                 .map_err(|error| format!("cannot remove the stale socket file: {error}"))?;
         }

@@ -2,6 +2,7 @@
 //! revocation and the audit log.
 
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use redlockd::client::Client;
+use redlockd_server::transport::UnixSocketListener;
 
 use crate::support::certificates::Certificates;
 use crate::support::*;
@@ -288,6 +290,18 @@ async fn unix_socket_serves_local_clients() {
     proxy.process.signal(Signal::SIGTERM);
     proxy.process.wait_for_exit().await;
     assert!(!path.exists(), "it takes its socket along");
+}
+
+/// Uses a datagram socket to cause the error, because file permissions do not restrict root.
+#[tokio::test]
+async fn a_live_unix_socket_is_kept_if_connecting_to_it_fails() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("s");
+    let _live = UnixDatagram::bind(&path).unwrap();
+
+    let Err(error) = UnixSocketListener::bind(&path) else { panic!("the socket was replaced") };
+    assert_contains(&error, &["in use"]);
+    UnixDatagram::unbound().unwrap().connect(&path).unwrap();
 }
 
 /// Prometheus and health probes use HTTP/1.1, so this test does too.
