@@ -72,7 +72,8 @@ impl Api {
         let status = status?;
         let mut related = related?;
         if let Some((ancestor, _)) = &related.above
-            && authorizer.may(Permission::See, ancestor.as_str()).is_err()
+            && let Some(rights) = authorizer.visibility()
+            && !rights.allow(Permission::See, ancestor.as_str())
         {
             related.above = None;
         }

@@ -177,3 +177,30 @@ async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
     assert_eq!(serve.code, 69, "{}", serve.stderr);
     assert_contains(&serve.stderr, &["audit.file", "/nowhere/audit.log", "No such file"]);
 }
+
+#[tokio::test]
+async fn get_hides_an_ancestor_without_auditing_a_denial() {
+    let cluster = Cluster::start(3);
+    let access = AccessFixture::new();
+    access.write(&[
+        ("worker", "lock = ['//stock', '//stock/*']"),
+        ("public", "see = ['//stock/eu']"),
+    ]);
+    let path = access.token("audit.log");
+    let mut proxy = access.proxy(&cluster, &["--audit-file", path.to_str().unwrap()]).await;
+    let acquire = ["acquire", "//stock", "--subtree", "--ttl", "200s", "--owner", "stocktaker"];
+    let ran = access.run_as(&proxy, "worker", &acquire);
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+
+    let get_as = |caller: &str| access.run_as(&proxy, caller, &["get", "//stock/eu"]).stdout;
+    until("the ancestor", async || get_as("worker").contains("stocktaker").then_some(())).await;
+    let shown = get_as("public");
+    assert!(shown.contains("free") && !shown.contains("stocktaker"), "{shown}");
+
+    // A shutdown flushes the audit log.
+    proxy.process.signal(Signal::SIGTERM);
+    proxy.process.wait_for_exit().await;
+    let entries = read_entries(&path);
+    assert_eq!(entries.last().unwrap()["event"], "end");
+    assert!(entries.iter().all(|entry| entry["name"] != "//stock"), "{entries:?}");
+}
