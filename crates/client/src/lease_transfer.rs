@@ -80,8 +80,7 @@ impl Client {
             Some(Fencing::FencingToken(token)) => Token::new(token),
             _ => None,
         };
-        let slot =
-            held.name.rsplit_once('#').and_then(|(_, slot)| slot.parse().ok()).unwrap_or_default();
+        let slot = parse_slot(&held.name).unwrap_or_default();
         let max_hold_deadline =
             options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
         let end = sent + duration(held.validity);
@@ -108,4 +107,30 @@ async fn timed_check(
     let sent = clock::now();
     let response = service.check(request).await?;
     Ok(response.map(|response| (sent, response.outcome)))
+}
+
+/// Returns the slot of a lock name from `name#1` to `name#999`, and `None` for any other name.
+///
+/// Such a lock is the semaphore's slot even if it was acquired by its full name.
+fn parse_slot(name: &str) -> Option<u32> {
+    let (semaphore, digits) = name.rsplit_once('#')?;
+    if semaphore.is_empty() || digits.len() > "999".len() || digits.starts_with(['0', '+']) {
+        return None;
+    }
+    digits.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_slot;
+
+    #[test]
+    fn only_a_suffix_that_a_semaphore_uses_is_a_slot() {
+        for (name, slot) in [("a#1", 1), ("a#7#42", 42), ("a#999", 999)] {
+            assert_eq!(parse_slot(name), Some(slot), "{name}");
+        }
+        for name in ["a", "a#", "a#b", "a#1000", "a#042", "a#+4", "#42"] {
+            assert_eq!(parse_slot(name), None, "{name}");
+        }
+    }
 }
