@@ -158,7 +158,8 @@ fn role(probe: &ServerProbe) -> &'static str {
 fn persistence(server: &ServerProperties) -> &str {
     match (server.append_only.as_deref(), server.fsync.as_deref()) {
         (Some("yes"), Some(fsync)) => fsync,
-        (Some("no"), _) => "none",
+        // The `save` setting is not read, so the server may still write snapshots.
+        (Some("no"), _) => "no-aof",
         _ => "unknown",
     }
 }

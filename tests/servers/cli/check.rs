@@ -128,6 +128,14 @@ fn text_output_has_a_table_and_advice() {
 }
 
 #[test]
+fn a_server_with_snapshots_is_not_shown_as_without_persistence() {
+    let node = Redis::start(&["--appendonly", "no", "--save", "3600", "1"]);
+    let args = ["check", "--nodes-urls", &node.url(), "--nodes-timeout", "1s"];
+    let ran: CommandOutput = redlockd().args(args).output().unwrap().into();
+    assert_contains(&ran.stdout, &["noeviction   no-aof "]);
+}
+
+#[test]
 fn one_server_listed_twice_is_found_through_different_addresses() {
     let cluster = healthy_cluster();
     let mut urls = cluster.urls();
