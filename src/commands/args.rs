@@ -185,7 +185,7 @@ pub struct CheckArgs {
 #[command(
     after_help = "A new Redis server looks the same as one that lost all its data, so by default it may vote only after \
          limits.max_ttl has passed. This command skips that wait. Run it manually, never from a deployment manifest. \
-         Never run it after data loss, because earlier lock holders may still be running. It opens no ports and can \
+         After data loss, run it only if no earlier lock holder is still working. It opens no ports and can \
          run while proxies are running.\n\nExit codes: 0 all nodes can vote, 64 invalid configuration, 69 some nodes \
          cannot vote."
 )]

@@ -66,8 +66,8 @@ pub(super) fn outage_note(config: &ProxyConfig, members: &MembershipView) -> Str
         None => ["limits.max_ttl", "set nodes.on_data_loss to `resume`"],
     };
     format!(
-        "{note}. Such a stop ends every running job. To shorten it, lower {lower}. If a rare second \
-         holder is acceptable, {resume}"
+        "{note}. Such a stop ends every running job. To shorten future stops, lower {lower}. If a \
+         rare second holder is acceptable, {resume}"
     )
 }
 

@@ -302,8 +302,8 @@ impl Session {
     pub(super) fn describe_blocker(&self, blocker: RenewalBlocker) -> String {
         let mut text = match blocker {
             RenewalBlocker::NotHeld => {
-                "the lease is not held on a quorum of nodes: it expired, or was released, deleted \
-                 or moved to another session"
+                "the lease is not held on a quorum of nodes: it expired, or was released, deleted, \
+                 lost by Redis or moved to another session"
             }
             RenewalBlocker::NoQuorum => "cannot renew the lease: too few nodes respond in time",
             RenewalBlocker::NoKeepAlive => {
