@@ -3,6 +3,7 @@
 `REAL_SERVERS` lists further server programs to test.
 """
 
+import json
 import os
 import re
 import shlex
@@ -17,6 +18,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from parity.sandbox import LOCALHOST, HarnessError, Sandbox, wait_until
+from parity.server import Server
 
 from .profiles import ENTERPRISE, IMITATIONS, Profile
 from .service import REDLOCKD, RESUME, TIMEOUT, Service, ServiceProxy, check, redlockd, start_server
@@ -37,6 +39,8 @@ LOCK_TYPES = [
     (["{left} {right}"], "{right}"),
     (["//tree/a", "//tree/b"], "//tree --subtree"),
 ]
+
+PASSWORDS = [b"secret-token-%d" % number for number in range(5)]
 
 
 class ServiceTest(unittest.TestCase):
@@ -82,6 +86,22 @@ class ServiceTest(unittest.TestCase):
         lease = self.granted(proxy, "counted", "--wait", "30s")
         self.succeeds(proxy.run("release", lease["lock_id"]))
         return lease["fencing_token"]
+
+    def watch_a_handover(self, first, second, while_waiting=lambda: None):
+        self.sandbox.spawn("watch", [REDLOCKD, "watch", "--server", second.address, "watched"])
+        wait_until(lambda: re.search(r"\bcomplete", self.log("watch")), "the watch starts")
+        lease = self.granted(first, "watched", "--owner", "holder")
+        wait_until(lambda: "holder" in self.log("watch"), "the watch reports the first grant")
+
+        with ThreadPoolExecutor() as pool:
+            waiter = pool.submit(self.granted, second, "watched", "--wait", "60s", "--owner", "successor")
+            wait_until(lambda: "successor" in first.run("waits").stdout, "the other proxy reports the waiter")
+            while_waiting()
+            self.succeeds(first.run("release", lease["lock_id"]))
+            self.assertGreater(waiter.result()["fencing_token"], lease["fencing_token"])
+
+        wait_until(lambda: "successor" in self.log("watch"), "the watch reports the second grant")
+        self.assertRegex(self.log("watch"), "(?s)holder.*released.*successor")
 
     def advised_flags(self, url):
         output = check(url).stdout
@@ -144,20 +164,6 @@ class Table(ServiceTest):
                 self.succeeds(second.run("renew", lease["lock_id"], "--ttl", "3m"))
                 self.succeeds(second.run("release", lease["lock_id"]))
             self.granted(second, *excluded.split())
-
-    def watch_a_handover(self, first, second):
-        self.sandbox.spawn("watch", [REDLOCKD, "watch", "--server", second.address, "watched"])
-        wait_until(lambda: re.search(r"\bcomplete", self.log("watch")), "the watch starts")
-        lease = self.granted(first, "watched", "--owner", "holder")
-
-        with ThreadPoolExecutor() as pool:
-            waiter = pool.submit(self.granted, second, "watched", "--wait", "60s", "--owner", "successor")
-            wait_until(lambda: "successor" in first.run("waits").stdout, "the other proxy reports the waiter")
-            self.succeeds(first.run("release", lease["lock_id"]))
-            self.assertGreater(waiter.result()["fencing_token"], lease["fencing_token"])
-
-        wait_until(lambda: "successor" in self.log("watch"), "the watch reports the second grant")
-        self.assertRegex(self.log("watch"), "(?s)holder.*released.*successor")
 
     def run_job(self, proxy):
         return self.succeeds(
@@ -264,21 +270,84 @@ class Guards(ServiceTest):
         self.succeeds(proxy.run("acquire", "lock", "--wait", "60s"))
 
 
+class SeveralNodesWithSlots(ServiceTest):
+    def start_node(self, name):
+        server = Server(self.sandbox, name, (LOCALHOST, self.sandbox.reserve_port()), [], on_eviction=print)
+        self.addCleanup(server.admin.close)
+        return server
+
+    def wait_until_voting(self, proxy, servers):
+        # The run IDs rule out a state from before a restart.
+        expected = {(server.info("run_id"), "up") for server in servers}
+
+        def states():
+            nodes = map(json.loads, proxy.run("nodes", "-o", "json").stdout.splitlines())
+            return {(node["run_id"], node["state"]) for node in nodes}
+
+        wait_until(lambda: states() == expected, "every node votes")
+
+    def restart_each_node(self, count):
+        servers = [self.start_node(f"node-{number}") for number in range(count)]
+        urls = ",".join(f"redis://{LOCALHOST}:{server.address[1]}?slots=16383" for server in servers)
+        self.succeeds(redlockd("bootstrap", "--nodes-urls", urls, *TIMEOUT))
+        # The proxy that grants a lock can refuse it to others without asking the nodes.
+        first, second = (self.serve(urls, "--nodes-probe-interval", "100ms") for _ in range(2))
+        self.wait_until_voting(first, servers)
+        kept = self.granted(first, "kept")
+        tokens = [self.token(second)]
+
+        for server in servers:
+            server.kill()
+            server.start()
+            self.assertNotIn("lock_id", second.acquire("kept"))
+
+            for proxy in (first, second):
+                self.wait_until_voting(proxy, servers)
+            self.assertIn("kept", server.lock_names())
+            self.assertEqual(second.acquire("kept")["outcome"], "contended")
+            tokens.append(self.token(second))
+
+        self.assertEqual(tokens, sorted(set(tokens)))
+        self.succeeds(first.run("release", kept["lock_id"]))
+        self.assertGreater(self.granted(second, "kept", "--wait", "30s")["fencing_token"], kept["fencing_token"])
+
+    def test_a_lock_survives_empty_restarts_of_three_nodes(self):
+        self.restart_each_node(3)
+
+    def test_a_lock_survives_empty_restarts_of_five_nodes(self):
+        self.restart_each_node(5)
+
+
 class ExpiringPassword(ServiceTest):
+    def setUp(self):
+        super().setUp()
+        self.service = Service(self.sandbox, Profile())
+        self.gateway = self.service.gateway
+        self.file = self.sandbox.directory / "password"
+        self.gateway.passwords.add(PASSWORDS[0])
+        self.file.write_bytes(PASSWORDS[0])
+
+    def serve_with_password(self):
+        return self.serve(self.service.url, *RESUME, "--nodes-password-file", str(self.file))
+
+    def rotate(self, old, new):
+        self.gateway.passwords.add(new)
+        self.file.write_bytes(new + b"\n")
+        wait_until(
+            lambda: all(client.is_subscribed or client.password == new for client in self.gateway.clients.copy()),
+            "every command connection presents the new token",
+        )
+        self.gateway.expire(old)
+
+    def test_a_watch_and_a_waiter_survive_a_rotation(self):
+        def rotate_and_resubscribe():
+            self.rotate(*PASSWORDS[:2])
+            wait_until(lambda: re.search(r"(?s)\bgap.*\bcomplete", self.log("watch")), "the watch continues")
+
+        self.watch_a_handover(self.serve_with_password(), self.serve_with_password(), rotate_and_resubscribe)
+
     def test_four_rotations_under_load_fail_no_acquire(self):
-        gateway = (service := Service(self.sandbox, Profile())).gateway
-        file = self.sandbox.directory / "password"
-        passwords = [b"secret-token-%d" % number for number in range(5)]
-        gateway.passwords.add(passwords[0])
-        file.write_bytes(passwords[0])
-        proxy = self.serve(service.url, *RESUME, "--nodes-password-file", str(file))
-
-        def command_connections():
-            return [connection for connection in gateway.clients.copy() if not connection.is_subscribed]
-
-        def has_logged_in(password):
-            return all(connection.password == password for connection in command_connections())
-
+        proxy = self.serve_with_password()
         grants = []
         stop = threading.Event()
 
@@ -292,14 +361,11 @@ class ExpiringPassword(ServiceTest):
         self.addCleanup(stop.set)
         workers = [pool.submit(work, f"lock-{number}") for number in range(4)]
 
-        file.write_bytes(b"secret-token-wrong")
+        self.file.write_bytes(b"secret-token-wrong")
         wait_until(lambda: "refuses the changed password file" in self.log(), "the proxy reports the wrong token")
 
-        for old, new in pairwise(passwords):
-            gateway.passwords.add(new)
-            file.write_bytes(new + b"\n")
-            wait_until(partial(has_logged_in, new), "every connection presents the new token")
-            gateway.expire(old)
+        for old, new in pairwise(PASSWORDS):
+            self.rotate(old, new)
             grants.clear()
             wait_until(lambda: len(grants) >= 10, "locking continues")
 
