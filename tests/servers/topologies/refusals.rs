@@ -106,3 +106,40 @@ async fn a_reload_accepts_another_seed_but_not_another_cluster() {
         assert!(is_held(&mut client, &held.lock_id).await);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_does_not_leave_a_running_cluster_that_refuses_the_login() {
+    let mut old = start_cluster(3, 0);
+    let empty = start_cluster(3, 0);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let configure = |url: String| {
+        let text = format!("[nodes]\non_data_loss = 'resume'\nurls = ['{url}']\n");
+        std::fs::write(&file, text).unwrap();
+    };
+    configure(url_for_user(&old, "proxy"));
+    let proxy = Proxy::start_with_file(file.path(), &[]).await;
+    wait_for_voting(&proxy, 3).await;
+
+    for member in 0..3 {
+        cut_off(&old, member, "proxy");
+    }
+    wait_for_voting(&proxy, 0).await;
+    configure(empty.url());
+    until("the rejection", || async { proxy.log().contains("stop its old server").then_some(()) })
+        .await;
+    for slot in SLOTS {
+        assert_eq!(on_key(&empty, slot, "EXISTS", "redlockd:member"), "0");
+    }
+
+    // Another login for the same cluster is accepted.
+    configure(old.url());
+    wait_for_voting(&proxy, 3).await;
+
+    // So is the other cluster, once the old one has stopped.
+    for member in 0..3 {
+        old.kill(member);
+    }
+    wait_for_voting(&proxy, 0).await;
+    configure(empty.url());
+    wait_for_voting(&proxy, 3).await;
+}

@@ -96,10 +96,8 @@ impl NodeGroup {
             self.check_node_works_like(old, node, name, server)?;
         }
 
-        let continues =
-            self.membership().zip(old.membership()).is_none_or(|(new, old)| new.continues(old));
         let replaces_all = is_old_stopped && self.node_names() == old.node_names();
-        let mut is_same_cluster = continues || replaces_all;
+        let mut is_same_cluster = self.continues(old) || replaces_all;
         if mutant!("reload-needs-no-known-server") {
             is_same_cluster = true;
         }
@@ -111,6 +109,21 @@ impl NodeGroup {
             Ok(()) => self.ready().map_err(AddressChangeError::NotReady),
             Err(_) => Ok(()),
         }
+    }
+
+    /// Returns whether this group reaches a server of the cluster that `old` uses.
+    fn continues(&self, old: &Self) -> bool {
+        let Some((membership, previous)) = self.membership().zip(old.membership()) else {
+            return true;
+        };
+
+        let primaries = self.primaries();
+        let known = old.primaries();
+        // A fixed address has no primary, and its endpoint identifies the server.
+        let was_discovered = known.iter().any(Option::is_some);
+        membership.continues(previous, |node| {
+            was_discovered && primaries[node].is_some() && !known.contains(&primaries[node])
+        })
     }
 
     /// Checks that the node at index `node` works at least as well as its namesake in `old`.

@@ -204,8 +204,12 @@ impl SharedMembershipState {
     }
 
     /// Returns whether this state reaches a server of the cluster that `previous` uses.
-    pub(crate) fn continues(&self, previous: &Self) -> bool {
-        self.members().continues(&previous.members())
+    pub(crate) fn continues(
+        &self,
+        previous: &Self,
+        has_new_primary: impl Fn(NodeIndex) -> bool,
+    ) -> bool {
+        self.members().continues(&previous.members(), has_new_primary)
     }
 
     /// Returns the lock key prefixes that proxies have registered on the nodes.

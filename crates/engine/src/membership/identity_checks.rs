@@ -60,15 +60,19 @@ impl MembershipView {
 
     /// Returns whether this view reaches a server of the cluster that `previous` uses: the same
     /// server as `previous`, or one that has its node's latest incarnation.
+    ///
+    /// `has_new_primary` returns whether a node was discovered on a server that `previous` does not
+    /// use. The endpoint cannot show that for a slot, which has the same one in every Redis Cluster.
     #[doc(hidden)]
-    pub fn continues(&self, previous: &Self) -> bool {
+    pub fn continues(&self, previous: &Self, has_new_primary: impl Fn(NodeIndex) -> bool) -> bool {
         if self.follows_only_node(previous) || !previous.identity.has_accepted_any() {
             return true;
         }
 
         self.members().filter(|node| self.nodes[*node].is_reachable()).any(|node| {
-            previous.uses_endpoint(self.identity.accepted_endpoint(node))
-                || self.is_intact_member_of(node, previous)
+            let endpoint = self.identity.accepted_endpoint(node);
+            let is_same_server = previous.uses_endpoint(endpoint) && !has_new_primary(node);
+            is_same_server || self.is_intact_member_of(node, previous)
         })
     }
 
