@@ -541,6 +541,7 @@ prove-upgrade:
 # dependency features, so that cargo can reuse the dependencies.
 target/upgrade/%/redlockd:
 	CARGO="$(CARGO)" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_LTO=off \
+	  CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=16 \
 	  tools/cargo-at $* $(@D) build --locked --workspace --bin redlockd --example leader
 	cp $(@D)/source/docs/operations.md $(@D)
 	cp $(@D)/output/debug/redlockd $@
