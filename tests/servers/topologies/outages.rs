@@ -228,7 +228,7 @@ fn print_the_table() {
             })
         });
         println!(
-            "| Setup | Policy | Clean restart | Crash | Planned failover | Unplanned failover |"
+            "| Setup | Policy | Clean restart | Data loss | Planned failover | Unplanned failover |"
         );
         println!("| --- | --- | --- | --- | --- | --- |");
         for (label, policy, cells) in lines.into_iter().flatten() {
