@@ -117,10 +117,13 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
     request.set_timeout(Duration::from_millis(600));
     let status = client.clone().acquire(request).await.unwrap_err();
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status:?}");
+    // The client cancels the call at the same deadline, and either timer can fire first.
     until("the answer to be counted", || async {
-        let counted = proxy
-            .metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"deadline_exceeded\"}")
-            .await;
+        let mut counted = 0.0;
+        for outcome in ["deadline_exceeded", "cancelled"] {
+            let labels = format!("rpc=\"Acquire\",outcome=\"{outcome}\"");
+            counted += proxy.metric_sum("redlock_requests_total", &labels).await;
+        }
         (counted == 1.0).then_some(())
     })
     .await;
