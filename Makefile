@@ -93,7 +93,7 @@ Long checks
   prove-restarts   Check exclusion over 500 restarts of nodes without persistence
   prove-replace    Replace every node with an empty server under load (ROLLS=3)
   prove-rolling    Restart proxies and nodes one at a time under load (ROLLS=5)
-  prove-upgrade    Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da')
+  prove-upgrade    Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c')
   prove-failover   Check that 1,000 leases survive the failure of their proxy
   prove-run        Check that `redlockd run` stops its command before the lease expires
   prove-jobs       Fire jobs in three regions during restarts and outages (PERIODS=1000)
@@ -527,7 +527,7 @@ prove-restarts:
 
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
 # checks that both versions serve each other's leases, and compares their Redis command counts.
-prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da)
+prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c)
 prove-upgrade:
 	@set -e; for from in $(FROM); do \
 	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \

@@ -21,4 +21,4 @@ patches:
     patch: |
       - {op: replace, path: /metadata/name, value: redlockd-small}
 images:
-  - {name: registry.example/redlockd, newTag: 0.1.5}
+  - {name: registry.example/redlockd, newTag: 0.1.6}
