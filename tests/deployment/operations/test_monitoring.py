@@ -18,13 +18,20 @@ def series(name: str, values: str) -> Document:
     return {"series": f"{metric}{{{TARGET},{labels}}}", "values": values}
 
 
+def tiles() -> list[Document]:
+    panels = json.loads((REPO / "deploy/grafana/redlockd.json").read_text())["panels"]
+    return [panel for panel in panels if panel["type"] == "stat"]
+
+
+def query_of(tile: Document) -> str:
+    return str(tile["targets"][0]["expr"]).replace("$proxy", ".*").replace("$__rate_interval", "4m")
+
+
 def tile_problems() -> list[str]:
     """Returns one query for each tile with a green range. It has a result unless the tile is green."""
     queries = []
-    for panel in json.loads((REPO / "deploy/grafana/redlockd.json").read_text())["panels"]:
-        if panel["type"] != "stat":
-            continue
-        value = panel["targets"][0]["expr"].replace("$proxy", ".*").replace("$__rate_interval", "4m")
+    for panel in tiles():
+        value = query_of(panel)
         steps = panel["fieldConfig"]["defaults"]["thresholds"]["steps"]
         if steps[0]["color"] == "green":
             queries.append(f"absent(({value}) < {steps[1]['value']})")
@@ -90,6 +97,30 @@ class HealthyUse(Replay):
                 step = value - before.get(name, 0) if COUNTER.search(name) else 0
                 inputs.append(series(name, f"{value:f}+{step:f}x20"))
         self.assert_no_results(["count_over_time(ALERTS[20m])", *tile_problems()], inputs, "1m")
+
+
+class NoProxy(Replay):
+    def test_every_tile_shows_the_present(self) -> None:
+        # With a range query, a tile shows the last point of its series, however old that is.
+        self.assertTrue(tiles())
+        for tile in tiles():
+            (target,) = tile["targets"]
+            self.assertTrue(target.get("instant") and not target.get("range"), tile["title"])
+
+    def test_no_tile_is_green_without_a_value(self) -> None:
+        for tile in tiles():
+            defaults = tile["fieldConfig"]["defaults"]
+            color = defaults["thresholds"]["steps"][0]["color"]
+            for mapping in defaults.get("mappings", []):
+                if mapping["options"].get("match") == "null+nan":
+                    color = mapping["options"]["result"]["color"]
+            self.assertNotEqual(color, "green", tile["title"])
+
+    def test_the_quorum_has_no_value_after_one_failed_scrape(self) -> None:
+        (quorum,) = (query_of(tile) for tile in tiles() if tile["title"] == "Quorum")
+        inputs = [series("redlock_group_quorum_margin", "1x79 stale"), series("redlock_group_nodes", "3x79 stale")]
+        never_had_a_value = f"absent_over_time(({quorum})[1m:15s])"
+        self.assert_no_results([quorum, never_had_a_value], inputs, "15s")
 
 
 class EndedProblem(Replay):
