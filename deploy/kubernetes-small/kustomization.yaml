@@ -20,5 +20,8 @@ patches:
   - target: {kind: ConfigMap, name: redlockd}
     patch: |
       - {op: replace, path: /metadata/name, value: redlockd-small}
+  - target: {kind: Service, name: redlockd}
+    patch: |
+      - {op: remove, path: /spec/ports/0/appProtocol}
 images:
   - {name: registry.example/redlockd, newTag: 0.1.6}

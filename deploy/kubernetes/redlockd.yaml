@@ -150,7 +150,8 @@ metadata:
 spec:
   selector: {app.kubernetes.io/name: redlockd}
   ports:
-    - {name: grpc, port: 50051, targetPort: grpc}
+    # Without appProtocol, Istio concludes from the name that the port serves plaintext HTTP/2.
+    - {name: grpc, port: 50051, targetPort: grpc, appProtocol: tls}
     - {name: metrics, port: 9464, targetPort: metrics}
 ---
 # Any pod may call the API, subject to the access file. The metrics port is restricted here instead.

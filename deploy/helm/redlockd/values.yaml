@@ -3,16 +3,18 @@
 image:
   # Required. Build the image from the repository's Dockerfile.
   repository: ""
-  # Defaults to the chart's appVersion.
+  # Defaults to the chart's appVersion. Quote a tag such as "1.10" or "007", which YAML would change.
   tag: ""
+  # Pins the image, as in sha256:HEX.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
 replicaCount: 2
 
 redis:
-  # Required, without passwords: one server, several independent ones, or one redis+cluster:// or
-  # redis+sentinel:// URL.
+  # One server, several independent ones, or one redis+cluster:// or redis+sentinel:// URL, without
+  # passwords. Required unless the variable REDLOCKD_NODES_URLS or configFile has the URLs.
   urls: []
   # `resume` continues at once after Redis has lost data, and can grant a lost lock twice. `wait`
   # stops locking for limits.max_ttl. Empty follows the stored policy, which starts as `wait`.
@@ -39,6 +41,38 @@ config:
     max_waiters: 10000
   log:
     format: json
+
+# A file that the proxy loads instead of the chart's, such as one that a sidecar writes.
+configFile: ""
+
+# Added to the proxy's container.
+env: []
+envFrom: []
+volumeMounts: []
+# Added to the pod. The chart's own volume is named `config`.
+volumes: []
+initContainers: []
+extraContainers: []
+
+serviceAccount:
+  create: false
+  # Defaults to the Deployment's name with `create`, and otherwise to the namespace's default.
+  name: ""
+  annotations: {}
+  # Mounts the token for the Kubernetes API, which the proxy itself does not use.
+  automount: false
+
+podSecurityContext:
+  runAsNonRoot: true
+  # Set these three to null where the platform assigns the IDs, as OpenShift does.
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
 
 terminationGracePeriodSeconds: 30
 

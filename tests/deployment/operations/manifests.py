@@ -1,6 +1,7 @@
 """Loads the shipped manifests."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,13 @@ MONITORING_VALUES: Document = {
     "podMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
     "prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}},
 }
+
+
+def documented_values(heading: str) -> Document:
+    """Returns the first YAML block below a heading of docs/deployment.md."""
+    page = (REPO / "docs/deployment.md").read_text()
+    (block,) = re.findall(rf"# {heading}\n.*?```yaml\n(.*?)```", page, re.DOTALL)
+    return dict(yaml.safe_load(block))
 
 
 def render_chart(**values: object) -> list[Document]:

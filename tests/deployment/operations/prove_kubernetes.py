@@ -72,7 +72,14 @@ class ControlPlane(Sandbox):
                 check()
 
     def check_chart(self) -> None:
-        for name, values in {"plain": {}, "secure": manifests.SECURE_VALUES}.items():
+        releases = {
+            "plain": {},
+            "secure": manifests.SECURE_VALUES,
+            "passwords": manifests.documented_values("A password for each node"),
+            "sidecar": manifests.documented_values("Expiring tokens"),
+            "openshift": manifests.documented_values("OpenShift"),
+        }
+        for name, values in releases.items():
             stdin = json.dumps(manifests.REQUIRED_VALUES | values)
             notes = run("helm", "install", name, manifests.CHART, "--values", "-", stdin=stdin, env=self.env)
             self.assertIn(f"deployment/{name}-redlockd -- redlockd bootstrap", notes)

@@ -1,12 +1,14 @@
 """Starts proxies with the arguments and files that the Helm chart renders."""
 
 import hashlib
+import json
+from urllib.parse import quote
 
 import yaml
 
 from . import manifests
-from .manifests import Document, only, proxy_pod, render_chart
-from .sandbox import BINARY, CommandError, Proxy, Sandbox, run
+from .manifests import Document, documented_values, only, proxy_pod, render_chart
+from .sandbox import BINARY, CommandError, Proxy, Sandbox, run, wait_until
 
 
 class Chart(Sandbox):
@@ -14,7 +16,7 @@ class Chart(Sandbox):
         """Writes the pod's volume to a directory, and returns the arguments with that path."""
         pod = proxy_pod(documents)["spec"]
         (container,) = pod["containers"]
-        (mount,) = container["volumeMounts"]
+        mount = container["volumeMounts"][0]
         config_source, *secret_sources = pod["volumes"][0]["projected"]["sources"]
         volume = self.directory / "volume"
         volume.mkdir()
@@ -67,6 +69,102 @@ class Chart(Sandbox):
         self.assertRaisesRegex(CommandError, "UNAUTHENTICATED", run, *acquire)
         self.assertTrue(run(*acquire, "--token-file", token).startswith("granted"))
 
+    def test_each_node_has_its_own_password_from_a_secret(self) -> None:
+        documents = render_chart(redis={"onDataLoss": "resume"}, **documented_values("A password for each node"))
+        (variable,) = proxy_pod(documents)["spec"]["containers"][0]["env"]
+        self.assertIn("secretKeyRef", variable["valueFrom"])
+
+        ports = {password: self.start_redis("--requirepass", password).port for password in ("one", "two", "three")}
+        urls = ",".join(f"redis://:{password}@127.0.0.1:{port}" for password, port in ports.items())
+        proxy = self.start_proxy(*self.mount(documents, {}), env={variable["name"]: urls})
+        self.assertIn("granted", proxy.call("Acquire", name="job", ttl="200s"))
+
+    def test_the_sidecar_shares_the_token_file_and_has_an_account(self) -> None:
+        values = documented_values("Expiring tokens")
+        documents = render_chart(**values)
+        pod = proxy_pod(documents)["spec"]
+
+        (mount,) = pod["initContainers"][0]["volumeMounts"]
+        self.assertIn(mount, pod["containers"][0]["volumeMounts"])
+        self.assertEqual([volume["name"] for volume in pod["volumes"]], ["config", mount["name"]])
+        config = only("ConfigMap", documents)["data"]["redlockd.toml"]
+        self.assertIn(f'nodes.password_file = "{mount["mountPath"]}/', config)
+
+        account = only("ServiceAccount", documents)["metadata"]
+        self.assertEqual(account["name"], pod["serviceAccountName"])
+        self.assertEqual(account["annotations"], values["serviceAccount"]["annotations"])
+
+    def test_a_lease_outlasts_the_tokens_in_the_urls_of_a_sidecars_file(self) -> None:
+        nodes = [self.start_redis() for _ in range(3)]
+        file = self.directory / "sidecar.toml"
+        arguments = self.mount(render_chart(redis={"onDataLoss": "resume"}, configFile=str(file)), {})
+        settings = (self.directory / "volume/redlockd.toml").read_text()
+
+        def issue_tokens(signature: str) -> None:
+            urls = []
+            for node in nodes:
+                token = f"cache-{node.port}/?Action=connect&Credential=a%2Fb&Signature={signature}"
+                node.command("ACL", "SETUSER", "proxy", "on", "resetpass", f">{token}", "~*", "&*", "+@all")
+                urls.append(f"redis://proxy:{quote(token, safe='')}@127.0.0.1:{node.port}")
+
+            staged = file.with_suffix(".new")
+            staged.write_text(f"{settings}nodes.urls = {json.dumps(urls)}\n")
+            staged.replace(file)
+
+        issue_tokens("first")
+        proxy = self.start_proxy(*arguments)
+        lock_id = proxy.call("Acquire", name="job", ttl="200s")["granted"]["lockId"]
+
+        issue_tokens("second")
+        for node in nodes:
+            self.assertGreater(int(node.command("CLIENT", "KILL", "USER", "proxy")), 0)
+        wait_until("a renewal", lambda: "renewed" in proxy.call("Renew", lockId=lock_id, ttl="200s"))
+
+    def test_the_platform_may_assign_the_ids(self) -> None:
+        default = proxy_pod(render_chart())["spec"]
+        self.assertEqual(default["securityContext"]["runAsUser"], 10001)
+        self.assertIs(default["automountServiceAccountToken"], False)
+
+        pod = proxy_pod(render_chart(**documented_values("OpenShift")))["spec"]
+        self.assertEqual(pod["securityContext"], {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}})
+
+    def test_other_values_reach_the_pod(self) -> None:
+        sidecar = {"name": "agent", "image": "registry.example/agent"}
+        source = {"secretRef": {"name": "settings"}}
+        documents = render_chart(
+            extraContainers=[sidecar],
+            envFrom=[source],
+            securityContext={"runAsUser": 1_000_650_000},
+            serviceAccount={"name": "existing", "automount": True},
+        )
+        pod = proxy_pod(documents)["spec"]
+
+        proxy, extra = pod["containers"]
+        self.assertEqual(extra, sidecar)
+        self.assertEqual(proxy["envFrom"], [source])
+        self.assertEqual(proxy["securityContext"]["runAsUser"], 1_000_650_000)
+        self.assertTrue(proxy["securityContext"]["readOnlyRootFilesystem"])
+
+        self.assertEqual(pod["serviceAccountName"], "existing")
+        self.assertTrue(pod["automountServiceAccountToken"])
+        self.assertNotIn("ServiceAccount", [document["kind"] for document in documents])
+
+    def test_the_image_may_have_a_numeric_tag_and_a_digest(self) -> None:
+        digest = "sha256:" + "ab" * 32
+        documents = render_chart(
+            image={"repository": "registry.example:5000/redlockd", "tag": 20260131, "digest": digest}
+        )
+        (container,) = proxy_pod(documents)["spec"]["containers"]
+        self.assertEqual(container["image"], f"registry.example:5000/redlockd:20260131@{digest}")
+
+    def test_only_a_tls_port_declares_tls(self) -> None:
+        def protocol(documents: list[Document]) -> object:
+            return only("Service", documents)["spec"]["ports"][0].get("appProtocol")
+
+        self.assertIsNone(protocol(render_chart()))
+        self.assertEqual(protocol(render_chart(**manifests.SECURE_VALUES)), "tls")
+        self.assertEqual(protocol(render_chart(config={"tls": {"cert_file": "/run/tls/tls.crt"}})), "tls")
+
     def test_monitoring_selects_the_pods_and_has_the_shipped_rules(self) -> None:
         documents = render_chart(**manifests.MONITORING_VALUES)
         self.assertEqual(only("PrometheusRule", documents)["spec"], yaml.safe_load(manifests.RULES.read_text()))
@@ -92,6 +190,8 @@ class Chart(Sandbox):
             "no scheme": {"redis": {"urls": ["redis.example:6379"]}},
             "fixed ports": {"config": {"listen": "0.0.0.0:6000"}},
             "ends with a tag": {"image": {"repository": "registry.example/redlockd:1"}},
+            "digest": {"image": {"repository": "registry.example/redlockd", "digest": "abc"}},
+            "--reuse-values": {"serviceAccount": None},
             "onDataLoss": {"redis": {"onDataLoss": "continue"}},
             "acessSecret": {"acessSecret": {"name": "access"}},
         }

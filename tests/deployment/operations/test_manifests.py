@@ -17,6 +17,11 @@ class Manifests(Sandbox):
         ports = {port["port"] for rule in policy["spec"]["egress"] for port in rule["ports"]}
         self.assertLessEqual({6379, 26379, 4317}, ports)
 
+    def test_only_the_manifest_with_a_certificate_declares_tls(self) -> None:
+        service = manifests.only("Service", manifests.kustomize(manifests.BASE))
+        self.assertEqual(service["spec"]["ports"][0]["appProtocol"], "tls")
+        self.assertNotIn("appProtocol", str(manifests.kustomize(manifests.SMALL)))
+
     def test_compose_grants_higher_tokens_after_all_its_processes_restart(self) -> None:
         services = manifests.compose_services()
         ports = {name: free_port() for name in services["proxy-1"]["depends_on"]}

@@ -19,6 +19,24 @@ labels:
   app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
+{{/* YAML reads a numeric tag as a float, which only toJson prints without an exponent. */}}
+{{- define "redlockd.image" -}}
+{{- $repository := required "image.repository is empty; set it to your redlockd image" .Values.image.repository }}
+{{- $tag := .Values.image.tag | default .Chart.AppVersion | toJson | trimAll "\"" }}
+{{- $repository }}:{{ $tag }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+{{- end }}
+
+{{/* Empty for the namespace's default account. */}}
+{{- define "redlockd.serviceAccountName" -}}
+{{- if .Values.serviceAccount.name }}{{ .Values.serviceAccount.name }}
+{{- else if .Values.serviceAccount.create }}{{ include "redlockd.name" . }}
+{{- end }}
+{{- end }}
+
+{{- define "redlockd.configFile" -}}
+{{ .Values.configFile | default "/etc/redlockd/redlockd.toml" }}
+{{- end }}
+
 {{/* Maps each setting that names a file to its Secret. The mounted file has the setting's name. */}}
 {{- define "redlockd.secretFiles" -}}
 nodes.password_file: {{ toJson .Values.redis.passwordSecret }}

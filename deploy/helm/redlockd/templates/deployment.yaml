@@ -1,4 +1,6 @@
-{{- $repository := required "image.repository is empty; set it to your redlockd image" .Values.image.repository }}
+{{- if not .Values.serviceAccount }}
+{{- fail "the chart's defaults for the service account and security contexts are missing; replace --reuse-values with --reset-then-reuse-values" }}
+{{- end }}
 {{- $scheme := ternary "HTTPS" "HTTP" (dig "tls" "metrics" false .Values.config) }}
 apiVersion: apps/v1
 kind: Deployment
@@ -21,18 +23,14 @@ spec:
         checksum/config: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: {{ include "redlockd.serviceAccountName" . | default "default" | quote }}
+      automountServiceAccountToken: {{ toJson .Values.serviceAccount.automount }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {{ toJson .Values.podSecurityContext }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -43,11 +41,14 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "redlockd.selector" . | nindent 14 }}
+      initContainers: {{ toJson .Values.initContainers }}
       containers:
         - name: redlockd
-          image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "redlockd.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [serve, --config, /etc/redlockd/redlockd.toml]
+          args: [serve, --config, {{ include "redlockd.configFile" . | quote }}]
+          env: {{ toJson .Values.env }}
+          envFrom: {{ toJson .Values.envFrom }}
           ports:
             - {name: grpc, containerPort: 50051}
             - {name: metrics, containerPort: 9464}
@@ -60,12 +61,11 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ toJson .Values.securityContext }}
           volumeMounts:
             - {name: config, mountPath: /etc/redlockd, readOnly: true}
+            {{- with .Values.volumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+        {{- with .Values.extraContainers }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
         - name: config
           projected:
@@ -82,3 +82,4 @@ spec:
                       path: {{ $setting }}
               {{- end }}
               {{- end }}
+        {{- with .Values.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
