@@ -1,65 +1,30 @@
-"""Adds a commit to tests/compatibility/api/released.rs, from rustdoc's JSON output for that commit."""
+"""Records the public API of a commit in Go, Python, Java, Node and Rust."""
 
 import argparse
-import json
-import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from pathlib import Path
 
-from .checks import checks
-from .exceptions import Exceptions
-from .index import Index
-from .record import Check, Record
-from .syntax import Printer
-
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
-TESTS = ROOT / "tests/compatibility/api"
-RECORD = TESTS / "released.rs"
-# The version of rustdoc's unstable JSON format that Rust 1.95 writes.
-FORMAT_VERSION = 57
+from . import ROOT
+from .clients import record_clients
+from .rust import record_rust, recorded_commits
 
 
-def read_api(commit: str) -> Index:
-    """Runs rustdoc on the libraries of a commit."""
-    directory = ROOT / "target/api" / commit
-    cargo = ["doc", "--locked", "--workspace", "--lib", "--no-deps"]
-    environment = os.environ | {"RUSTDOC": str(HERE / "rustdoc")}
-    subprocess.run([ROOT / "tools/cargo-at", commit, directory, *cargo], env=environment, check=True)
-    crates = [json.loads(file.read_text()) for file in sorted(directory.glob("output/doc/*.json"))]
-    versions = {crate["format_version"] for crate in crates}
-    if versions != {FORMAT_VERSION}:
-        sys.exit(f"rustdoc wrote JSON format {versions}, not {FORMAT_VERSION}; use Rust 1.95 or update {HERE}")
-    return Index(crates, RECORD.read_text())
-
-
-def all_checks(index: Index, exceptions: Exceptions) -> Iterator[Check]:
-    """Yields an import of every public path, and the statements that check each item."""
-    for module, names in index.exports.items():
-        for name in names:
-            if not exceptions.lists(f"{module}::{name}", "removed"):
-                yield Check(module, is_import=True, code=name)
-
-    for key in list(index.paths):
-        module = index.path(key).rpartition("::")[0]
-        for statement in checks(Printer(index, index.items[key]), exceptions):
-            yield Check(module, is_import=False, code=statement)
+def precedes(commit: str, other: str) -> bool:
+    is_ancestor = ["git", "merge-base", "--is-ancestor", commit, other]
+    return commit != other and subprocess.run(is_ancestor, cwd=ROOT).returncode == 0
 
 
 def main() -> None:
-    """Records the commit that the command line names, and replaces its earlier checks."""
     parser = argparse.ArgumentParser(prog="record_api", description=__doc__)
     parser.add_argument("commit")
     resolve = ["git", "rev-parse", "--verify", "--short=7", f"{parser.parse_args().commit}^{{commit}}"]
     commit = subprocess.check_output(resolve, cwd=ROOT, text=True).strip()
-    exceptions = Exceptions(TESTS / f"commit_{commit}.exceptions")
 
-    record = Record(RECORD.read_text())
-    record.checks_by_commit[commit] = set(all_checks(read_api(commit), exceptions))
-    exceptions.require_all_matched()
-    RECORD.write_text(record.source())
+    if any(precedes(commit, recorded) for recorded in recorded_commits()):
+        print(f"{commit} precedes a recorded release, so only its Rust API is recorded", file=sys.stderr)
+    else:
+        record_clients(commit)
+    record_rust(commit)
 
 
 if __name__ == "__main__":

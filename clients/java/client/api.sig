@@ -108,6 +108,7 @@ hfds details,name,serialVersionUID
 
 CLSS public final redlockd.InMemoryLocks
 cons public init()
+cons public init(java.time.Duration)
 intf java.lang.AutoCloseable
 meth public boolean isLocked(java.lang.String)
 meth public redlockd.LockClient client()
@@ -140,11 +141,13 @@ meth public java.util.concurrent.CompletionStage<redlockd.LostException> lost()
 meth public long token()
 meth public void close()
 meth public void downgrade() throws java.lang.InterruptedException
+meth public void extend(java.time.Duration)
 meth public void extend(java.time.Duration,java.time.Duration)
 meth public void release()
 meth public void releaseAtOnce()
+meth public void throwIfLost()
 supr java.lang.Object
-hfds held,isClosed,loop
+hfds held,interruptsOnLoss,isClosed,isNested,loop
 
 CLSS public final redlockd.LockClient
 innr public final static Builder
@@ -184,8 +187,11 @@ CLSS public final redlockd.LockOptions
 fld public final static java.time.Duration FOREVER
 intf java.lang.Cloneable
 meth public !varargs redlockd.LockOptions and(java.lang.String[])
+meth public java.time.Duration holdTimeout()
+meth public java.time.Duration waitTimeout()
 meth public redlockd.LockOptions atMostEvery(java.time.Duration)
 meth public redlockd.LockOptions atMostFor(java.time.Duration)
+meth public redlockd.LockOptions holdUntilReleased(boolean)
 meth public redlockd.LockOptions interruptOnLoss(boolean)
 meth public redlockd.LockOptions notice(java.time.Duration)
 meth public redlockd.LockOptions owner(java.lang.String)
@@ -199,7 +205,7 @@ meth public redlockd.LockOptions ttl(java.time.Duration)
 meth public redlockd.LockOptions waitFor(java.time.Duration)
 meth public static redlockd.LockOptions defaults()
 supr java.lang.Object
-hfds MAX_DEFAULT_NOTICE,MAX_SLOTS,and,atMostEvery,atMostFor,interruptOnLoss,notice,owner,reason,reentrant,repeat,shared,slots,subtree,ttl,waitFor
+hfds MAX_DEFAULT_NOTICE,MAX_SLOTS,and,atMostEvery,atMostFor,holdUntilReleased,interruptOnLoss,notice,owner,reason,reentrant,repeat,shared,slots,subtree,ttl,waitFor
 
 CLSS public abstract interface redlockd.LockedWork<%0 extends java.lang.Object, %1 extends java.lang.Exception>
  anno 0 java.lang.FunctionalInterface()
@@ -221,5 +227,5 @@ hfds serialVersionUID
 
 CLSS public final redlockd.UnavailableException
 supr redlockd.RedlockdException
-hfds isFromProxy,retryAfter,serialVersionUID
+hfds hadNoEffect,isFromProxy,retryAfter,serialVersionUID
 

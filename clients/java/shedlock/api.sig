@@ -27,7 +27,8 @@ cons public init(redlockd.LockClient)
 cons public init(redlockd.LockClient,java.lang.String,redlockd.LockOptions)
 intf net.javacrumbs.shedlock.core.ExtensibleLockProvider
 meth public java.util.Optional<net.javacrumbs.shedlock.core.SimpleLock> lock(net.javacrumbs.shedlock.core.LockConfiguration)
+meth public redlockd.shedlock.RedlockdLockProvider withFastCrashRecovery()
 supr java.lang.Object
-hfds LOG,client,options,prefix
+hfds DEFAULT_DELAY_LIMIT,LOG,MIN_DELAY_LIMIT,client,options,prefix,recoversFast
 hcls JobLock
 

@@ -38,6 +38,6 @@ meth public void expireUnusedOlderThan(long)
 meth public void renewLock(java.lang.Object)
 meth public void renewLock(java.lang.Object,java.time.Duration)
 supr java.lang.Object
-hfds WAIT_INTERVAL,client,leases,options,registryKey
-hcls Holder,RegistryLock
+hfds AFTER_LOSS,DEFAULT_TTL,WAIT_INTERVAL,client,ignoresTtls,locks,lostLeases,options,registryKey
+hcls Held,Holder,RegistryLock
 

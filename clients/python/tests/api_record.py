@@ -1,9 +1,6 @@
 """Records the public API with griffe, or checks that a source tree does not break the record.
 
-`api.json` records version 0.1.2. To create it, run this in `clients/python`:
-
-    mkdir /tmp/release && git archive ad4384d redlockd | tar -x -C /tmp/release
-    python tests/api_record.py record /tmp/release
+Usage: `api_record.py record|check DIRECTORY`. `make record-api` records each release in `api.json`.
 
 griffe's own dump includes every private module and docstring. The record therefore has one line for
 each public name, from which the check builds the griffe objects that it compares.
