@@ -325,7 +325,7 @@ fn redlockd__transport() {
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::Shown = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_04e3ea4_0d6f4e7_362faa5_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_362faa5_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd() {
 { use redlockd::{admin as _, args as _, cli as _, client as _, config as _, coordinator as _, dev as _, engine as _, fenced as _, grpc as _, metrics as _, mutants as _, node as _, proto as _, run as _}; }
@@ -1000,16 +1000,7 @@ fn redlockd__run() {
 { use redlockd::run::{StartError as _, run as _, start as _}; }
 }
 }
-mod commits_04e3ea4_0d6f4e7_ad4384d {
-use crate::*;
-fn redlock_proto() {
-{ fn f(x: &redlock_proto::ListNodesResponse) { match x { redlock_proto::ListNodesResponse { nodes, quorum, voting, groups, routes, .. } => typed!(nodes: Vec<redlock_proto::NodeStatus>, quorum: u32, voting: u32, groups: Vec<redlock_proto::GroupStatus>, routes: Vec<redlock_proto::Route>), } } }
-}
-fn redlockd__people__span() {
-let _: fn(Duration) -> String = redlockd::people::span::span;
-}
-}
-mod commits_04e3ea4_0d6f4e7_ad4384d_dbe9e5d {
+mod commits_04e3ea4_0d6f4e7_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 implements!([T: Debug] [] redlock_client::FencedRegister<T>: Debug);
@@ -1327,14 +1318,12 @@ let _: fn(i32) -> Option<redlock_proto::WatchEventKind> = <redlock_proto::WatchE
 { fn f(x: &redlock_proto::RenewResponse) { match x { redlock_proto::RenewResponse { outcome, .. } => typed!(outcome: Option<redlock_proto::renew_response::Outcome>), } } }
 { fn f(x: &redlock_proto::Renewed) { match x { redlock_proto::Renewed { validity, served_for, .. } => typed!(validity: Option<prost_types::Duration>, served_for: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::RevokeRequest) { match x { redlock_proto::RevokeRequest { name, reason, if_lease, now, .. } => typed!(name: String, reason: String, if_lease: String, now: bool), } } }
-{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { outcome, .. } => typed!(outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
 { fn f(x: &redlock_proto::Route) { match x { redlock_proto::Route { prefix, group, moves_to, .. } => typed!(prefix: String, group: String, moves_to: String), } } }
 { fn f(x: &redlock_proto::SessionAcquire) { match x { redlock_proto::SessionAcquire { request, max_hold, .. } => typed!(request: Option<redlock_proto::AcquireRequest>, max_hold: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::SessionAdopt) { match x { redlock_proto::SessionAdopt { lock_id, ttl, attempt, max_hold, .. } => typed!(lock_id: String, ttl: Option<prost_types::Duration>, attempt: u32, max_hold: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::SessionAtRisk) { match x { redlock_proto::SessionAtRisk { lease, validity, detail, .. } => typed!(lease: u64, validity: Option<prost_types::Duration>, detail: String), } } }
 { fn f(x: &redlock_proto::SessionCancel) { match x { redlock_proto::SessionCancel { acquire, .. } => typed!(acquire: u64), } } }
 { fn f(x: &redlock_proto::SessionContended) { match x { redlock_proto::SessionContended { acquire, contended, .. } => typed!(acquire: u64, contended: Option<redlock_proto::Contended>), } } }
-{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::SessionGranted) { match x { redlock_proto::SessionGranted { lease, lock_id, validity, slot, fencing, .. } => typed!(lease: u64, lock_id: String, validity: Option<prost_types::Duration>, slot: u32, fencing: Option<redlock_proto::session_granted::Fencing>), } } }
 { fn f(x: &redlock_proto::SessionLossReason) { match x { redlock_proto::SessionLossReason::Unspecified => {} redlock_proto::SessionLossReason::NotHeld => {} redlock_proto::SessionLossReason::NoQuorum => {} redlock_proto::SessionLossReason::NoKeepAlive => {} redlock_proto::SessionLossReason::MaxHold => {} redlock_proto::SessionLossReason::NotAllowed => {} redlock_proto::SessionLossReason::Revoked => {} _ => {} } } }
 { fn f(x: &redlock_proto::SessionLost) { match x { redlock_proto::SessionLost { lease, validity, reason, detail, .. } => typed!(lease: u64, validity: Option<prost_types::Duration>, reason: i32, detail: String), } } }
@@ -1351,7 +1340,6 @@ let _: fn(i32) -> Option<redlock_proto::WatchEventKind> = <redlock_proto::WatchE
 { fn f(x: &redlock_proto::WatchEventKind) { match x { redlock_proto::WatchEventKind::Unspecified => {} redlock_proto::WatchEventKind::Complete => {} redlock_proto::WatchEventKind::Gap => {} redlock_proto::WatchEventKind::Granted => {} redlock_proto::WatchEventKind::HandedOver => {} redlock_proto::WatchEventKind::Released => {} redlock_proto::WatchEventKind::Expired => {} _ => {} } } }
 { fn f(x: &redlock_proto::WatchRequest) { match x { redlock_proto::WatchRequest { scope, .. } => typed!(scope: Option<redlock_proto::watch_request::Scope>), } } }
 { fn f(x: &redlock_proto::WatchResponse) { match x { redlock_proto::WatchResponse { kind, name, owner, ttl, mode, detail, .. } => typed!(kind: i32, name: String, owner: String, ttl: Option<prost_types::Duration>, mode: i32, detail: String), } } }
-{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>), } } }
 { use redlock_proto::{AcquireRequest as _, AcquireResponse as _, CheckRequest as _, CheckResponse as _, Contended as _, DESCRIPTORS as _, Deadlock as _, DeadlockMember as _, DeadlockPolicy as _, Deleted as _, Ending as _, Free as _, GetRequest as _, GetResponse as _, Granted as _, GroupStatus as _, HeldLock as _, HistoryEvent as _, HistoryEventKind as _, HistoryRequest as _, HistoryResponse as _, Holder as _, LeaseAtRisk as _, ListNodesRequest as _, ListNodesResponse as _, ListRequest as _, ListResponse as _, ListWaitsRequest as _, ListWaitsResponse as _, LockMode as _, Lost as _, MoveNamesRequest as _, MoveNamesResponse as _, NoToken as _, NodeRole as _, NodeState as _, NodeStatus as _, NodeVote as _, NodeVoteState as _, NotHeld as _, OverviewRequest as _, OverviewResponse as _, OwnerShare as _, ReleaseOutcome as _, ReleaseRequest as _, ReleaseResponse as _, RenewRequest as _, RenewResponse as _, Renewed as _, RevokeRequest as _, RevokeResponse as _, Route as _, SessionAcquire as _, SessionAdopt as _, SessionAtRisk as _, SessionCancel as _, SessionClose as _, SessionContended as _, SessionDraining as _, SessionFailed as _, SessionGranted as _, SessionKeepAlive as _, SessionLossReason as _, SessionLost as _, SessionOpen as _, SessionOpened as _, SessionRelease as _, SessionReleased as _, SessionRenew as _, SessionRenewed as _, SessionRequest as _, SessionResponse as _, StillHeld as _, TokenRequirement as _, TreeHolder as _, Waiter as _, WaitingLine as _, WatchEventKind as _, WatchRequest as _, WatchResponse as _, WhoAmIRequest as _, WhoAmIResponse as _, acquire_response as _, check_response as _, duration as _, get_response as _, granted as _, history_request as _, lock_service_client as _, lock_service_server as _, operator_service_client as _, operator_service_server as _, proto_duration as _, renew_response as _, revoke_response as _, session_granted as _, session_request as _, session_response as _, still_held as _, watch_request as _}; }
 }
 fn redlock_proto__acquire_response() {
@@ -2837,6 +2825,23 @@ let _: fn(Option<Arc<redlockd::tls::server::ServerTls>>, bool, Arc<dyn redlockd:
 { use redlockd::transport::{Door as _, Socket as _, Stream as _}; }
 }
 }
+mod commits_04e3ea4_0d6f4e7_ad4384d {
+use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::ListNodesResponse) { match x { redlock_proto::ListNodesResponse { nodes, quorum, voting, groups, routes, .. } => typed!(nodes: Vec<redlock_proto::NodeStatus>, quorum: u32, voting: u32, groups: Vec<redlock_proto::GroupStatus>, routes: Vec<redlock_proto::Route>), } } }
+}
+fn redlockd__people__span() {
+let _: fn(Duration) -> String = redlockd::people::span::span;
+}
+}
+mod commits_04e3ea4_0d6f4e7_ad4384d_dbe9e5d {
+use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { outcome, .. } => typed!(outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
+{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>), } } }
+{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>), } } }
+}
+}
 mod commits_04e3ea4_ad4384d {
 use crate::*;
 fn redlock_proto() {
@@ -2854,7 +2859,7 @@ fn redlockd__commands__args() {
 { fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Unhold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
 }
 }
-mod commits_0d6f4e7_362faa5_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_362faa5_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlockd() {
 { use redlockd::{check as _}; }
@@ -3052,23 +3057,7 @@ fn redlockd__node__tls() {
 { use redlockd::node::tls::{TlsError as _, client_config as _}; }
 }
 }
-mod commits_0d6f4e7_ad4384d {
-use crate::*;
-fn redlock_proto() {
-{ fn f(x: &redlock_proto::SetNodesRequest) { match x { redlock_proto::SetNodesRequest { nodes, group, dry_run, reason, .. } => typed!(nodes: Vec<String>, group: String, dry_run: bool, reason: String), } } }
-{ fn f(x: &redlock_proto::StoredSettings) { match x { redlock_proto::StoredSettings { nodes, pinned_nodes, max_ttl, pinned_max_ttl, grant_limit, list_change, max_ttl_change, differences, .. } => typed!(nodes: Vec<String>, pinned_nodes: Vec<String>, max_ttl: Option<prost_types::Duration>, pinned_max_ttl: Option<prost_types::Duration>, grant_limit: Option<prost_types::Duration>, list_change: Option<redlock_proto::PendingChange>, max_ttl_change: Option<redlock_proto::PendingChange>, differences: Vec<String>), } } }
-}
-fn redlockd__coordinator__seating() {
-{ async fn f(a: Arc<redlockd::coordinator::seating::Seating>) { <redlockd::coordinator::seating::Seating>::run(a).await } }
-}
-fn redlockd__groups() {
-{ async fn f(a: Arc<redlockd::groups::Groups>) { <redlockd::groups::Groups>::run_migrations(a).await } }
-}
-fn redlockd__session() {
-implements!(redlockd::grpc::status::Failure: From<redlockd::session::BadField>);
-}
-}
-mod commits_0d6f4e7_ad4384d_dbe9e5d {
+mod commits_0d6f4e7_9f123b5_ad4384d_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 implements!(redlock_client::DetachError: Debug + Send + Sync + std::error::Error + std::fmt::Display);
@@ -3114,7 +3103,6 @@ implements!(redlock_proto::StoredSettings: Clone + Debug + Default + PartialEq +
 { fn f(x: &redlock_proto::OverviewRequest) { match x { redlock_proto::OverviewRequest { prefix, owner, host, .. } => typed!(prefix: String, owner: String, host: String), } } }
 { fn f(x: &redlock_proto::RenewBatchRequest) { match x { redlock_proto::RenewBatchRequest { renewals, .. } => typed!(renewals: Vec<redlock_proto::RenewRequest>), } } }
 { fn f(x: &redlock_proto::RenewBatchResponse) { match x { redlock_proto::RenewBatchResponse { results, .. } => typed!(results: Vec<redlock_proto::RenewResult>), } } }
-{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::RenewResult) { match x { redlock_proto::RenewResult { outcome, .. } => typed!(outcome: Option<redlock_proto::renew_result::Outcome>), } } }
 { fn f(x: &redlock_proto::SessionOpen) { match x { redlock_proto::SessionOpen { reattach, release_on_disconnect, session_id, explicit_close, .. } => typed!(reattach: Option<prost_types::Duration>, release_on_disconnect: bool, session_id: String, explicit_close: bool), } } }
 { fn f(x: &redlock_proto::SessionOpened) { match x { redlock_proto::SessionOpened { session_id, resumed, leases, more, keeps_place, .. } => typed!(session_id: String, resumed: bool, leases: Vec<redlock_proto::SessionGranted>, more: bool, keeps_place: bool), } } }
@@ -4014,7 +4002,7 @@ let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <
 let _: fn(&redlockd::transport::Stream) -> redlockd::access::PeerCredentials = <redlockd::transport::Stream>::shown;
 }
 }
-mod commits_0d6f4e7_dbe9e5d {
+mod commits_0d6f4e7_9f123b5_dbe9e5d {
 use crate::*;
 fn redlock_client() {
 { fn f(x: &redlock_client::DetachError) { match x { redlock_client::DetachError::Lost { 0: _0 } => typed!(_0: redlock_client::Lost), redlock_client::DetachError::MinimumHold { 0: _0 } => typed!(_0: redlock_client::Lease), redlock_client::DetachError::Reentered { 0: _0 } => typed!(_0: redlock_client::Lease), _ => {} } } }
@@ -4043,7 +4031,6 @@ let _: fn(&redlock_proto::StillHeld) -> bool = <redlock_proto::StillHeld>::share
 { fn f(x: &redlock_proto::Call) { match x { redlock_proto::Call { request, .. } => typed!(request: Option<redlock_proto::call::Request>), } } }
 { fn f(x: &redlock_proto::CallBatchRequest) { match x { redlock_proto::CallBatchRequest { calls, .. } => typed!(calls: Vec<redlock_proto::Call>), } } }
 { fn f(x: &redlock_proto::CallBatchResponse) { match x { redlock_proto::CallBatchResponse { results, .. } => typed!(results: Vec<redlock_proto::CallResult>), } } }
-{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String), } } }
 { fn f(x: &redlock_proto::CallResult) { match x { redlock_proto::CallResult { outcome, .. } => typed!(outcome: Option<redlock_proto::call_result::Outcome>), } } }
 { fn f(x: &redlock_proto::ChangeHoldRequest) { match x { redlock_proto::ChangeHoldRequest { name, hold_for, reason, .. } => typed!(name: String, hold_for: Option<prost_types::Duration>, reason: String), } } }
 { fn f(x: &redlock_proto::ChangeHoldResponse) { match x { redlock_proto::ChangeHoldResponse { changed, .. } => typed!(changed: bool), } } }
@@ -4051,7 +4038,6 @@ let _: fn(&redlock_proto::StillHeld) -> bool = <redlock_proto::StillHeld>::share
 { fn f(x: &redlock_proto::ConfirmStoppedResponse) { match x { redlock_proto::ConfirmStoppedResponse { was_waiting, quarantine_left, .. } => typed!(was_waiting: bool, quarantine_left: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::HeldLock) { match x { redlock_proto::HeldLock { name, owner, time_left, fencing_token, waiters, nodes, holders, mode, lease, held_for, proxy, peer, reason, revoked, hold_left, hold_ends_in, identity, .. } => typed!(name: String, owner: String, time_left: Option<prost_types::Duration>, fencing_token: Option<u64>, waiters: u32, nodes: u32, holders: u32, mode: i32, lease: String, held_for: Option<prost_types::Duration>, proxy: String, peer: String, reason: String, revoked: bool, hold_left: Option<prost_types::Duration>, hold_ends_in: Option<prost_types::Duration>, identity: String), } } }
 { fn f(x: &redlock_proto::Holder) { match x { redlock_proto::Holder { owner, time_left, fencing_token, holders, mode, slot, lease, held_for, proxy, peer, reason, revoked, renewed_ago, hold_left, hold_ends_in, identity, released, .. } => typed!(owner: String, time_left: Option<prost_types::Duration>, fencing_token: Option<u64>, holders: u32, mode: i32, slot: u32, lease: String, held_for: Option<prost_types::Duration>, proxy: String, peer: String, reason: String, revoked: bool, renewed_ago: Option<prost_types::Duration>, hold_left: Option<prost_types::Duration>, hold_ends_in: Option<prost_types::Duration>, identity: String, released: bool), } } }
-{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>), } } }
 { fn f(x: &redlock_proto::PendingChange) { match x { redlock_proto::PendingChange { waiting_for, left, steps_left, ends_in, .. } => typed!(waiting_for: String, left: Option<prost_types::Duration>, steps_left: u32, ends_in: Option<prost_types::Duration>), } } }
 { fn f(x: &redlock_proto::StillHeld) { match x { redlock_proto::StillHeld { validity, served_for, name, shared, fencing, .. } => typed!(validity: Option<prost_types::Duration>, served_for: Option<prost_types::Duration>, name: String, shared: Option<bool>, fencing: Option<redlock_proto::still_held::Fencing>), } } }
 { use redlock_proto::{Call as _, CallBatchRequest as _, CallBatchResponse as _, CallFailed as _, CallResult as _, ChangeHoldRequest as _, ChangeHoldResponse as _, ConfirmStoppedRequest as _, ConfirmStoppedResponse as _, MustQueue as _, UNLIMITED_WAIT as _, call as _, call_batch_service_client as _, call_batch_service_server as _, call_result as _, hold_service_client as _, hold_service_server as _, recovery_service_client as _, recovery_service_server as _}; }
@@ -4232,6 +4218,35 @@ fn redlockd__proto__recovery_service_server() {
 }
 fn redlockd__text() {
 { use redlockd::text::{month_unit_warning as _}; }
+}
+}
+mod commits_0d6f4e7_ad4384d {
+use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::SetNodesRequest) { match x { redlock_proto::SetNodesRequest { nodes, group, dry_run, reason, .. } => typed!(nodes: Vec<String>, group: String, dry_run: bool, reason: String), } } }
+{ fn f(x: &redlock_proto::StoredSettings) { match x { redlock_proto::StoredSettings { nodes, pinned_nodes, max_ttl, pinned_max_ttl, grant_limit, list_change, max_ttl_change, differences, .. } => typed!(nodes: Vec<String>, pinned_nodes: Vec<String>, max_ttl: Option<prost_types::Duration>, pinned_max_ttl: Option<prost_types::Duration>, grant_limit: Option<prost_types::Duration>, list_change: Option<redlock_proto::PendingChange>, max_ttl_change: Option<redlock_proto::PendingChange>, differences: Vec<String>), } } }
+}
+fn redlockd__coordinator__seating() {
+{ async fn f(a: Arc<redlockd::coordinator::seating::Seating>) { <redlockd::coordinator::seating::Seating>::run(a).await } }
+}
+fn redlockd__groups() {
+{ async fn f(a: Arc<redlockd::groups::Groups>) { <redlockd::groups::Groups>::run_migrations(a).await } }
+}
+fn redlockd__session() {
+implements!(redlockd::grpc::status::Failure: From<redlockd::session::BadField>);
+}
+}
+mod commits_0d6f4e7_ad4384d_dbe9e5d {
+use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>), } } }
+}
+}
+mod commits_0d6f4e7_dbe9e5d {
+use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String), } } }
+{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>), } } }
 }
 }
 mod commits_362faa5 {
@@ -4868,25 +4883,55 @@ fn redlockd__run() {
 { fn f(x: &redlockd::run::StartError) { exact(x).is::<Box<dyn std::error::Error + Send + Sync>>() } }
 }
 }
-mod commits_ad4384d {
+mod commits_9f123b5 {
 use crate::*;
-fn redlock_client() {
-{ fn f(x: &redlock_client::DetachError) { match x { redlock_client::DetachError::Lost { 0: _0 } => typed!(_0: redlock_client::Lost), redlock_client::DetachError::MinimumHold { 0: _0 } => typed!(_0: redlock_client::Lease), _ => {} } } }
+fn redlock_client__address() {
+let _: fn(&redlock_client::address::Proxy) -> Option<tonic::metadata::AsciiMetadataValue> = <redlock_client::address::Proxy>::token;
+}
+fn redlock_client__text() {
+let _: fn(&str) -> std::borrow::Cow<'_, str> = redlock_client::text::shell_quote;
+{ use redlock_client::text::{shell_quote as _}; }
 }
 fn redlock_proto() {
-{ fn f(x: &redlock_proto::AcquireRequest) { match x { redlock_proto::AcquireRequest { name, ttl, wait, owner, mode, token, request_id, attempt, min_validity, more_names, subtree, slots, reason, take_over, deadlock, while_holding, hold_for, waited, abandon, .. } => typed!(name: String, ttl: Option<prost_types::Duration>, wait: Option<prost_types::Duration>, owner: String, mode: i32, token: i32, request_id: bytes::Bytes, attempt: u32, min_validity: Option<prost_types::Duration>, more_names: Vec<String>, subtree: bool, slots: u32, reason: String, take_over: bool, deadlock: i32, while_holding: Vec<String>, hold_for: Option<prost_types::Duration>, waited: Option<prost_types::Duration>, abandon: bool), } } }
-{ fn f(x: &redlock_proto::Holder) { match x { redlock_proto::Holder { owner, time_left, fencing_token, holders, mode, slot, lease, held_for, proxy, peer, reason, revoked, renewed_ago, hold_left, .. } => typed!(owner: String, time_left: Option<prost_types::Duration>, fencing_token: Option<u64>, holders: u32, mode: i32, slot: u32, lease: String, held_for: Option<prost_types::Duration>, proxy: String, peer: String, reason: String, revoked: bool, renewed_ago: Option<prost_types::Duration>, hold_left: Option<prost_types::Duration>), } } }
-{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>), } } }
-{ fn f(x: &redlock_proto::PendingChange) { match x { redlock_proto::PendingChange { waiting_for, left, .. } => typed!(waiting_for: String, left: Option<prost_types::Duration>), } } }
+implements!(redlock_proto::RevokedHolder: Clone + Debug + Default + PartialEq + Send + Sync + prost::Message);
+{ fn f(x: &redlock_proto::CallFailed) { match x { redlock_proto::CallFailed { code, message, retry_after, field, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, field: String, reason: String), } } }
+{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, evicted_ago, resumed_ago, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool, evicted_ago: Option<prost_types::Duration>, resumed_ago: Option<prost_types::Duration>), } } }
+{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, node_list, oldest_holds, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>, node_list: Vec<String>, oldest_holds: Vec<redlock_proto::HeldLock>), } } }
+{ fn f(x: &redlock_proto::RenewFailed) { match x { redlock_proto::RenewFailed { code, message, retry_after, reason, .. } => typed!(code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
+{ fn f(x: &redlock_proto::RevokeResponse) { match x { redlock_proto::RevokeResponse { others, outcome, .. } => typed!(others: Vec<redlock_proto::RevokedHolder>, outcome: Option<redlock_proto::revoke_response::Outcome>), } } }
+{ fn f(x: &redlock_proto::RevokedHolder) { match x { redlock_proto::RevokedHolder { owner, lease, .. } => typed!(owner: String, lease: String), } } }
+{ fn f(x: &redlock_proto::SessionFailed) { match x { redlock_proto::SessionFailed { request, code, message, retry_after, reason, .. } => typed!(request: u64, code: u32, message: String, retry_after: Option<prost_types::Duration>, reason: String), } } }
+{ fn f(x: &redlock_proto::WhoAmIResponse) { match x { redlock_proto::WhoAmIResponse { identity, unknown, lock, see, operate, force, max_hold, .. } => typed!(identity: String, unknown: String, lock: Vec<String>, see: Vec<String>, operate: bool, force: Vec<String>, max_hold: Option<prost_types::Duration>), } } }
+{ use redlock_proto::{RevokedHolder as _}; }
 }
-fn redlockd__commands__args() {
-{ fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
+fn redlockd__client__text() {
+{ use redlockd::client::text::{shell_quote as _}; }
 }
-fn redlockd__grpc__service() {
-implements!(redlockd::grpc::service::Service: Clone + Send + Sync + redlock_proto::batch_service_server::BatchService + redlock_proto::lock_service_server::LockService<WatchStream = std::pin::Pin<Box<dyn futures::stream::Stream<Item = Result<redlock_proto::WatchResponse, tonic::Status>> + Send>>, SessionStream = futures::stream::MapErr<redlockd::api::session::ResponseStream, fn(redlockd::api::error::ApiError) -> tonic::Status>> + redlock_proto::operator_service_server::OperatorService + redlock_proto::settings_service_server::SettingsService);
+fn redlockd__config() {
+implements!(redlockd::config::ProxyConfig: Clone + Send + Sync + std::ops::Deref<Target = redlockd::config::Config> + std::ops::DerefMut);
+let _: fn(&redlockd::config::Layers) -> Result<redlockd::config::ProxyConfig, Vec<redlockd::config::ConfigError>> = <redlockd::config::ProxyConfig>::resolve;
+{ use redlockd::config::{ProxyConfig as _}; }
+}
+fn redlockd__node() {
+// redlockd_cluster::node::typed_operation::Operation has no public path
+}
+fn redlockd__proto() {
+{ use redlockd::proto::{RevokedHolder as _}; }
+}
+fn redlockd__proxy() {
+let _: fn(&redlockd::config::ProxyConfig, &redlockd::metrics::Registry, &mut tokio::task::JoinSet<()>) -> Result<Arc<redlockd::groups::Groups>, redlockd::proxy::StartError> = redlockd::proxy::start_configured;
+{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::run_configured(a, b, c, d).await } }
+{ async fn f(a: redlockd::config::ProxyConfig, b: tokio::net::TcpListener, c: tokio::net::TcpListener, d: tokio_util::sync::CancellationToken, e: Arc<tokio::sync::Notify>, f: tokio::sync::oneshot::Sender<()>) -> Result<(), redlockd::proxy::StartError> { redlockd::proxy::serve_configured(a, b, c, d, e, f).await } }
+{ use redlockd::proxy::{run_configured as _, serve_configured as _, start_configured as _}; }
+}
+fn redlockd__run() {
+{ use redlockd::run::{run_configured as _, serve_configured as _, start_configured as _}; }
+}
+fn redlockd__text() {
+{ use redlockd::text::{shell_quote as _}; }
 }
 }
-mod commits_dbe9e5d {
+mod commits_9f123b5_dbe9e5d {
 use crate::*;
 fn redlock_client__text() {
 let _: fn(Duration) -> String = redlock_client::text::format_duration;
@@ -4894,7 +4939,6 @@ let _: fn(Duration) -> String = redlock_client::text::format_duration;
 }
 fn redlock_proto() {
 { fn f(x: &redlock_proto::ListNodesResponse) { match x { redlock_proto::ListNodesResponse { nodes, quorum, voting, groups, routes, unoptimized_build, rejected_config, .. } => typed!(nodes: Vec<redlock_proto::NodeStatus>, quorum: u32, voting: u32, groups: Vec<redlock_proto::GroupStatus>, routes: Vec<redlock_proto::Route>, unoptimized_build: bool, rejected_config: String), } } }
-{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool), } } }
 { fn f(x: &redlock_proto::SetNodesRequest) { match x { redlock_proto::SetNodesRequest { nodes, group, dry_run, reason, on_data_loss, .. } => typed!(nodes: Vec<String>, group: String, dry_run: bool, reason: String, on_data_loss: String), } } }
 { fn f(x: &redlock_proto::StoredSettings) { match x { redlock_proto::StoredSettings { nodes, pinned_nodes, max_ttl, pinned_max_ttl, grant_limit, list_change, max_ttl_change, differences, cluster_id, on_data_loss, .. } => typed!(nodes: Vec<String>, pinned_nodes: Vec<String>, max_ttl: Option<prost_types::Duration>, pinned_max_ttl: Option<prost_types::Duration>, grant_limit: Option<prost_types::Duration>, list_change: Option<redlock_proto::PendingChange>, max_ttl_change: Option<redlock_proto::PendingChange>, differences: Vec<String>, cluster_id: String, on_data_loss: String), } } }
 }
@@ -4940,5 +4984,29 @@ let _: fn(f64, bool) -> redlockd::telemetry::otlp::SamplingRule = <redlockd::tel
 }
 fn redlockd__text() {
 { use redlockd::text::{format_duration as _}; }
+}
+}
+mod commits_ad4384d {
+use crate::*;
+fn redlock_client() {
+{ fn f(x: &redlock_client::DetachError) { match x { redlock_client::DetachError::Lost { 0: _0 } => typed!(_0: redlock_client::Lost), redlock_client::DetachError::MinimumHold { 0: _0 } => typed!(_0: redlock_client::Lease), _ => {} } } }
+}
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::AcquireRequest) { match x { redlock_proto::AcquireRequest { name, ttl, wait, owner, mode, token, request_id, attempt, min_validity, more_names, subtree, slots, reason, take_over, deadlock, while_holding, hold_for, waited, abandon, .. } => typed!(name: String, ttl: Option<prost_types::Duration>, wait: Option<prost_types::Duration>, owner: String, mode: i32, token: i32, request_id: bytes::Bytes, attempt: u32, min_validity: Option<prost_types::Duration>, more_names: Vec<String>, subtree: bool, slots: u32, reason: String, take_over: bool, deadlock: i32, while_holding: Vec<String>, hold_for: Option<prost_types::Duration>, waited: Option<prost_types::Duration>, abandon: bool), } } }
+{ fn f(x: &redlock_proto::Holder) { match x { redlock_proto::Holder { owner, time_left, fencing_token, holders, mode, slot, lease, held_for, proxy, peer, reason, revoked, renewed_ago, hold_left, .. } => typed!(owner: String, time_left: Option<prost_types::Duration>, fencing_token: Option<u64>, holders: u32, mode: i32, slot: u32, lease: String, held_for: Option<prost_types::Duration>, proxy: String, peer: String, reason: String, revoked: bool, renewed_ago: Option<prost_types::Duration>, hold_left: Option<prost_types::Duration>), } } }
+{ fn f(x: &redlock_proto::OverviewResponse) { match x { redlock_proto::OverviewResponse { not_ready, voting, quorum, nodes, locks, age, unfinished, restricted, first, owners, at_risk, longest_held, groups_not_ready, partial, proxy, version, cluster, .. } => typed!(not_ready: Vec<String>, voting: u32, quorum: u32, nodes: u32, locks: u64, age: Option<prost_types::Duration>, unfinished: bool, restricted: bool, first: Vec<redlock_proto::HeldLock>, owners: Vec<redlock_proto::OwnerShare>, at_risk: Vec<redlock_proto::LeaseAtRisk>, longest_held: Vec<redlock_proto::HeldLock>, groups_not_ready: Vec<String>, partial: bool, proxy: String, version: String, cluster: Vec<String>), } } }
+{ fn f(x: &redlock_proto::PendingChange) { match x { redlock_proto::PendingChange { waiting_for, left, .. } => typed!(waiting_for: String, left: Option<prost_types::Duration>), } } }
+}
+fn redlockd__commands__args() {
+{ fn f(x: &redlockd::commands::args::AddedCommand) { match x { redlockd::commands::args::AddedCommand::Hold { 0: _0 } => {} redlockd::commands::args::AddedCommand::Limits { 0: _0 } => {} _ => {} } } }
+}
+fn redlockd__grpc__service() {
+implements!(redlockd::grpc::service::Service: Clone + Send + Sync + redlock_proto::batch_service_server::BatchService + redlock_proto::lock_service_server::LockService<WatchStream = std::pin::Pin<Box<dyn futures::stream::Stream<Item = Result<redlock_proto::WatchResponse, tonic::Status>> + Send>>, SessionStream = futures::stream::MapErr<redlockd::api::session::ResponseStream, fn(redlockd::api::error::ApiError) -> tonic::Status>> + redlock_proto::operator_service_server::OperatorService + redlock_proto::settings_service_server::SettingsService);
+}
+}
+mod commits_dbe9e5d {
+use crate::*;
+fn redlock_proto() {
+{ fn f(x: &redlock_proto::NodeStatus) { match x { redlock_proto::NodeStatus { node, role, state, detail, version, run_id, uptime, round_trip, queued, restarts, in_flight, quarantine_left, clock_offset, clock_drift_ratio, votes_lost, group, primary, name, standby, recovering, .. } => typed!(node: String, role: i32, state: i32, detail: String, version: String, run_id: String, uptime: Option<prost_types::Duration>, round_trip: Option<prost_types::Duration>, queued: u32, restarts: u64, in_flight: u32, quarantine_left: Option<prost_types::Duration>, clock_offset: Option<prost_types::Duration>, clock_drift_ratio: Option<f64>, votes_lost: u64, group: String, primary: String, name: String, standby: bool, recovering: bool), } } }
 }
 }
