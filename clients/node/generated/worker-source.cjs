@@ -156,7 +156,7 @@ late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep
 lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||
 clock2.now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){
 const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;throw error}};return proxies2.retry(attempt,
-{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=2e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
+{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=1e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
 it","abandon"];var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===
 randomPool.length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
 var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId=newRequestId();#attempt=0;#wasContended=false;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){

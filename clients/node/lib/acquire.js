@@ -14,8 +14,8 @@ import { failureDetails, formatDuration, parseDuration } from "./response.js";
 /** @import { CallOptions, RedlockProxy, Reply } from "./proxy.js" */
 /** @import { Context, Grant, LockSpec, Message } from "./types.js" */
 
-/** The longest wait of one request, which is below the default timeouts of load balancers. */
-const MAX_REQUEST_WAIT = 20_000;
+/** The longest wait of one request, which is below default timeouts such as Envoy's 15 s. */
+const MAX_REQUEST_WAIT = 10_000;
 /** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
 const TRIAL_WAIT = 1_500;
 /** The largest `furtherWait`. A proxy treats this value, ten years, as no time limit. */

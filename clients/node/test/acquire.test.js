@@ -52,35 +52,35 @@ test("a contended error shows the reason and the end of a hold", async () => {
 });
 
 test("a long wait is a series of requests without pauses that keep their place", async () => {
-  await assert.rejects(acquire({ wait: 45_000 }, { Acquire: timeOut }, {}), { name: "Contended", holdLeft: null, reason: "" });
-  assert.deepEqual(sim.times("Acquire"), [0, 20_000, 40_000]);
-  assert.deepEqual([sent("wait"), sent("waited")], [["20.000s", "20.000s", "5.000s"], [undefined, "20.000s", "40.000s"]]);
-  assert.deepEqual([sent("attempt"), new Set(sent("requestId")).size, sim.now], [[1, 2, 3], 1, 45_000]);
+  await assert.rejects(acquire({ wait: 25_000 }, { Acquire: timeOut }, {}), { name: "Contended", holdLeft: null, reason: "" });
+  assert.deepEqual(sim.times("Acquire"), [0, 10_000, 20_000]);
+  assert.deepEqual([sent("wait"), sent("waited")], [["10.000s", "10.000s", "5.000s"], [undefined, "10.000s", "20.000s"]]);
+  assert.deepEqual([sent("attempt"), new Set(sent("requestId")).size, sim.now], [[1, 2, 3], 1, 25_000]);
 });
 
 test("a waiter stays at its proxy when another call fails over", async () => {
   const client = await sim.start({ Acquire: timeOut, Get: () => refused(503, "unavailable") }, {});
   sim.sleep(100).then(() => client.leader("a"));
-  await assert.rejects(sim.run(client.lock("a", { wait: 30_000 })), { name: "Contended" });
+  await assert.rejects(sim.run(client.lock("a", { wait: 15_000 })), { name: "Contended" });
   assert.deepEqual(["Get", "Acquire"].map((method) => sim.calls(method).map(({ proxy }) => proxy)), [[0, 1], [0, 0]]);
 });
 
 test("a wait continues without `waited` at a proxy that rejects it", async () => {
   const Acquire = (message) => (message.waited ? invalidField("waited") : timeOut(message));
-  await assert.rejects(acquire({ wait: 45_000 }, { Acquire }), { name: "Contended" });
-  assert.deepEqual(sim.times("Acquire"), [0, 20_000, 20_000, 40_000]);
+  await assert.rejects(acquire({ wait: 25_000 }, { Acquire }), { name: "Contended" });
+  assert.deepEqual(sim.times("Acquire"), [0, 10_000, 10_000, 20_000]);
 });
 
 const olderProxy = (message) => {
   if (message.furtherWait) return invalidField("furtherWait");
-  return sim.now < 20_000 ? timeOut(message) : refused(503, "unavailable");
+  return sim.now < 10_000 ? timeOut(message) : refused(503, "unavailable");
 };
 for (const [name, wait, Acquire, expected] of [
   ["is omitted without a wait", 0, () => granted(), [undefined]],
-  ["is omitted if one request covers the wait", 20_000, () => granted(), [undefined]],
-  ["is the rest of a long wait", 45_000, (message) => (message.attempt < 3 ? timeOut(message) : granted()), ["25.000s", "5.000s", undefined]],
+  ["is omitted if one request covers the wait", 10_000, () => granted(), [undefined]],
+  ["is the rest of a long wait", 25_000, (message) => (message.attempt < 3 ? timeOut(message) : granted()), ["15.000s", "5.000s", undefined]],
   ["is ten years for an unlimited wait", Infinity, () => granted(), ["315360000.000s"]],
-  ["is omitted after a rejection, until the proxy fails", 90_000, olderProxy, ["70.000s", undefined, undefined, "50.000s"]],
+  ["is omitted after a rejection, until the proxy fails", 90_000, olderProxy, ["80.000s", undefined, undefined, "70.000s"]],
 ]) {
   test(`\`furtherWait\` ${name}`, async () => {
     await acquire({ wait }, { Acquire }, {});
@@ -112,7 +112,7 @@ test("a cancelled request that gets a response is not abandoned", async () => {
 });
 
 test("with an older proxy, a grant at the end of a cancelled wait is released", async () => {
-  const late = () => sim.sleep(19_000).then(() => granted({ lockId: "rl1_late" }));
+  const late = () => sim.sleep(9_000).then(() => granted({ lockId: "rl1_late" }));
   await cancelled({}, { Acquire: ({ abandon, wait }) => (abandon ? invalidField("abandon") : wait ? late() : { contended: {} }) });
   await sim.advance(25_000);
   assert.deepEqual([sent("abandon"), releasedIds()], [[undefined, true, undefined], ["rl1_late"]]);
@@ -134,7 +134,7 @@ test("`close` abandons at once and waits at most 2 s", async () => {
 
 for (const [status, times] of [["SERVING", [0, 2_000]], ["NOT_SERVING", [0]]]) {
   test(`a waiter leaves a proxy without a quorum only for a better one: ${status}`, async () => {
-    const Acquire = () => sim.sleep(15_000).then(() => granted({ servedFor: "15s" }));
+    const Acquire = () => sim.sleep(8_000).then(() => granted({ servedFor: "8s" }));
     const Check = ({ service }) => ({ status: service === "redlock.v1.LockService" ? "NOT_SERVING" : "SERVING" });
     await acquire({ wait: 60_000 }, { Acquire, Check }, { Check: () => ({ status }) });
     assert.deepEqual(sim.times("Acquire"), times);
@@ -144,5 +144,5 @@ for (const [status, times] of [["SERVING", [0, 2_000]], ["NOT_SERVING", [0]]]) {
 test("with one address, retries wait briefly only for the first 10 s", async () => {
   const Acquire = ({ attempt }) => (attempt > 4 ? granted() : sim.sleep(3_000).then(() => refused(503, "unavailable")));
   await acquire({ wait: 60_000 }, { Acquire });
-  assert.deepEqual(sent("wait"), ["20.000s", "1.500s", "1.500s", "1.500s", "20.000s"]);
+  assert.deepEqual(sent("wait"), ["10.000s", "1.500s", "1.500s", "1.500s", "10.000s"]);
 });

@@ -20,7 +20,7 @@ test("one timeout closes all idle connections", async (t) => {
 });
 
 test("a wait on a reused connection is short until the lock is contended", async (t) => {
-  const proxy = await mock(t, { Acquire: ({ wait }) => (wait === "20.000s" ? granted() : { contended: {} }) });
+  const proxy = await mock(t, { Acquire: ({ wait }) => (wait === "10.000s" ? granted() : { contended: {} }) });
   const locks = client([proxy]);
   await locks.leader("a");
 

@@ -30,9 +30,9 @@ test("contention fails immediately without a wait, and is retried during a wait"
   assert.equal(sim.calls("Acquire").length, 1);
 
   sim.handlers[0].Acquire = ({ attempt }) => (attempt < 3 ? contended() : granted());
-  await one.lock("a", { wait: 15_000 });
+  await one.lock("a", { wait: 9_000 });
   const waits = sim.calls("Acquire").slice(1).map((call) => parseFloat(call.message.wait));
-  assert(waits.length === 3 && waits[0] <= 15 && waits[1] < waits[0] && waits[2] < waits[1], `${waits}`);
+  assert(waits.length === 3 && waits[0] <= 9 && waits[1] < waits[0] && waits[2] < waits[1], `${waits}`);
 }));
 
 test("lock options map to request fields", async (t) => {
