@@ -114,15 +114,16 @@ host: \${checkPrintable("host",this.#route.authority)}\\r
 content-type: application/json\\r
 \`}post(path,token,body,onOutcome,proxyTimeout,headers=""){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
 \`;const timeout=proxyTimeout===void 0?"":\`connect-timeout-ms: \${proxyTimeout}\\r
-\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;const connection=this.#takeConnection();return connection.
+\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;const connection=this.#takeConnection();const exchange=connection.
 send(()=>{const text=typeof body==="string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
-\${text}\`},connection.isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)})}get hasIdleConnection(){return this.#idle.length>0}markSuspect(){
-this.#suspectUntil=performance.now()}closeIdle(){for(const{connection}of this.#idle.splice(0))connection.destroy()}#onFirstOutcome(outcome){if(outcome instanceof
-Error){this.#suspectUntil=-Infinity;this.#lastFailedConnect=performance.now();return}for(const{connection}of this.#idle)if(this.#needsReplacement(connection))connection.
-destroy()}#needsReplacement({openedAt}){return openedAt<=this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=RECONNECT_INTERVAL}#nextIdle(){
-while(this.#idle.at(-1)?.connection.isOpen===false)this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&!this.#needsReplacement(connection)?
-connection:void 0}pace(){if(this.#route.isEncrypted&&!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
+\${text}\`},connection.isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)});exchange.isReplacement=!connection.isReused&&this.hasIdleConnection;
+return exchange}get hasIdleConnection(){return this.#idle.length>0}markSuspect(){this.#suspectUntil=performance.now()}onTimeout({isReplacement,isSent}){if(isReplacement)
+return this.#keepSuspects();if(isSent)for(const{connection}of this.#idle.splice(0))connection.destroy()}#keepSuspects(){this.#suspectUntil=-Infinity;this.#lastFailedConnect=
+performance.now()}#onFirstOutcome(outcome){if(outcome instanceof Error)return this.#keepSuspects();for(const{connection}of this.#idle)if(this.#needsReplacement(
+connection))connection.destroy()}#needsReplacement({openedAt}){return openedAt<=this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=
+RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(-1)?.connection.isOpen===false)this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&
+!this.#needsReplacement(connection)?connection:void 0}pace(){if(this.#route.isEncrypted&&!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
 const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,
 since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/
 IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);
@@ -132,25 +133,25 @@ Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",
 /redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(response,[]);return{isNotServing:response.
 text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
-LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}closeIdle(){
-this.#pool.closeIdle()}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(
-response,renewals,token))}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{
-timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
-path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;
-const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(
-outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(
-error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},proxyTimeout,
-path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=
-void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.
-now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{if(exchange.isSent)
-this.closeIdle();fail(new import_error_classes.Unavailable("the request timed out"))},timeout);if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.
-add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(
-CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.length>0&&await this.#findReasonToLeave();if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(
-problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){const health=await this.#checkHealth();if(health==="silent")return"the proxy did not respond to\\
- a health check";if(health==="serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()==="serving")return"the proxy has no quo\\
-rum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(HEALTH_PATH,{service:"redlock.v1.LockService"},decodeHealthResponse);
-return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(error);if(isStaleConnection)return this.#checkHealth();
-return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
+LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}pace(){
+return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token),
+options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{
+timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();
+const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.
+now();let isPending2=true;const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;
+const response=decode(outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){
+if(isUnavailable(error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(
+error)}},proxyTimeout,path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)
+cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(
+sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(
+()=>{this.#pool.onTimeout(exchange);fail(new import_error_classes.Unavailable("the request timed out"))},timeout);onStart?.(()=>this.#pool.onTimeout(exchange));
+if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){
+this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.
+length>0&&await this.#findReasonToLeave();if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){
+const health=await this.#checkHealth();if(health==="silent")return"the proxy did not respond to a health check";if(health==="serving")return void 0;for(const other of this.
+alternatives){if(await other.#checkHealth()==="serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(
+HEALTH_PATH,{service:"redlock.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(
+error);if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
 now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
 late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered},
 lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||
@@ -256,14 +257,14 @@ return this.#context.timers.at(instant,()=>this.#renew([lease]))}#tick(){const n
 const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates,isRepeated=false){
 const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);
 if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];const isBatch=leases.length>1;if(isBatch&&this.#rejections.has(proxy))return this.#renewSingly(
-leases);const timeout=Math.min(...leases.map(lease=>lease.startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(
-proxy,leases[0]),timeout);if(result==="overdue")proxy.closeIdle();if(result==="rejected")return this.#renewSingly(leases);if(isBatch&&!isRepeated&&proxies2.size>
-1&&leases.every(lease=>lease.isActive&&!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}for(const lease of leases)lease.finishAttempt(
-proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){try{const{sent,response}=await proxy.call("Renew",lease.
-renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){let reply;try{reply=await proxy.renewBatch(
-leases.map(lease=>lease.renewal))}catch(error){if(this.#rejections.record(proxy,error))return"rejected";for(const lease of leases)lease.reportFailure(proxy,error);
-return}for(const[index,lease]of leases.entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,
-reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
+leases);const timeout=Math.min(...leases.map(lease=>lease.startAttempt(now)));let reportTimeout=()=>{};const options={onStart:report=>{reportTimeout=report}};const result=await waitAtMost(
+isBatch?this.#sendBatch(proxy,leases,options):this.#sendSingle(proxy,leases[0],options),timeout);if(result==="overdue")reportTimeout();if(result==="rejected")return this.#renewSingly(
+leases);if(isBatch&&!isRepeated&&proxies2.size>1&&leases.every(lease=>lease.isActive&&!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}
+for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease,options){
+try{const{sent,response}=await proxy.call("Renew",lease.renewal,options);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases,options){
+let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal),options)}catch(error){if(this.#rejections.record(proxy,error))return"rejected";for(const lease of leases)
+lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;
+lease.applyResult(proxy,reply.sent,result)}catch(error){lease.reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#minHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
 no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
 this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;const now=context2.clock.now();this.#maxHoldEnd=now+
 spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.

@@ -21,6 +21,7 @@ import { withFailureDetails } from "./response.js";
  * One request in flight.
  * @typedef {object} Exchange
  * @property {boolean} isSent whether the request may have reached the proxy
+ * @property {boolean} [isReplacement] whether it tries a new connection in place of a suspect one
  * @property {(readFor: number) => void} close ends the request, but keeps reading for `readFor` ms
  */
 

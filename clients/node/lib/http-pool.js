@@ -79,13 +79,15 @@ export class HttpPool {
     const timeout = proxyTimeout === undefined ? "" : `connect-timeout-ms: ${proxyTimeout}\r\n`;
     const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}${timeout}${headers}`;
     const connection = this.#takeConnection();
-    return connection.send(() => {
+    const exchange = connection.send(() => {
       const text = typeof body === "string" ? body : body();
       return `${head}content-length: ${Buffer.byteLength(text)}\r\n\r\n${text}`;
     }, connection.isReused ? onOutcome : (outcome) => {
       this.#onFirstOutcome(outcome);
       onOutcome(outcome);
     });
+    exchange.isReplacement = !connection.isReused && this.hasIdleConnection;
+    return exchange;
   }
 
   get hasIdleConnection() { return this.#idle.length > 0; }
@@ -95,18 +97,25 @@ export class HttpPool {
     this.#suspectUntil = performance.now();
   }
 
-  /** Closes all idle connections after a timeout. Each dead one would cost a call its timeout. */
-  closeIdle() {
-    for (const { connection } of this.#idle.splice(0)) connection.destroy();
+  /**
+   * Chooses the connection for the retry of a request that has timed out.
+   * @param {Exchange} exchange
+   */
+  onTimeout({ isReplacement, isSent }) {
+    if (isReplacement) return this.#keepSuspects();
+    // The idle connections may be dead too, and each one would cost a call its timeout.
+    if (isSent) for (const { connection } of this.#idle.splice(0)) connection.destroy();
+  }
+
+  /** Returns to the suspect connections, because a new one has failed. */
+  #keepSuspects() {
+    this.#suspectUntil = -Infinity;
+    this.#lastFailedConnect = performance.now();
   }
 
   /** @type {OnOutcome} */
   #onFirstOutcome(outcome) {
-    if (outcome instanceof Error) {
-      this.#suspectUntil = -Infinity;
-      this.#lastFailedConnect = performance.now();
-      return;
-    }
+    if (outcome instanceof Error) return this.#keepSuspects();
     for (const { connection } of this.#idle) if (this.#needsReplacement(connection)) connection.destroy();
   }
 

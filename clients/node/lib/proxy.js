@@ -27,6 +27,8 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
  * @property {number} [timeout] in milliseconds
  * @property {number} [proxyTimeout] the timeout that the proxy applies, in milliseconds
  * @property {boolean} [isWaiting] whether the call also fails when a health check fails
+ * @property {(reportTimeout: () => void) => void} [onStart] receives the function to call if the
+ *   caller retries before `timeout`, so that the retry avoids a silent connection
  * @property {Cancellation} [cancellation]
  * @property {(response: Promise<Reply>) => void} [onUnanswered] called if the call ends without a
  *   response although the proxy may have received it, with the response that may still arrive
@@ -107,11 +109,6 @@ export class RedlockProxy {
 
   get hasIdleConnection() { return this.#pool.hasIdleConnection; }
 
-  /** Makes the next call use a new connection. See `HttpPool.closeIdle`. */
-  closeIdle() {
-    this.#pool.closeIdle();
-  }
-
   /** Delays a request that is part of a burst. See `HttpPool.pace`. */
   pace() {
     return this.#pool.pace();
@@ -120,9 +117,10 @@ export class RedlockProxy {
   /**
    * Renews several leases. `decodeBatchResponse` describes the response.
    * @param {Message[]} renewals
+   * @param {CallOptions} options
    */
-  renewBatch(renewals) {
-    return this.#send(RENEW_BATCH_PATH, { renewals }, (response, token) => decodeBatchResponse(response, renewals, token));
+  renewBatch(renewals, options) {
+    return this.#send(RENEW_BATCH_PATH, { renewals }, (response, token) => decodeBatchResponse(response, renewals, token), options);
   }
 
   /**
@@ -134,7 +132,7 @@ export class RedlockProxy {
   }
 
   /** @type {(path: string, message: Message | (() => string), decode: Decode, options?: CallOptions) => Promise<Reply>} */
-  #send(path, message, decode, { timeout = CALL_TIMEOUT, proxyTimeout, isWaiting = false, cancellation, onUnanswered } = {}) {
+  #send(path, message, decode, { timeout = CALL_TIMEOUT, proxyTimeout, isWaiting = false, cancellation, onStart, onUnanswered } = {}) {
     return new Promise((resolve, reject) => {
       cancellation?.throwIfCancelled();
       const token = this.#tokenFile && path !== HEALTH_PATH ? readToken(this.#tokenFile) : undefined;
@@ -171,9 +169,10 @@ export class RedlockProxy {
         if (exchange.isSent) onUnanswered?.(new Promise((...settlers) => { [resolve, reject] = settlers; }));
       };
       const timer = setTimeout(() => {
-        if (exchange.isSent) this.closeIdle();
+        this.#pool.onTimeout(exchange);
         fail(new Unavailable("the request timed out"));
       }, timeout);
+      onStart?.(() => this.#pool.onTimeout(exchange));
       if (cancellation) cancellation.onCancel = fail;
       if (!isWaiting) return;
       this.#waiting.add(fail);

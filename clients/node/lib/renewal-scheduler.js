@@ -4,7 +4,7 @@
 import { Batch, BatchRejections } from "./batch.js";
 import { Heap } from "./heap.js";
 
-/** @import { RedlockProxy } from "./proxy.js" */
+/** @import { CallOptions, RedlockProxy } from "./proxy.js" */
 /** @import { LeaseRenewer } from "./renewer.js" */
 /** @import { Context } from "./types.js" */
 
@@ -97,9 +97,12 @@ export class RenewalScheduler {
       const isBatch = leases.length > 1;
       if (isBatch && this.#rejections.has(proxy)) return this.#renewSingly(leases);
       const timeout = Math.min(...leases.map((lease) => lease.startAttempt(now)));
+      let reportTimeout = () => {};
+      /** @type {CallOptions} */
+      const options = { onStart: (report) => { reportTimeout = report; } };
       // A response that arrives after the timeout is still applied.
-      const result = await waitAtMost(isBatch ? this.#sendBatch(proxy, leases) : this.#sendSingle(proxy, leases[0]), timeout);
-      if (result === "overdue") proxy.closeIdle();
+      const result = await waitAtMost(isBatch ? this.#sendBatch(proxy, leases, options) : this.#sendSingle(proxy, leases[0], options), timeout);
+      if (result === "overdue") reportTimeout();
       if (result === "rejected") return this.#renewSingly(leases);
       // Single calls would open one connection per lease to the next proxy.
       if (isBatch && !isRepeated && proxies.size > 1 && leases.every((lease) => lease.isActive && !lease.wasRenewed)) {
@@ -115,10 +118,10 @@ export class RenewalScheduler {
     for (const lease of leases) this.#renew([lease]);
   }
 
-  /** @type {(proxy: RedlockProxy, lease: LeaseRenewer) => Promise<void>} */
-  async #sendSingle(proxy, lease) {
+  /** @type {(proxy: RedlockProxy, lease: LeaseRenewer, options: CallOptions) => Promise<void>} */
+  async #sendSingle(proxy, lease, options) {
     try {
-      const { sent, response } = await proxy.call("Renew", lease.renewal);
+      const { sent, response } = await proxy.call("Renew", lease.renewal, options);
       lease.applyResult(proxy, sent, response);
     } catch (error) {
       lease.reportFailure(proxy, /** @type {Error} */ (error));
@@ -127,12 +130,12 @@ export class RenewalScheduler {
 
   /**
    * Sends a batch and applies its results. Resolves to "rejected" if the method is unsupported.
-   * @type {(proxy: RedlockProxy, leases: LeaseRenewer[]) => Promise<"rejected" | void>}
+   * @type {(proxy: RedlockProxy, leases: LeaseRenewer[], options: CallOptions) => Promise<"rejected" | void>}
    */
-  async #sendBatch(proxy, leases) {
+  async #sendBatch(proxy, leases, options) {
     let reply;
     try {
-      reply = await proxy.renewBatch(leases.map((lease) => lease.renewal));
+      reply = await proxy.renewBatch(leases.map((lease) => lease.renewal), options);
     } catch (error) {
       if (this.#rejections.record(proxy, error)) return "rejected";
       for (const lease of leases) lease.reportFailure(proxy, /** @type {Error} */ (error));

@@ -5,7 +5,7 @@ import dns from "node:dns";
 import { test } from "node:test";
 
 import { registerHost, sharedLookup } from "../lib/lookup.js";
-import { HANG, granted } from "./mock.js";
+import { DEFAULT_HANDLERS, HANG, granted, refused } from "./mock.js";
 import { client, mock, until } from "./support.js";
 
 test("one timeout closes all idle connections", async (t) => {
@@ -17,6 +17,25 @@ test("one timeout closes all idle connections", async (t) => {
   proxy.handlers.Get = (_, { socket }) => (dead.has(socket) ? HANG : { free: {} });
   assert.equal(await locks.leader("a"), null);
   assert.ok(proxy.calls.filter(({ socket }) => dead.has(socket)).length <= 1);
+});
+
+test("a lease returns to the connection that responds if new ones time out", async (t) => {
+  let hasTriedAnother = false;
+  let isRenewed = false;
+  const proxy = await mock(t, {
+    Renew(_, { socket }) {
+      if (socket !== proxy.callsTo("Acquire").at(-1).socket) {
+        hasTriedAnother = true;
+        return HANG;
+      }
+      isRenewed = hasTriedAnother;
+      return isRenewed ? DEFAULT_HANDLERS.Renew() : refused(503, "unavailable");
+    },
+  });
+  const lease = await client([proxy]).lock("a", { ttl: 1_000 });
+
+  await until("a renewal on the first connection", () => isRenewed);
+  assert.equal(await lease.release(), true);
 });
 
 test("a wait on a reused connection is short until the lock is contended", async (t) => {
