@@ -62,7 +62,7 @@ owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.lengt
 "onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="boolean")throw new import_error_classes.Invalid("batching must be true or false");
 const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}
 if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certFile and keyFile");return{servers:servers.
-map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_worker_threads=require("node:worker_threads");var import_worker_source=__toESM(require("../generated/worker-source.cjs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
+map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
 uptime()*1e3,uptime:()=>import_node_os2.default.uptime()*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function uptimeOffset({awake,uptime}){
 let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<
 MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.
@@ -99,9 +99,14 @@ signal.throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#
 detach();this.#noticeWait?.abort();this.#loss.abort(lostError(this.name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();
 const problem2=`cannot ${action} the lease of ${sanitize(this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(`${problem2}, which has a\
  minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(`${problem2} while several reentrant blocks hold it; do so after the \
-inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(outcome.
-error);return outcome.result}var NETWORK_OPTIONS=/--(dns-result-order[= ]+[\w-]+|tls-(min|max)-v[\d.]+|no-network-family-autoselection)/g;function workerEnvironment(){
-return{...process.env,NODE_OPTIONS:process.env.NODE_OPTIONS?.match(NETWORK_OPTIONS)?.join(" ")??""}}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
+inner ones end`)}};var import_node_worker_threads=require("node:worker_threads");var import_worker_source=__toESM(require("../generated/worker-source.cjs"),1);var LOADER_OPTIONS=[
+"-r","--require","--import","--loader","--experimental-loader","--input-type","--experimental-default-type"];var WORD=/(?:[^ "]|"(?:\\.|[^"\\])*")+/gs;var optionName=word=>word.
+replaceAll('"',"").split("=")[0].replaceAll("_","-");function withoutOptions(options,names){let current="";const kept=options.match(WORD)?.filter(word=>{if(optionName(
+word).startsWith("-"))current=optionName(word);return!names.includes(current)});return kept?.join(" ")??""}function startWorker(workerData){let options=withoutOptions(
+process.env.NODE_OPTIONS??"",LOADER_OPTIONS);for(;;){try{return new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData,
+execArgv:[],env:{...process.env,NODE_OPTIONS:options}})}catch(error){const{code,message}=error;if(code!=="ERR_WORKER_INVALID_EXEC_ARGV"||!options)throw error;const accepted=withoutOptions(
+options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(outcome.
+error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){return signal?
 this.#lockCancellably(spec,signal):this.#startLease(++this.#lastId,"lock",spec)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;
 const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener(
@@ -118,15 +123,15 @@ response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(
 {cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{
 name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);
 const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end({task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end(
-{task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const worker=new import_node_worker_threads.Worker(
-import_worker_source.default,{eval:true,name:"redlockd",workerData:this.#settings,execArgv:[],env:workerEnvironment()});const removeExitHook=onProcessExit(done=>{
-for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";
-worker.on("message",messages=>{for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread \
-failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.
-get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
-message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
-deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
-settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){
+{task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const worker=startWorker(this.#settings);
+const removeExitHook=onProcessExit(done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});
+let reason="the client was closed";worker.on("message",messages=>{for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{
+reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){
+const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)
+this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,
+validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.
+values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)
+lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){
 if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,
 work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(
 typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;constructor(options={}){

@@ -1,15 +1,14 @@
 // The main thread's handle to the worker thread that acquires and renews leases.
 
-import { Worker } from "node:worker_threads";
-
-import WORKER_SOURCE from "../generated/worker-source.cjs";
 import { Clock } from "./clock.js";
 import { Deadline, nextCell } from "./deadline.js";
 import { Unavailable, closedError, deserializeError } from "./errors.js";
 import { onProcessExit } from "./exit.js";
 import { HeldLock } from "./held-lock.js";
 import { packSpec } from "./options.js";
+import { startWorker } from "./start-worker.js";
 
+/** @import { Worker } from "node:worker_threads" */
 /** @import { ClientOptions } from "../index.cjs" */
 /** @import { DeadlineCell } from "./deadline.js" */
 /** @import { Backend, Credentials, LockSpec, Message } from "./types.js" */
@@ -31,14 +30,6 @@ function unwrap(outcome) {
   if ("thrown" in outcome) throw outcome.thrown;
   if (outcome.error) throw deserializeError(outcome.error);
   return outcome.result;
-}
-
-/** The options in `NODE_OPTIONS` that affect the worker's connections. */
-const NETWORK_OPTIONS = /--(dns-result-order[= ]+[\w-]+|tls-(min|max)-v[\d.]+|no-network-family-autoselection)/g;
-
-/** Returns the environment without the program's preloads, which would run again in the worker. */
-function workerEnvironment() {
-  return { ...process.env, NODE_OPTIONS: process.env.NODE_OPTIONS?.match(NETWORK_OPTIONS)?.join(" ") ?? "" };
 }
 
 /** @implements {Backend} */
@@ -200,9 +191,7 @@ export class WorkerHandle {
   }
 
   #start() {
-    // The source is a string, because bundlers do not copy a worker's file. Do not inherit Node's
-    // flags: those of a program run with `--eval` would break the worker.
-    const worker = new Worker(WORKER_SOURCE, { eval: true, name: "redlockd", workerData: this.#settings, execArgv: [], env: workerEnvironment() });
+    const worker = startWorker(this.#settings);
     const removeExitHook = onProcessExit((done) => {
       for (const [id, { task }] of this.#calls) if (task === "lock") worker.postMessage({ cancel: id });
       worker.postMessage({ task: "flush", done });

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import fs from "node:fs";
 import { test } from "node:test";
 
+import { withoutOptions } from "../lib/start-worker.js";
 import { folder, mock, script, until } from "./support.js";
 
 const SIGTERM = "process.kill(process.pid); await new Promise((end) => setTimeout(end, 600_000));";
@@ -27,10 +28,27 @@ for (const [name, setup, work, endsPeriod] of [
   });
 }
 
-test("a preload in NODE_OPTIONS does not run in the worker", async (t) => {
-  const preload = folder(t)("preload.cjs");
+test("the worker gets NODE_OPTIONS without preloads and the options of the whole process", async (t) => {
+  const preload = folder(t)("pre load.cjs");
   fs.writeFileSync(preload, "throw new Error('the preload ran');");
-  const options = `--require ${preload} --dns-result-order ipv4first --tls-min-v1.3 --no-network-family-autoselection`;
-  const code = `process.env.NODE_OPTIONS = ${JSON.stringify(options)}; await redlockd.using("a", () => {});`;
-  assert.equal(await script(t, await mock(t), code).ended, 0);
+  const kept = "--dns-result-order ipv4first --no-deprecation";
+  const options = `--require "${preload}" --title job --use_openssl_ca ${kept} -r "${preload}" --import="${preload}" --input-type=module`;
+
+  const program = script(t, await mock(t), `
+    import { syncBuiltinESMExports } from "node:module";
+    import threads from "node:worker_threads";
+    threads.Worker = class extends threads.Worker {
+      constructor(source, options) { super(source, options); console.log(options.env.NODE_OPTIONS); }
+    };
+    syncBuiltinESMExports();
+    process.env.NODE_OPTIONS = ${JSON.stringify(options)};
+    await redlockd.using("a", () => {});
+  `);
+
+  assert.equal(await program.ended, 0);
+  assert.equal(await program.line("the options", () => true), kept);
+});
+
+test("quotes in NODE_OPTIONS protect spaces and other quotes", () => {
+  assert.equal(withoutOptions(String.raw`"-r"  "a\" --b" --c="d -r e"`, ["-r"]), '--c="d -r e"');
 });
