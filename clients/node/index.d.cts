@@ -245,7 +245,8 @@ export class Client implements AsyncDisposable {
    * this client reject with `Invalid`.
    *
    * A lease in its `atMostEvery` period stays until its holder releases it, because the result of
-   * the work decides about the period. This call does not wait for that.
+   * the work decides about the period. This call waits up to 8 s for such work in `using`, `wrap` and
+   * `lead`, unless that work is its caller.
    */
   close(): Promise<void>;
   [Symbol.asyncDispose](): Promise<void>;

@@ -20,9 +20,10 @@ any([held.signal,stopSignal]);this.#held=held;this.#isOutermost=held.holders++==
 return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){if(this.#released)throw new import_error_classes.Invalid(
 `cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var import_node_async_hooks=require("node:async_hooks");var running=new Set;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held,work){
 running.add(held);try{return await enclosing.run([...enclosing.getStore()??[],held].filter(job=>running.has(job)),work)}finally{running.delete(held);if(running.
-size===0)enclosing.disable()}}function failRunningJobs(code){const isFromSignal=(0,import_node_async_hooks.executionAsyncResource)().constructor?.name==="Signal";
-const succeeded=Number(code)===0&&!isFromSignal?enclosing.getStore():void 0;for(const held of running){if(!held.hasUndecidedPeriod||succeeded?.includes(held))continue;
-held.lose("the process is exiting",0);held.hasFailed=true;held.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
+size===0)enclosing.disable()}}function isInsideJob(held){if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.
+has(held)&&Boolean(enclosing.getStore()?.includes(held))}function interruptRunningJobs(){for(const held of running)held.isInterrupted=true}function failRunningJobs(code){
+for(const held of running){const hasSucceeded=Number(code)===0&&!held.isInterrupted;if(!held.hasUndecidedPeriod||hasSucceeded)continue;held.lose("the process is\
+ exiting",0);held.hasFailed=true;held.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
 "the work must not be or return a generator, which would run after the release; call `lock` inside the generator")}}function blockArguments(options={},work){if(typeof options===
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
 name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held,work,stopSignal){const lock2=new Lease(held,stopSignal);
@@ -78,9 +79,15 @@ load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExch
 this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
 if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
-const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
-return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
-if(hooks.size===0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
+const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var STOP_SIGNALS=["SIGTERM","SIGINT","SIGHUP","SIGQUIT","SIGUSR2","SIGBREAK"];var RECORD=Symbol.for("redlockd.stopSignals");var emitter=process;function startRecord(){
+const record={wasReceived:false};const onSignal=()=>{record.wasReceived=true};const placeListener=signal=>{const listeners=emitter.listeners(signal);const isNeeded=!record.
+wasReceived&&listeners.some(listener=>listener!==onSignal);if(isNeeded&&listeners[0]===onSignal)return;if(listeners.includes(onSignal))emitter.off(signal,onSignal);
+if(isNeeded)emitter.prependOnceListener(signal,onSignal)};emitter.on("newListener",event=>{if(STOP_SIGNALS.includes(event))Promise.resolve(event).then(placeListener)});
+emitter.on("removeListener",event=>{if(STOP_SIGNALS.includes(event)&&emitter.listeners(event).every(listener=>listener===onSignal))placeListener(event)});STOP_SIGNALS.
+forEach(placeListener);return record}var watchStopSignals=()=>emitter[RECORD]??=startRecord();var hooks=new Set;function runHooks(code){if(watchStopSignals().wasReceived)interruptRunningJobs();failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(
+new SharedArrayBuffer(4));hook(done);return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,
+deadline-process.uptime()*1e3))}function onProcessExit(hook){watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);
+hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
 this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared);this.#periodEnd=
 spec.atMostEvery?Date.now()+spec.atMostEvery:0}get signal(){return this.#loss.signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)
 this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&this.#isLost?this.signal.reason:void 0}get hasUndecidedPeriod(){return this.#periodEnd>
@@ -131,28 +138,33 @@ const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.los
 this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,
 validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.
 values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)
-lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){
-if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,
-work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(
-typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;constructor(options={}){
+lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.
+name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid(
+"the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){
+const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;#jobs=new Set;constructor(options={}){
 const backend=options?.[BACKEND];const{owner,onRenewalError,...connection}=clientSettings(options,backend?{}:process.env);this.#owner=owner;this.#backend=backend??
 new WorkerHandle(connection,onRenewalError)}async lock(name,options={}){const spec=lockSpec("lock",name,options,this.#owner);return new Lease(await this.#openBackend().
 lock(spec,options.signal))}async tryLock(name,options){try{return await this.lock(name,options)}catch(error){if(error instanceof import_error_classes.Contended)
 return null;throw error}}async attach(lockId,options={}){if(typeof lockId!=="string"||!lockId)throw new import_error_classes.Invalid("the lock ID must be the st\
 ring to which `detach` resolved");return new Lease(await this.#openBackend().attach(lockId,lockSpec("attach","",options,this.#owner)))}async using(name,optionsOrWork,lastArgument){
 const[options,work]=blockArguments(optionsOrWork,lastArgument);const spec=lockSpec("using",name,options,this.#owner);const backend=this.#openBackend();if(!options.
-reentrant)return blockResult(await runBlock(await backend.lock(spec,options.signal),work));const key=JSON.stringify([[name,...spec.and??[]].sort(),Boolean(spec.
-subtree)]);const scope=this.#scope.getStore();const outer=scope?.get(key);if(outer?.holders&&!outer.isDetached){options.signal?.throwIfAborted();outer.checkReentry(
-spec);return blockResult(await runBlock(outer,work))}const held=await backend.lock(spec,options.signal);return blockResult(await this.#scope.run(new Map(scope).
-set(key,held),()=>runBlock(held,work)))}wrap(name,optionsOrWork,lastArgument){return wrapWork(this.using.bind(this),name,optionsOrWork,lastArgument)}async lead(name,optionsOrWork,lastArgument){
+reentrant)return blockResult(await this.#runBlock(await backend.lock(spec,options.signal),work));const key=JSON.stringify([[name,...spec.and??[]].sort(),Boolean(
+spec.subtree)]);const scope=this.#scope.getStore();const outer=scope?.get(key);if(outer?.holders&&!outer.isDetached){options.signal?.throwIfAborted();outer.checkReentry(
+spec);return blockResult(await this.#runBlock(outer,work))}const held=await backend.lock(spec,options.signal);return blockResult(await this.#scope.run(new Map(scope).
+set(key,held),()=>this.#runBlock(held,work)))}wrap(name,optionsOrWork,lastArgument){return wrapWork(this.using.bind(this),name,optionsOrWork,lastArgument)}async lead(name,optionsOrWork,lastArgument){
 const[options,work]=blockArguments(optionsOrWork,lastArgument);const spec={...lockSpec("lead",name,options,this.#owner),wait:Infinity};this.#openBackend();const signal=options.
 signal??new AbortController().signal;const keepAlive=new import_node_worker_threads2.MessageChannel().port1;keepAlive.ref();try{while(!signal.aborted&&!this.#isClosed){
-const held=await this.#campaign(spec,signal);if(!held)continue;const{failure,loss}=await runBlock(held,work,signal);if(loss)continue;if(failure&&!isAbortError(held.
-signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.error;if(!failure&&options.repeat===false)return}}finally{keepAlive.close()}}async#campaign(spec,signal){
-try{return await this.#backend.lock(spec,signal)}catch(error){if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))
-throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async close(){
-if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await this.#closed}async[Symbol.asyncDispose](){await this.close()}#openBackend(){if(this.#isClosed)
-throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
+const held=await this.#campaign(spec,signal);if(!held)continue;const{failure,loss}=await this.#runBlock(held,work,signal);if(loss)continue;if(failure&&!isAbortError(
+held.signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.error;if(!failure&&options.repeat===false)return}}finally{keepAlive.close()}}#runBlock(held,work,stopSignal){
+if(held.holders>0||!held.hasUndecidedPeriod)return runBlock(held,work,stopSignal);const ended=Promise.resolve().then(()=>runBlock(held,work,stopSignal));const job={
+held,ended};this.#jobs.add(job);return ended.finally(()=>this.#jobs.delete(job))}async#campaign(spec,signal){try{return await this.#backend.lock(spec,signal)}catch(error){
+if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,
+void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async close(){const jobsEnded=this.#interruptJobs();if(!this.#isClosed){
+this.#isClosed=true;this.#closed=this.#backend.close()}await Promise.all([this.#closed,jobsEnded])}async#interruptJobs(){const jobs=[...this.#jobs].filter(({held})=>held.
+hasUndecidedPeriod);const others=jobs.filter(({held})=>!isInsideJob(held));for(const{held}of others)held.isInterrupted=true;if(others.length===0||others.length<
+jobs.length)return;const timer=new AbortController;await Promise.race([Promise.all(others.map(({ended})=>ended)),(0,import_promises2.setTimeout)(JOB_STOP_TIMEOUT,
+void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){await this.close()}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid(
+"the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
 tryLock(name,options);var attach=async(lockId,options)=>defaultClient().attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,
 work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var wrap=(name,options,work)=>wrapWork(
 using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var FIRING_KEY=/^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(

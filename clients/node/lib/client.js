@@ -6,6 +6,7 @@ import { blockArguments, blockResult, runBlock } from "./block.js";
 import { Contended, Invalid, Unavailable } from "./errors.js";
 import { Lease } from "./lease.js";
 import { checkOptions, lockSpec } from "./options.js";
+import { isInsideJob } from "./running-jobs.js";
 import { clientSettings } from "./settings.js";
 import { WorkerHandle } from "./worker-handle.js";
 
@@ -17,6 +18,11 @@ import { WorkerHandle } from "./worker-handle.js";
 export const BACKEND = Symbol("backend");
 /** The delay before `lead` retries after an `Unavailable` error, in milliseconds. */
 const LEAD_RETRY_DELAY = 1_000;
+/**
+ * How long `close` waits for work with an `atMostEvery` period, in milliseconds. An exit can then
+ * still end the period before Docker kills the process, which it does after 10 s.
+ */
+const JOB_STOP_TIMEOUT = 8_000;
 
 /**
  * Returns whether `error` only reports that `signal` was aborted.
@@ -56,6 +62,11 @@ export class Client {
    * @type {AsyncLocalStorage<Map<string, HeldLock>>}
    */
   #scope = new AsyncLocalStorage();
+  /**
+   * The unfinished blocks that have an `atMostEvery` period.
+   * @type {Set<{ held: HeldLock, ended: Promise<unknown> }>}
+   */
+  #jobs = new Set();
 
   /** @param {ClientOptions & { [BACKEND]?: Backend }} options */
   constructor(options = {}) {
@@ -92,7 +103,7 @@ export class Client {
     const [options, work] = blockArguments(optionsOrWork, lastArgument);
     const spec = lockSpec("using", name, options, this.#owner);
     const backend = this.#openBackend();
-    if (!options.reentrant) return blockResult(await runBlock(await backend.lock(spec, options.signal), work));
+    if (!options.reentrant) return blockResult(await this.#runBlock(await backend.lock(spec, options.signal), work));
 
     const key = JSON.stringify([[name, ...spec.and ?? []].sort(), Boolean(spec.subtree)]);
     const scope = this.#scope.getStore();
@@ -101,10 +112,10 @@ export class Client {
     if (outer?.holders && !outer.isDetached) {
       options.signal?.throwIfAborted();
       outer.checkReentry(spec);
-      return blockResult(await runBlock(outer, work));
+      return blockResult(await this.#runBlock(outer, work));
     }
     const held = await backend.lock(spec, options.signal);
-    return blockResult(await this.#scope.run(new Map(scope).set(key, held), () => runBlock(held, work)));
+    return blockResult(await this.#scope.run(new Map(scope).set(key, held), () => this.#runBlock(held, work)));
   }
 
   /** @type {(name: string | ((...args: any[]) => string), optionsOrWork: unknown, lastArgument?: unknown) => any} */
@@ -126,7 +137,7 @@ export class Client {
       while (!signal.aborted && !this.#isClosed) {
         const held = await this.#campaign(spec, signal);
         if (!held) continue;
-        const { failure, loss } = await runBlock(held, work, signal);
+        const { failure, loss } = await this.#runBlock(held, work, signal);
         if (loss) continue;
         if (failure && !isAbortError(held.signal, failure.error) && !isAbortError(signal, failure.error)) throw failure.error;
         if (!failure && options.repeat === false) return;
@@ -134,6 +145,17 @@ export class Client {
     } finally {
       keepAlive.close();
     }
+  }
+
+  /** @type {typeof runBlock} */
+  #runBlock(held, work, stopSignal) {
+    if (held.holders > 0 || !held.hasUndecidedPeriod) return runBlock(held, work, stopSignal);
+
+    // Add the job before its work starts, which may call `close` at once.
+    const ended = Promise.resolve().then(() => runBlock(held, work, stopSignal));
+    const job = { held, ended };
+    this.#jobs.add(job);
+    return ended.finally(() => this.#jobs.delete(job));
   }
 
   /**
@@ -157,12 +179,26 @@ export class Client {
   }
 
   async close() {
+    const jobsEnded = this.#interruptJobs();
     // Set the flag first, because closing runs the listeners of loss signals synchronously.
     if (!this.#isClosed) {
       this.#isClosed = true;
       this.#closed = this.#backend.close();
     }
-    await this.#closed;
+    await Promise.all([this.#closed, jobsEnded]);
+  }
+
+  /** Waits until the jobs have released their locks, because a framework may kill the process next. */
+  async #interruptJobs() {
+    const jobs = [...this.#jobs].filter(({ held }) => held.hasUndecidedPeriod);
+    const others = jobs.filter(({ held }) => !isInsideJob(held));
+    for (const { held } of others) held.isInterrupted = true;
+    // A job waits for no other either, because that one may also be closing the client.
+    if (others.length === 0 || others.length < jobs.length) return;
+
+    const timer = new AbortController();
+    await Promise.race([Promise.all(others.map(({ ended }) => ended)), sleep(JOB_STOP_TIMEOUT, undefined, { signal: timer.signal })]);
+    timer.abort();
   }
 
   async [Symbol.asyncDispose]() {

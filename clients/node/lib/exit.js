@@ -1,7 +1,8 @@
 // Lets worker threads clean up after cancelled acquires and unfinished jobs before the process exits.
 
 import { CLEANUP_TIMEOUT } from "./cleanup.js";
-import { failRunningJobs } from "./running-jobs.js";
+import { failRunningJobs, interruptRunningJobs } from "./running-jobs.js";
+import { watchStopSignals } from "./stop-signals.js";
 
 /**
  * A function that starts a worker's cleanup. The worker sets `done[0]` when it has finished.
@@ -16,6 +17,7 @@ const hooks = new Set();
  * @param {number} code the exit code
  */
 function runHooks(code) {
+  if (watchStopSignals().wasReceived) interruptRunningJobs();
   failRunningJobs(code);
   const flags = [...hooks].map((hook) => {
     const done = new Int32Array(new SharedArrayBuffer(4));
@@ -31,10 +33,12 @@ function runHooks(code) {
  * @param {ExitHook} hook
  */
 export function onProcessExit(hook) {
-  if (hooks.size === 0) process.on("exit", runHooks);
+  watchStopSignals();
+  // An empty event loop also exits with 0, but the work that still waits then has not finished.
+  if (hooks.size === 0) process.on("exit", runHooks).on("beforeExit", interruptRunningJobs);
   hooks.add(hook);
   return () => {
     hooks.delete(hook);
-    if (hooks.size === 0) process.off("exit", runHooks);
+    if (hooks.size === 0) process.off("exit", runHooks).off("beforeExit", interruptRunningJobs);
   };
 }

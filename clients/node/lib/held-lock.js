@@ -28,6 +28,8 @@ export class HeldLock {
   holders = 0;
   /** Whether the outermost block failed, which cancels the minimum hold. */
   hasFailed = false;
+  /** Whether a shutdown has reached the work, so that an exit with code 0 is not its success. */
+  isInterrupted = false;
   isDetached = false;
 
   /**

@@ -28,16 +28,28 @@ export async function runJob(held, work) {
 }
 
 /**
- * Releases the jobs that the exit cuts short as failed. Work that itself exits with 0 has succeeded.
+ * Returns whether the current code is part of the running work of `held`.
+ * @param {HeldLock} held
+ */
+export function isInsideJob(held) {
+  // A signal listener that the work has added inherits its context.
+  if (executionAsyncResource()?.constructor?.name === "Signal") return false;
+  return running.has(held) && Boolean(enclosing.getStore()?.includes(held));
+}
+
+/** Records that an exit would cut the running jobs short, whatever its code. */
+export function interruptRunningJobs() {
+  for (const held of running) held.isInterrupted = true;
+}
+
+/**
+ * Releases the jobs that the exit cuts short as failed. With code 0, those are the interrupted ones.
  * @param {number} code the exit code
  */
 export function failRunningJobs(code) {
-  // A signal listener that the work has added inherits its context.
-  const isFromSignal = executionAsyncResource().constructor?.name === "Signal";
-  const succeeded = Number(code) === 0 && !isFromSignal ? enclosing.getStore() : undefined;
-
   for (const held of running) {
-    if (!held.hasUndecidedPeriod || succeeded?.includes(held)) continue;
+    const hasSucceeded = Number(code) === 0 && !held.isInterrupted;
+    if (!held.hasUndecidedPeriod || hasSucceeded) continue;
     held.lose("the process is exiting", 0);
     held.hasFailed = true;
     held.release().catch(() => {});

@@ -8,10 +8,24 @@ import { withoutOptions } from "../lib/start-worker.js";
 import { folder, mock, script, until } from "./support.js";
 
 const SIGTERM = "process.kill(process.pid); await new Promise((end) => setTimeout(end, 600_000));";
+const STOP_SLOWLY = `
+  setInterval(() => {}, 1_000);
+  process.kill(process.pid);
+  await new Promise((_, fail) => signal.addEventListener("abort", () => setTimeout(fail, 1_500)));
+`;
+/** Returns a setup that runs `code` outside the work's asynchronous context, at `CALL_OUTSIDE`. */
+const outside = (code) => `let call; new Promise((resolve) => { call = resolve; }).then(() => { ${code} });`;
+const CALL_OUTSIDE = "call(); await new Promise(() => {});";
 
 for (const [name, setup, work, endsPeriod] of [
   ["an exit at SIGTERM", "process.on('SIGTERM', () => process.exit(0));", SIGTERM, true],
-  ["an exit after close", "process.on('SIGTERM', () => client.close().then(() => process.exit(0)));", SIGTERM, true],
+  ["a delayed exit at SIGTERM", "process.once('SIGTERM', () => setTimeout(process.exit, 10, 0));", SIGTERM, true],
+  ["an exit in a prepended listener", "process.on('SIGTERM', () => {});", `process.prependListener('SIGTERM', () => process.exit(0)); ${SIGTERM}`, true],
+  ["an exit after close", outside("client.close(); process.exit(0);"), CALL_OUTSIDE, true],
+  ["SIGTERM raised again after close", "process.once('SIGTERM', () => client.close().then(() => process.kill(process.pid)));", STOP_SLOWLY, true],
+  ["an empty event loop", "", "await new Promise(() => {});", true],
+  ["an exit with 0 in an older callback", outside("process.exit(0);"), CALL_OUTSIDE, false],
+  ["work that closes its client and exits with 0", "", "await client.close(); process.exit(0);", false],
   ["an exit in the work's own SIGTERM listener", "", `process.on('SIGTERM', () => process.exit(0)); ${SIGTERM}`, true],
   ["work that exits with 1", "", "process.exit(1);", true],
   ["work that exits with 0", "", "await new Promise(setImmediate); process.exit(0);", false],
@@ -19,12 +33,23 @@ for (const [name, setup, work, endsPeriod] of [
 ]) {
   test(`${name} ${endsPeriod ? "ends" : "keeps"} the period`, async (t) => {
     const proxy = await mock(t);
-    const job = `await client.using("a", { atMostEvery: 200_000 }, async () => { ${work} }).catch(() => {});`;
+    const job = `client.using("a", { atMostEvery: 200_000 }, async ({ signal }) => { ${work} }).catch(() => {});`;
     await script(t, proxy, `const client = new redlockd.Client(); ${setup} ${job}`).ended;
 
     const isFreed = () => proxy.callsTo("Release").some(({ message }) => !message.keepFor);
     assert.equal(proxy.countDistinct("Acquire", "requestId"), 1);
     assert.equal(endsPeriod ? await until("the release", isFreed) : isFreed(), endsPeriod);
+  });
+}
+
+for (const [name, setup, work] of [
+  ["without a listener", "", "process.kill(process.pid); for (;;);"],
+  ["whose listeners were removed", "process.on('SIGTERM', () => {});", "process.removeAllListeners('SIGTERM'); process.kill(process.pid); for (;;);"],
+  ["whose last listener raises it again", "process.once('SIGTERM', () => process.listenerCount('SIGTERM') ? process.exit(1) : process.kill(process.pid));", SIGTERM],
+]) {
+  test(`SIGTERM still kills a program ${name}`, async (t) => {
+    const { child } = script(t, await mock(t), `${setup} await redlockd.using("a", { atMostEvery: 200_000 }, async () => { ${work} });`);
+    assert.equal(await until("the exit", () => child.signalCode), "SIGTERM");
   });
 }
 

@@ -170,3 +170,24 @@ test("`close` signals each holder, and releases when the holder does or after `n
   const releases = sim.calls("Release").map(({ at, message }) => [at, message.lockId, message.keepFor]);
   assert.deepEqual(releases, [[700, "prompt", undefined], [3_000, "slow", undefined], [4_000, "periodic", "49996.000s"]]);
 });
+
+for (const [stopsAfter, closedAt] of [[3_000, 3_000], [20_000, 8_000]]) {
+  test(`\`close\` waits ${closedAt} ms for a daily job that stops after ${stopsAfter} ms`, async () => {
+    const client = await sim.start({});
+    const job = client.using("a", { atMostEvery: 50_000_000 }, () => sim.sleep(stopsAfter)).catch(() => {});
+    await sim.advance(0);
+
+    await sim.run(client.close());
+    assert.equal(sim.now, closedAt);
+    await sim.run(job);
+    assert.deepEqual(sim.times("Release"), [stopsAfter]);
+  });
+}
+
+test("daily jobs that close their client wait neither for themselves nor for each other", async () => {
+  const client = await sim.start({});
+  const job = (name) => client.using(name, { atMostEvery: 50_000_000, notice: 200 }, () => sim.sleep(100).then(() => client.close()));
+
+  await sim.run(Promise.allSettled([job("a"), job("b")]));
+  assert.equal(sim.now, 300);
+});

@@ -8,7 +8,7 @@ import { test } from "node:test";
 import { promisify } from "node:util";
 
 import { cluster } from "../../../../clients/node/test/cluster.js";
-import { Program, folder } from "../../../../clients/node/test/support.js";
+import { Program, client, folder } from "../../../../clients/node/test/support.js";
 
 const { PROJECT } = process.env;
 const require = createRequire(path.join(PROJECT, "package.json"));
@@ -54,6 +54,19 @@ test("with three nodes and two proxies", async (t) => {
       assert.deepEqual(journal, tokens.flatMap((token) => [`enter ${token}`, `exit ${token}`]));
     });
   }
+
+  await t.test("another host can repeat a daily job that a NestJS shutdown interrupts", async (t) => {
+    const readme = fs.readFileSync(path.join(PROJECT, "node_modules/redlockd/README.md"), "utf8");
+    fs.writeFileSync(path.join(PROJECT, "app/locks.mjs"), /### NestJS.*?```js\n(.*?)```/s.exec(readme)[1]);
+    const rival = client([{ url: urls[1] }]);
+    const app = new Program(t, process.execPath, [path.join(PROJECT, "app/nest.mjs")], { REDLOCKD_SERVER: urls[0] });
+    await app.line("the job", (line) => line === "working");
+    assert.equal(await rival.tryLock("report"), null);
+
+    app.child.kill("SIGTERM");
+    await app.ended;
+    assert.equal(await rival.using("report", () => "repeated"), "repeated");
+  });
 
   const runners = [
     ["jest", "--rootDir", PROJECT, "--testRegex", "app/jest.test.cjs"],
