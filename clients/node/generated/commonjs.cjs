@@ -63,16 +63,17 @@ owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.lengt
 "onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="boolean")throw new import_error_classes.Invalid("batching must be true or false");
 const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}
 if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certFile and keyFile");return{servers:servers.
-map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
-uptime()*1e3,uptime:()=>import_node_os2.default.uptime()*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function uptimeOffset({awake,uptime}){
-let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<
-MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.
-shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(
-source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(
-awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(
-wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(
-this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(
-this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
+map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
+import_node_fs.default.readFileSync("/proc/uptime","latin1")):import_node_os2.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};
+var newTimeCell=()=>IS_BUN_OR_DENO?new BigInt64Array(new SharedArrayBuffer(8)):void 0;function publishTime(cell){if(!cell)return;Atomics.store(cell,0,BigInt(Math.
+floor(system.awake()*1e3)));Atomics.notify(cell,0)}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=
+Math.max(highest,up-after);if(after-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){
+this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),
+uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.
+awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-
+this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(
+Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);
+Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
 new SharedArrayBuffer(CELLS_PER_PAGE*BigInt64Array.BYTES_PER_ELEMENT)),index:0}}var toWholeMs=instant=>BigInt(Math.floor(instant));var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock,notice,{page,index}){this.#clock=clock;this.#notice=notice;this.#page=page;this.#index=
 index}static from(clock,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock,notice,cell)}get#value(){return Atomics.
 load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.abs(Number(
@@ -80,11 +81,11 @@ this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.m
 if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
 const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var STOP_SIGNALS=["SIGTERM","SIGINT","SIGHUP","SIGQUIT","SIGUSR2","SIGBREAK"];var RECORD=Symbol.for("redlockd.stopSignals");var emitter=process;function startRecord(){
-const record={wasReceived:false};const onSignal=()=>{record.wasReceived=true};const placeListener=signal=>{const listeners=emitter.listeners(signal);const isNeeded=!record.
-wasReceived&&listeners.some(listener=>listener!==onSignal);if(isNeeded&&listeners[0]===onSignal)return;if(listeners.includes(onSignal))emitter.off(signal,onSignal);
-if(isNeeded)emitter.prependOnceListener(signal,onSignal)};emitter.on("newListener",event=>{if(STOP_SIGNALS.includes(event))Promise.resolve(event).then(placeListener)});
-emitter.on("removeListener",event=>{if(STOP_SIGNALS.includes(event)&&emitter.listeners(event).every(listener=>listener===onSignal))placeListener(event)});STOP_SIGNALS.
-forEach(placeListener);return record}var watchStopSignals=()=>emitter[RECORD]??=startRecord();var hooks=new Set;function runHooks(code){if(watchStopSignals().wasReceived)interruptRunningJobs();failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(
+if(IS_BUN_OR_DENO)return{wasReceived:true};const record={wasReceived:false};const onSignal=()=>{record.wasReceived=true};const placeListener=signal=>{const listeners=emitter.
+listeners(signal);const isNeeded=!record.wasReceived&&listeners.some(listener=>listener!==onSignal);if(isNeeded&&listeners[0]===onSignal)return;if(listeners.includes(
+onSignal))emitter.off(signal,onSignal);if(isNeeded)emitter.prependOnceListener(signal,onSignal)};emitter.on("newListener",event=>{if(STOP_SIGNALS.includes(event))
+Promise.resolve(event).then(placeListener)});emitter.on("removeListener",event=>{if(STOP_SIGNALS.includes(event)&&emitter.listeners(event).every(listener=>listener===
+onSignal))placeListener(event)});STOP_SIGNALS.forEach(placeListener);return record}var watchStopSignals=()=>emitter[RECORD]??=startRecord();var hooks=new Set;function runHooks(code){if(watchStopSignals().wasReceived)interruptRunningJobs();failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(
 new SharedArrayBuffer(4));hook(done);return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,
 deadline-process.uptime()*1e3))}function onProcessExit(hook){watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);
 hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
@@ -130,15 +131,15 @@ response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(
 {cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{
 name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);
 const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end({task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end(
-{task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const worker=startWorker(this.#settings);
-const removeExitHook=onProcessExit(done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});
-let reason="the client was closed";worker.on("message",messages=>{for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{
-reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){
-const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)
-this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,
-validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.
-values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)
-lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.
+{task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();
+const worker=startWorker({...this.#settings,timeCell});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);for(const[id,{task}]of this.#calls)if(task===
+"lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages===
+"time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thre\
+ad failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.
+get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
+message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
+deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
+settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.
 name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid(
 "the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){
 const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;#jobs=new Set;constructor(options={}){

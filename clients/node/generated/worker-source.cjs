@@ -92,21 +92,22 @@ resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(h
 then(answer=>callback(...answer),error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
 target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net2.default.connect(options);const servername=credentials2.
 serverName||("host"in target&&!import_node_net2.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
-credentials2),servername})}var closedEarlyError=()=>Object.assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.
-now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){this.#onIdle=onIdle;const callback=size=>{
-this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,callback});this.#socket.setNoDelay(
-true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=true;this.#write()});
-this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.
-on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}get isReused(){return this.#isReused}send(encode,onOutcome){
-const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)
-this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
-encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
-this.#closeTimer=setTimeout(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;
-try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(
-new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.
-writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??
-"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{
-clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(
+credentials2),servername})}function verificationError({authorized,authorizationError}){if(authorized||process.env.NODE_TLS_REJECT_UNAUTHORIZED==="0")return void 0;
+return new Error(\`the proxy's certificate was rejected (\${authorizationError}); check caFile and serverName\`)}var closedEarlyError=()=>Object.assign(new Error("\\
+the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
+this.#onIdle=onIdle;const callback=(size,buffer)=>{this.#receive(buffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
+callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=route2.
+isEncrypted&&verificationError(this.#socket);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(
+this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(
+closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={isSent:false,close:readFor=>this.#halfClose(
+exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();return exchange}destroy(){this.#socket.
+destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){if(this.#current?.
+exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=setTimeout(()=>this.destroy(),readFor).
+unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){return this.#finish(
+error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection timed out"),{isStaleConnection:true}),
+false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;
+this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.
+parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(
 \`the \${what} must consist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.
 resolve();#suspectUntil=-Infinity;#lastFailedConnect=-Infinity;constructor(address,credentials2){this.address=address;this.#route=route(address);if("host"in this.#route.
 target)registerHost(this.#route.target.host);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
@@ -232,16 +233,16 @@ permits.removePermit()}call.isPending=false;if(outcome instanceof Error)call.rej
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
 catch(()=>void 0)])}finally{this.#delays.delete(delay);delay.abort()}}async flush(){this.#flushTimeout??=(0,import_promises5.setTimeout)(CLEANUP_TIMEOUT);for(const delay of this.#delays)
-delay.abort();const drain=async()=>{while(this.#tasks.size>0)await Promise.all(this.#tasks)};await Promise.race([drain(),this.#flushTimeout])}};var import_node_os=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
-uptime()*1e3,uptime:()=>import_node_os.default.uptime()*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function uptimeOffset({awake,uptime}){
-let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<
-MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.
-shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(
-source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(
-awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(
-wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(
-this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(
-this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
+delay.abort();const drain=async()=>{while(this.#tasks.size>0)await Promise.all(this.#tasks)};await Promise.race([drain(),this.#flushTimeout])}};var import_node_fs2=__toESM(require("node:fs"),1);var import_node_os=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
+import_node_fs2.default.readFileSync("/proc/uptime","latin1")):import_node_os.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function workerTimeSource(cell,requestTime){if(!cell)return system;requestTime();Atomics.wait(cell,0,0n);const offset=Number(Atomics.load(cell,0))/1e3-system.awake();
+return{...system,awake:()=>system.awake()+offset}}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();
+const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={
+awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&
+source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){
+return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.
+stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)
+return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.
+load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
 using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var unpackSpec=([name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,reason])=>({name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,
 atMostFor,shared,and,subtree,reason});var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
@@ -291,28 +292,28 @@ true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#ca
 m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
-now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
-var clock=new Clock(import_node_worker_threads.workerData.clock);var semaphores={calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new Semaphore(
-1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);
-var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher({clock,semaphores,cleanup},batching);var context={clock,timers,
-proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];var failedReleases=new Set;var hasLoadedCredentials=false;
-function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}
-function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,
-page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,
-cancellation);pending2[id]={cancellation,result};let grant;try{grant=await result}finally{delete pending2[id]}const renewer=new LeaseRenewer(context,spec,grant,
-{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(
-id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held[id];
-delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending2[id];
-call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
-context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,
-failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the re\\
-lease yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);
-const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)failedReleases.add(released)})},
-downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){requireCredentials();
-const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.
-held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(
-done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){
-if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
-error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
-handle(next.message)});
+now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=IS_BUN_OR_DENO?0:256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
+var clock=new Clock(import_node_worker_threads.workerData.clock,workerTimeSource(import_node_worker_threads.workerData.timeCell,()=>port.postMessage("time")));var semaphores={
+calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(address,
+credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher(
+{clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];
+var failedReleases=new Set;var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
+startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
+outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;
+const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2[id]={cancellation,result};let grant;try{grant=await result}finally{delete pending2[id]}
+const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
+error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}
+function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);
+function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,
+(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.
+lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
+"no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&
+clock.now()>=validUntil);const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)
+failedReleases.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({
+name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Ge\\
+t",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);
+Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",
+0);return renewer}async function handle(message){if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){
+post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(
+port));count++)handle(next.message)});
 `;

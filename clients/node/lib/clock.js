@@ -5,7 +5,10 @@
 // resolution of only 10 ms. This clock therefore reads the monotonic clock and adds the suspended
 // time that it derives from `os.uptime()`. Elsewhere, the monotonic clock includes suspended time.
 
+import fs from "node:fs";
 import os from "node:os";
+
+import { IS_BUN_OR_DENO } from "./runtime.js";
 
 /** The smallest change in the clock offset that counts as a suspend. Less is measurement noise. */
 const MIN_SUSPEND = 60;
@@ -24,10 +27,36 @@ const MAX_SAMPLE_AGE = 50;
 const system = {
   // Fake timers in Jest and Vitest replace `process.hrtime` on the main thread, but not this.
   awake: () => process.uptime() * 1000,
-  uptime: () => os.uptime() * 1000,
+  uptime: () => (IS_BUN_OR_DENO ? parseFloat(fs.readFileSync("/proc/uptime", "latin1")) : os.uptime()) * 1000,
   wall: () => Date.now(),
   stopsOnSuspend: process.platform === "linux",
 };
+
+/** Returns the cell through which a new worker gets the main thread's time, if it needs one. */
+export const newTimeCell = () => (IS_BUN_OR_DENO ? new BigInt64Array(new SharedArrayBuffer(8)) : undefined);
+
+/**
+ * Sends the main thread's time to a worker that waits in `workerTimeSource`.
+ * @param {BigInt64Array | undefined} cell
+ */
+export function publishTime(cell) {
+  if (!cell) return;
+  Atomics.store(cell, 0, BigInt(Math.floor(system.awake() * 1000)));
+  Atomics.notify(cell, 0);
+}
+
+/**
+ * Returns the clocks of a worker, with the origin of the main thread. The delay of the reply makes
+ * the worker's time lag, so the main thread can only underestimate the validity of a lease.
+ * @type {(cell: BigInt64Array | undefined, requestTime: () => void) => typeof system}
+ */
+export function workerTimeSource(cell, requestTime) {
+  if (!cell) return system;
+  requestTime();
+  Atomics.wait(cell, 0, 0n);
+  const offset = Number(Atomics.load(cell, 0)) / 1000 - system.awake();
+  return { ...system, awake: () => system.awake() + offset };
+}
 
 /**
  * Returns how far `uptime`, which includes suspended time, is ahead of the monotonic clock.

@@ -47,6 +47,15 @@ function connect({ target, isEncrypted }, credentials, onread) {
   return tls.connect({ ...options, secureContext: tlsContext(credentials), servername });
 }
 
+/**
+ * Returns the error for an unverified peer. Bun 1.3 completes a handshake despite a wrong name.
+ * @param {tls.TLSSocket} socket
+ */
+function verificationError({ authorized, authorizationError }) {
+  if (authorized || process.env.NODE_TLS_REJECT_UNAUTHORIZED === "0") return undefined;
+  return new Error(`the proxy's certificate was rejected (${authorizationError}); check caFile and serverName`);
+}
+
 /** Returns the error for a connection that ended before its response did. */
 const closedEarlyError = () => Object.assign(new Error("the connection was closed before the response was complete"), { code: "ECONNRESET" });
 
@@ -72,14 +81,17 @@ export class HttpConnection {
    */
   constructor(route, credentials, onIdle) {
     this.#onIdle = onIdle;
-    const callback = (/** @type {number} */ size) => {
-      this.#receive(readBuffer.toString("latin1", 0, size));
+    // Bun passes a buffer of its own.
+    const callback = (/** @type {number} */ size, /** @type {Uint8Array} */ buffer) => {
+      this.#receive(/** @type {Buffer} */ (buffer).toString("latin1", 0, size));
       return true;
     };
     this.#socket = connect(route, credentials, { buffer: readBuffer, callback });
     this.#socket.setNoDelay(true).setKeepAlive(true, TCP_KEEPALIVE_DELAY).unref();
     // Write only after the handshake, so that an unverified peer never receives a request.
     this.#socket.once(route.isEncrypted ? "secureConnect" : "connect", () => {
+      const error = route.isEncrypted && verificationError(/** @type {tls.TLSSocket} */ (this.#socket));
+      if (error) return this.#finish(error, false);
       this.#isConnected = true;
       this.#write();
     });

@@ -4,6 +4,8 @@
 // the program. It runs first and removes itself, because libraries count the listeners to decide
 // whether to raise the signal again.
 
+import { IS_BUN_OR_DENO } from "./runtime.js";
+
 /** @import { EventEmitter } from "node:events" */
 
 /** The signals with which terminals and supervisors stop a program. nodemon sends SIGUSR2. */
@@ -18,6 +20,9 @@ const emitter = process;
 
 /** @type {() => SignalRecord} */
 function startRecord() {
+  // These runtimes only imitate Node's listeners, so assume a signal. Deno runs a prepended one last.
+  if (IS_BUN_OR_DENO) return { wasReceived: true };
+
   const record = { wasReceived: false };
   const onSignal = () => { record.wasReceived = true; };
   const placeListener = (/** @type {string} */ signal) => {

@@ -1,6 +1,6 @@
 // The main thread's handle to the worker thread that acquires and renews leases.
 
-import { Clock } from "./clock.js";
+import { Clock, newTimeCell, publishTime } from "./clock.js";
 import { Deadline, nextCell } from "./deadline.js";
 import { Unavailable, closedError, deserializeError } from "./errors.js";
 import { onProcessExit } from "./exit.js";
@@ -191,13 +191,19 @@ export class WorkerHandle {
   }
 
   #start() {
-    const worker = startWorker(this.#settings);
+    const timeCell = newTimeCell();
+    const worker = startWorker({ ...this.#settings, timeCell });
     const removeExitHook = onProcessExit((done) => {
+      // A worker that is still starting could not request the time from a blocked thread.
+      publishTime(timeCell);
       for (const [id, { task }] of this.#calls) if (task === "lock") worker.postMessage({ cancel: id });
       worker.postMessage({ task: "flush", done });
     });
     let reason = "the client was closed";
-    worker.on("message", (messages) => { for (const message of JSON.parse(messages)) this.#onMessage(message); });
+    worker.on("message", (messages) => {
+      if (messages === "time") publishTime(timeCell);
+      else for (const message of JSON.parse(messages)) this.#onMessage(message);
+    });
     worker.on("error", (error) => { reason = `the renewal worker thread failed: ${error.message}`; });
     worker.on("exit", () => {
       removeExitHook();

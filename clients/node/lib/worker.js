@@ -10,7 +10,7 @@ import { attachLease } from "./attach.js";
 import { CallBatcher } from "./call-batcher.js";
 import { Cancellation } from "./cancellation.js";
 import { CleanupTasks } from "./cleanup.js";
-import { Clock } from "./clock.js";
+import { Clock, workerTimeSource } from "./clock.js";
 import { checkCredentials } from "./credentials.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
@@ -19,17 +19,18 @@ import { unpackSpec } from "./options.js";
 import { RedlockProxy } from "./proxy.js";
 import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
+import { IS_BUN_OR_DENO } from "./runtime.js";
 import { Timers } from "./timers.js";
 
 /** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
 
 /** The number of queued messages that one `message` event also handles. */
-const MAX_MESSAGES_PER_EVENT = 256;
+const MAX_MESSAGES_PER_EVENT = IS_BUN_OR_DENO ? 0 : 256;
 
 const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPort);
 /** @type {{ servers: string[], credentials: Credentials, batching?: boolean, reportsRenewalErrors: boolean }} */
 const { servers, credentials, batching, reportsRenewalErrors } = workerData;
-const clock = new Clock(workerData.clock);
+const clock = new Clock(workerData.clock, workerTimeSource(workerData.timeCell, () => port.postMessage("time")));
 /** Limits on concurrent requests, each of which uses a connection. Renewals have their own limit. */
 const semaphores = { calls: new Semaphore(MAX_CALL_CONNECTIONS), renewals: new Semaphore(64), waits: new Semaphore(1_000) };
 const proxies = new ProxyPool(servers.map((address) => new RedlockProxy(address, credentials, clock)), clock);

@@ -1,7 +1,6 @@
 // Transports, addresses, connection usage and process exit.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import http from "node:http";
@@ -18,18 +17,9 @@ import { tlsContext } from "../lib/credentials.js";
 import { Semaphore } from "../lib/failover.js";
 import { RedlockProxy } from "../lib/proxy.js";
 import { HANG, granted, refused } from "./mock.js";
-import { Program, client, failure, folder, mock, script, until } from "./support.js";
+import { Program, certificate, client, failure, folder, mock, script, until } from "./support.js";
 
 const unimplemented = () => refused(404, "unimplemented");
-
-/** Creates a self-signed certificate for `name`. */
-function certificate(file, name) {
-  const [certFile, keyFile] = [file(`${name}.pem`), file(`${name}.key`)];
-  const key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", keyFile];
-  const what = ["-x509", "-days", "2", "-subj", `/CN=${name}`, "-addext", `subjectAltName=DNS:${name}`, "-out", certFile];
-  execFileSync("openssl", ["req", ...key, ...what], { stdio: "ignore" });
-  return { certFile, keyFile };
-}
 
 test("TLS certificates are read again for each new connection", async (t) => {
   const file = folder(t);

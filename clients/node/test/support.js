@@ -1,6 +1,6 @@
 // Shared test helpers. Everything that they start is stopped after the test, even if it fails.
 
-import { spawn } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import fs from "node:fs";
 import os from "node:os";
@@ -40,6 +40,15 @@ export function folder(t) {
   const folder = fs.mkdtempSync(path.join(os.tmpdir(), "redlockd-"));
   t.after(() => fs.rmSync(folder, { recursive: true }));
   return (name) => path.join(folder, name);
+}
+
+/** Creates a self-signed certificate for `name`. */
+export function certificate(file, name) {
+  const [certFile, keyFile] = [file(`${name}.pem`), file(`${name}.key`)];
+  const key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", keyFile];
+  const what = ["-x509", "-days", "2", "-subj", `/CN=${name}`, "-addext", `subjectAltName=DNS:${name}`, "-out", certFile];
+  execFileSync("openssl", ["req", ...key, ...what], { stdio: "ignore" });
+  return { certFile, keyFile };
 }
 
 /** Runs `code` in a new process, with the package imported as `redlockd` and set up for `proxy`. */
