@@ -240,6 +240,15 @@ export class Client implements AsyncDisposable {
   leader(name: string): Promise<string | null>;
 
   /**
+   * Frees a lock at once, whoever holds it, and resolves to whether a lease or hold was ended.
+   *
+   * **A holder that is still running continues beside the next one** until its next renewal. A request
+   * that may have run is not repeated, and rejects with `Unavailable`. Requires the `force`
+   * permission. The `reason` appears in the proxy's audit log.
+   */
+  forceRelease(name: string, options?: { reason?: string }): Promise<boolean>;
+
+  /**
    * Cancels pending requests and aborts the signal of every held lease. Releases each lease when
    * its holder does or its `notice` has passed, and then stops the worker thread. Later calls on
    * this client reject with `Invalid`.
@@ -263,6 +272,7 @@ export const wrap: Client["wrap"];
 export const using: Client["using"];
 export const lead: Client["lead"];
 export const leader: Client["leader"];
+export const forceRelease: Client["forceRelease"];
 
 /** The base class of the five errors below. */
 export class RedlockdError extends Error {}

@@ -23,5 +23,7 @@ export const using = async (name, options, work) => defaultClient().using(name, 
 export const lead = async (name, options, work) => defaultClient().lead(name, options, work);
 /** @type {Client["leader"]} */
 export const leader = async (name) => defaultClient().leader(name);
+/** @type {Client["forceRelease"]} */
+export const forceRelease = async (name, options) => defaultClient().forceRelease(name, options);
 /** @type {Client["wrap"]} */
 export const wrap = (name, options, work) => wrapWork(using, name, options, work);

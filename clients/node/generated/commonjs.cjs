@@ -5,7 +5,7 @@ var __create=Object.create;var __defProp=Object.defineProperty;var __getOwnPropD
 __getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{
 value:mod,enumerable:true}):target,mod));var __toCommonJS=mod=>__copyProps(__defProp({},"__esModule",{value:true}),mod);var stdin_exports={};__export(stdin_exports,{index:()=>index_exports,nodeCron:()=>node_cron_exports,testing:()=>testing_exports});module.exports=__toCommonJS(stdin_exports);var index_exports={};__export(index_exports,{Client:()=>Client,Contended:()=>import_error_classes.Contended,Invalid:()=>import_error_classes.Invalid,Lost:()=>import_error_classes.Lost,
 NotAllowed:()=>import_error_classes.NotAllowed,RedlockdError:()=>import_error_classes.RedlockdError,Unavailable:()=>import_error_classes.Unavailable,attach:()=>attach,
-lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks2=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
+forceRelease:()=>forceRelease,lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks2=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
 Invalid:import_error_classes.Invalid};var deserializeError=({kind,message,fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu,
 character=>`\\u{${character.codePointAt(0)?.toString(16)}}`);var closedError=()=>new import_error_classes.Unavailable("the client was closed");function contendedError({
 name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":` until ${new Date(Date.
@@ -118,28 +118,29 @@ error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#c
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){return signal?
 this.#lockCancellably(spec,signal):this.#startLease(++this.#lastId,"lock",spec)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;
 const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener(
-"abort",cancel)}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async close(){
-this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
-flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(undecided);
-if(undecided.length===0)await stopped}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.
-values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(this.#lastCell);const message={id,
-task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(message,response=>this.#addLease(
-id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(await this.#send(message,response=>response))}#send(message,convert){
-const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(
-resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.
-response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage(
-{cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{
-name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);
-const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end({task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end(
-{task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();
-const worker=startWorker({...this.#settings,timeCell});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);for(const[id,{task}]of this.#calls)if(task===
-"lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages===
-"time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thre\
-ad failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.
-get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
-message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
-deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
-settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.
+"abort",cancel)}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async revoke(revocation){
+return this.#call({task:"revoke",revocation})}async close(){this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.
+all([...this.#leases.values()].map(lease=>lease.shutDown()));flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.
+values()];const stopped=this.#stopAfter(undecided);if(undecided.length===0)await stopped}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.
+waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){
+const cell=nextCell(this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=
+cell.page;const outcome=this.#send(message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){
+message.id=++this.#lastId;return unwrap(await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,
+task}=message;worker.postMessage(message);if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.
+delete(id);if(this.#calls.size===0)worker.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,
+settle,settled});return settled}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){
+for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.
+delete(id)?this.#call(message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);const lease=new HeldLock(spec,{name,token,slot,deadline,
+release:failed=>end({task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call(
+{task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});
+const removeExitHook=onProcessExit(done=>{publishTime(timeCell);for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage(
+{task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.
+parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();
+this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.
+isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.
+renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){
+this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
+reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.
 name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid(
 "the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){
 const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;#jobs=new Set;constructor(options={}){
@@ -160,15 +161,16 @@ held.signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.er
 if(held.holders>0||!held.hasUndecidedPeriod)return runBlock(held,work,stopSignal);const ended=Promise.resolve().then(()=>runBlock(held,work,stopSignal));const job={
 held,ended};this.#jobs.add(job);return ended.finally(()=>this.#jobs.delete(job))}async#campaign(spec,signal){try{return await this.#backend.lock(spec,signal)}catch(error){
 if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,
-void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async close(){const jobsEnded=this.#interruptJobs();if(!this.#isClosed){
-this.#isClosed=true;this.#closed=this.#backend.close()}await Promise.all([this.#closed,jobsEnded])}async#interruptJobs(){const jobs=[...this.#jobs].filter(({held})=>held.
-hasUndecidedPeriod);const others=jobs.filter(({held})=>!isInsideJob(held));for(const{held}of others)held.isInterrupted=true;if(others.length===0||others.length<
-jobs.length)return;const timer=new AbortController;await Promise.race([Promise.all(others.map(({ended})=>ended)),(0,import_promises2.setTimeout)(JOB_STOP_TIMEOUT,
-void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){await this.close()}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid(
-"the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
+void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async forceRelease(name,options={}){if(typeof name!=="string")throw new import_error_classes.Invalid(
+"the lock name must be a string");checkKeys(options,["reason"],'{ reason: "the worker was replaced" }');return this.#openBackend().revoke({name,reason:options.reason||
+"released by name"})}async close(){const jobsEnded=this.#interruptJobs();if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await Promise.
+all([this.#closed,jobsEnded])}async#interruptJobs(){const jobs=[...this.#jobs].filter(({held})=>held.hasUndecidedPeriod);const others=jobs.filter(({held})=>!isInsideJob(
+held));for(const{held}of others)held.isInterrupted=true;if(others.length===0||others.length<jobs.length)return;const timer=new AbortController;await Promise.race(
+[Promise.all(others.map(({ended})=>ended)),(0,import_promises2.setTimeout)(JOB_STOP_TIMEOUT,void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){
+await this.close()}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
 tryLock(name,options);var attach=async(lockId,options)=>defaultClient().attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,
-work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var wrap=(name,options,work)=>wrapWork(
-using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var FIRING_KEY=/^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(
+work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var forceRelease=async(name,options)=>defaultClient().
+forceRelease(name,options);var wrap=(name,options,work)=>wrapWork(using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var FIRING_KEY=/^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(
 key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){if(typeof client2?.tryLock!==
 "function")throw new import_error_classes.Invalid("the first argument must be a redlockd client, such as `new Client()`");checkKeys(options,["onError"],"{ onErr\
 or: console.error }");const{onError=printError}=options;if(typeof onError!=="function")throw new import_error_classes.Invalid("onError must be a function");this.#client=
@@ -216,51 +218,56 @@ value)}; the allowed range is ${min} to ${max}${setting?` (${setting})`:""}`)}fu
 `${what} must be a string`);check(Buffer.byteLength(text)<=maxBytes,`${what} has ${Buffer.byteLength(text)} bytes; the maximum is ${maxBytes}`);check(!/[\p{Cc}\p{Cs}]/u.
 test(text),`${what} "${sanitize(text)}" must be valid Unicode without control characters`)}function checkName(name){checkText("the lock name",name,MAX_BYTES.name);
 check(name,"the lock name must not be empty");check(!name.startsWith("redlockd:"),`the lock name "${sanitize(name)}" must not start with the reserved prefix \`re\
-dlockd:\``)}function limitsFrom(options){checkKeys(options,Object.keys(SETTINGS),"{ maxTtl: 600_000 }");const{maxTtl=SETTINGS.maxTtl.initial,maxHold=SETTINGS.maxHold.
-initial}=options;checkRange("maxTtl",maxTtl,SETTINGS.maxTtl.min,SETTINGS.maxTtl.max);checkRange("maxHold",maxHold,SETTINGS.maxHold.min,SETTINGS.maxHold.max);return{
-maxTtl,maxHold}}function checkNames(spec){check(Array.isArray(spec.and??[]),"`and` must be an array of lock names");const names=namesOf(spec);check(names.length<=
-MAX_NAMES,`the request has ${names.length} lock names; the maximum is ${MAX_NAMES}`);for(const[index,name]of names.entries()){checkName(name);check(names.indexOf(
-name)===index,`"${sanitize(name)}" appears twice among the lock names; list each name only once`);check(!spec.subtree||isPath(name),`"${sanitize(name)}" is not \
-a path; \`subtree\` requires a lock name such as //a/b`)}const keys=claimsOf(spec,0).map(({key})=>key);const bytes=Buffer.byteLength(keys.join(""));const size=`\
-counting parent paths, the request needs ${keys.length} locks whose names total ${bytes} bytes`;check(keys.length<=MAX_KEYS&&bytes<=MAX_BYTES.keys,`${size}; the\
- limit is ${MAX_KEYS} locks and ${MAX_BYTES.keys} bytes`)}function checkMode({name,and,shared,subtree,slots}){check(typeof(subtree??false)==="boolean","subtree \
-must be true or false");check(!(shared&&subtree),"a subtree lock is always exclusive; omit `subtree` or `shared`");check(Number.isInteger(slots),"slots must be \
-a whole number");if(slots===0||slots===1)return;checkRange("slots",slots,1,MAX_SLOTS);check(!shared&&!subtree&&!and?.length,"a semaphore cannot be `shared`, loc\
-k a `subtree` or have more names; omit `slots` or that option");checkText("the name of a semaphore",name,MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,
-maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,
-MIN_TTL,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??"",MAX_BYTES.owner);check(!spec.owner?.includes(";"),`the \
-owner "${sanitize(spec.owner)}" must not contain a semicolon`);checkText("the reason",spec.reason??"",MAX_BYTES.reason)}var LOCK_ID_PREFIX="fake-";var unavailableError=()=>new import_error_classes.Unavailable("the fake service is unavailable; set `isAvailable` to true");var FakeLocks=class{alarms=new Alarms;#isAvailable=true;#entries=new Set;#keys=new Map;#waiters=new Set;#lastToken=0;constructor(limits){
+dlockd:\``)}var checkReason=reason=>checkText("the reason",reason,MAX_BYTES.reason);function limitsFrom(options){checkKeys(options,Object.keys(SETTINGS),"{ maxT\
+tl: 600_000 }");const{maxTtl=SETTINGS.maxTtl.initial,maxHold=SETTINGS.maxHold.initial}=options;checkRange("maxTtl",maxTtl,SETTINGS.maxTtl.min,SETTINGS.maxTtl.max);
+checkRange("maxHold",maxHold,SETTINGS.maxHold.min,SETTINGS.maxHold.max);return{maxTtl,maxHold}}function checkNames(spec){check(Array.isArray(spec.and??[]),"`and\
+` must be an array of lock names");const names=namesOf(spec);check(names.length<=MAX_NAMES,`the request has ${names.length} lock names; the maximum is ${MAX_NAMES}`);
+for(const[index,name]of names.entries()){checkName(name);check(names.indexOf(name)===index,`"${sanitize(name)}" appears twice among the lock names; list each na\
+me only once`);check(!spec.subtree||isPath(name),`"${sanitize(name)}" is not a path; \`subtree\` requires a lock name such as //a/b`)}const keys=claimsOf(spec,0).
+map(({key})=>key);const bytes=Buffer.byteLength(keys.join(""));const size=`counting parent paths, the request needs ${keys.length} locks whose names total ${bytes}\
+ bytes`;check(keys.length<=MAX_KEYS&&bytes<=MAX_BYTES.keys,`${size}; the limit is ${MAX_KEYS} locks and ${MAX_BYTES.keys} bytes`)}function checkMode({name,and,shared,
+subtree,slots}){check(typeof(subtree??false)==="boolean","subtree must be true or false");check(!(shared&&subtree),"a subtree lock is always exclusive; omit `su\
+btree` or `shared`");check(Number.isInteger(slots),"slots must be a whole number");if(slots===0||slots===1)return;checkRange("slots",slots,1,MAX_SLOTS);check(!shared&&
+!subtree&&!and?.length,"a semaphore cannot be `shared`, lock a `subtree` or have more names; omit `slots` or that option");checkText("the name of a semaphore",name,
+MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&
+spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,MIN_TTL,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??
+"",MAX_BYTES.owner);check(!spec.owner?.includes(";"),`the owner "${sanitize(spec.owner)}" must not contain a semicolon`);checkReason(spec.reason??"")}var LOCK_ID_PREFIX="fake-";var unavailableError=()=>new import_error_classes.Unavailable("the fake service is unavailable; set `isAvailable` to true");var FakeLocks=class{alarms=new Alarms;#isAvailable=true;#entries=new Set;#keys=new Map;#waiters=new Set;#lastToken=0;constructor(limits){
 this.limits=limits}get isAvailable(){return this.#isAvailable}set isAvailable(value){this.alarms.catchUp();this.#isAvailable=value;for(const{holders}of this.#entries)
 for(const holder of holders)holder.setRenewed(value);if(!value)this.fail([...this.#waiters],unavailableError)}connect(){this.alarms.catchUp();if(!this.#isAvailable)
-throw unavailableError()}findLease(lockId){return[...this.#entries].find(entry=>entry.lockId===lockId&&entry.isLease)}holderOf(key){return[...this.#keys.get(key)?.
-keys()??[]].at(-1)}covering(name){this.alarms.catchUp();return[...this.#entries].filter(({spec,slot})=>namesOf(spec).some(own=>own===name||slotName(own,slot)===
-name||spec.subtree&&name.startsWith(`${own}/`)))}enqueue(waiter){this.#waiters.add(waiter);this.#serveWaiters()}refuse(waiter){this.fail([waiter],()=>this.#contended(
-waiter.spec,waiter.blockedAt))}fail(waiters,error){const failures=waiters.filter(waiter=>this.#waiters.delete(waiter)).map(waiter=>({waiter,error:error()}));if(failures.
-length>0)this.#serveWaiters();for(const{waiter,error:error2}of failures)waiter.onFailure(error2)}expireAt(entry,instant){if(!entry.isLease)return;entry.cancelExpiry();
-entry.cancelExpiry=this.alarms.at(instant,()=>this.release(entry,true))}release(entry,keepsHold){const wasHeld=entry.isLease;if(!wasHeld&&(keepsHold||!this.#entries.
-has(entry)))return false;this.#endLease(entry);const remove=()=>{this.#remove(entry);this.#serveWaiters()};if(!keepsHold||entry.holdUntil<=Date.now()){remove()}else{
-this.#setClaims(entry,entry.claims.filter(({isShared})=>!isShared));entry.cancelExpiry=this.alarms.at(entry.holdUntil,remove);this.#serveWaiters()}return wasHeld}downgrade(entry){
-this.#setClaims(entry,entry.claims.map(claim=>({...claim,isShared:true})));this.#serveWaiters()}revoke(entry){this.#endLease(entry);this.#remove(entry);nextIteration().
-then(()=>this.#serveWaiters())}#endLease(entry){entry.isLease=false;entry.cancelExpiry();for(const holder of entry.holders)holder.onEnded()}#remove(entry){this.#setClaims(
-entry,[]);this.#entries.delete(entry)}#setClaims(entry,claims){for(const{key}of entry.claims){this.#keys.get(key)?.delete(entry);if(this.#keys.get(key)?.size===
-0)this.#keys.delete(key)}entry.claims=claims;for(const{key,isShared}of claims)this.#keys.set(key,(this.#keys.get(key)??new Map).set(entry,isShared))}#serveWaiters(){
-const reserved=new Map;const isBlocked=({key,isShared})=>[reserved.get(key),this.#keys.get(key)?.values().next().value].some(other=>other!==void 0&&!(other&&isShared));
-for(const waiter of this.#waiters){const{spec}=waiter;let slot=0;while(slot<Math.max(spec.slots,1)&&claimsOf(spec,slot).some(isBlocked))slot++;if(slot<Math.max(
-spec.slots,1)){this.#waiters.delete(waiter);waiter.onGrant(this.#add(spec,slot));continue}const claims=claimsOf(spec,0);const blocked=claims.findIndex(isBlocked);
-waiter.blockedAt=claims[blocked];for(const{key,isShared}of claims.slice(0,blocked+1))reserved.set(key,isShared&&(reserved.get(key)??true))}}#add(spec,slot){const token=++this.#lastToken;
-const holdUntil=spec.atMostEvery?Date.now()+spec.atMostEvery:-Infinity;const entry={spec,claims:[],lockId:LOCK_ID_PREFIX+token,token,slot,holdUntil,isLease:true,
-holders:new Set,cancelExpiry(){}};this.#entries.add(entry);this.#setClaims(entry,claimsOf(spec,slot));return entry}#contended(spec,{key,name}){const holder=this.
-holderOf(key);const left=(holder?.holdUntil??0)-Date.now();const isHold=holder&&left>0&&(!holder.isLease||holder.spec.firstTtl>this.limits.maxTtl);return contendedError(
-{name,owner:holder?.spec.owner??"",retryAfter:isHold?left:Math.max(left,(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};var FakeBackend=class{#locks;#leases=new Set;#waiters=new Set;constructor(locks){this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();const locks=this.#locks;
+throw unavailableError()}findLease(lockId){return[...this.#entries].find(entry=>entry.lockId===lockId&&entry.isLease)}holderOf(key){return this.holdersOf(key).at(
+-1)}holdersOf(key){return[...this.#keys.get(key)?.keys()??[]]}covering(name){this.alarms.catchUp();return[...this.#entries].filter(({spec,slot})=>namesOf(spec).
+some(own=>own===name||slotName(own,slot)===name||spec.subtree&&name.startsWith(`${own}/`)))}enqueue(waiter){this.#waiters.add(waiter);this.#serveWaiters()}refuse(waiter){
+this.fail([waiter],()=>this.#contended(waiter.spec,waiter.blockedAt))}fail(waiters,error){const failures=waiters.filter(waiter=>this.#waiters.delete(waiter)).map(
+waiter=>({waiter,error:error()}));if(failures.length>0)this.#serveWaiters();for(const{waiter,error:error2}of failures)waiter.onFailure(error2)}expireAt(entry,instant){
+if(!entry.isLease)return;entry.cancelExpiry();entry.expiry=instant;entry.cancelExpiry=this.alarms.at(instant,()=>this.release(entry,true))}release(entry,keepsHold){
+const wasHeld=entry.isLease;keepsHold&&=entry.holdUntil>Date.now();if(!wasHeld&&(keepsHold||!this.#entries.has(entry)))return false;this.#endLease(entry);const remove=()=>{
+this.#remove(entry);this.#serveWaiters()};if(!keepsHold){remove()}else{this.#setClaims(entry,entry.claims.filter(({isShared})=>!isShared));entry.cancelExpiry=this.
+alarms.at(entry.holdUntil,remove);this.#serveWaiters()}return wasHeld}downgrade(entry){this.#setClaims(entry,entry.claims.map(claim=>({...claim,isShared:true})));
+this.#serveWaiters()}revoke(entry){this.#endLease(entry);this.#remove(entry);nextIteration().then(()=>this.#serveWaiters())}revokeName(entry,revoked){const[name,
+...and]=namesOf(entry.spec).filter(own=>own!==revoked);if(!entry.spec.and?.length)return this.revoke(entry);this.#endLease(entry);entry.spec={...entry.spec,name,
+and};this.#setClaims(entry,claimsOf(entry.spec,entry.slot));if(entry.expiry===Infinity)entry.expiry=Date.now()+entry.spec.ttl;entry.cancelExpiry=this.alarms.at(
+entry.expiry,()=>this.release(entry,false));nextIteration().then(()=>this.#serveWaiters())}#endLease(entry){entry.isLease=false;entry.cancelExpiry();for(const holder of entry.
+holders)holder.onEnded()}#remove(entry){this.#setClaims(entry,[]);this.#entries.delete(entry)}#setClaims(entry,claims){for(const{key}of entry.claims){this.#keys.
+get(key)?.delete(entry);if(this.#keys.get(key)?.size===0)this.#keys.delete(key)}entry.claims=claims;for(const{key,isShared}of claims)this.#keys.set(key,(this.#keys.
+get(key)??new Map).set(entry,isShared))}#serveWaiters(){const reserved=new Map;const isBlocked=({key,isShared})=>[reserved.get(key),this.#keys.get(key)?.values().
+next().value].some(other=>other!==void 0&&!(other&&isShared));for(const waiter of this.#waiters){const{spec}=waiter;let slot=0;while(slot<Math.max(spec.slots,1)&&
+claimsOf(spec,slot).some(isBlocked))slot++;if(slot<Math.max(spec.slots,1)){this.#waiters.delete(waiter);waiter.onGrant(this.#add(spec,slot));continue}const claims=claimsOf(
+spec,0);const blocked=claims.findIndex(isBlocked);waiter.blockedAt=claims[blocked];for(const{key,isShared}of claims.slice(0,blocked+1))reserved.set(key,isShared&&
+(reserved.get(key)??true))}}#add(spec,slot){const token=++this.#lastToken;const holdUntil=spec.atMostEvery?Date.now()+spec.atMostEvery:-Infinity;const entry={spec,
+claims:[],lockId:LOCK_ID_PREFIX+token,token,slot,holdUntil,expiry:Infinity,isLease:true,holders:new Set,cancelExpiry(){}};this.#entries.add(entry);this.#setClaims(
+entry,claimsOf(spec,slot));return entry}#contended(spec,{key,name}){const holder=this.holderOf(key);const left=(holder?.holdUntil??0)-Date.now();const isHold=holder&&
+left>0&&(!holder.isLease||holder.spec.firstTtl>this.limits.maxTtl);return contendedError({name,owner:holder?.spec.owner??"",retryAfter:isHold?left:Math.max(left,
+(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};var FakeBackend=class{#locks;#leases=new Set;#waiters=new Set;constructor(locks){this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();const locks=this.#locks;
 locks.connect();checkRequest(spec,locks.limits);return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waiters.delete(waiter);signal?.removeEventListener(
 "abort",cancel)};const waiter={spec,onGrant:entry=>{stop();resolve(this.#addLease(spec,entry))},onFailure:error=>{stop();reject(error)}};const cancel=()=>locks.
 fail([waiter],()=>signal?.reason);const cancelTimeout=locks.alarms.at(Date.now()+spec.wait,()=>locks.refuse(waiter),true);this.#waiters.add(waiter);signal?.addEventListener(
 "abort",cancel);locks.enqueue(waiter);if(spec.wait===0)locks.refuse(waiter)})}async attach(lockId,spec){this.#locks.connect();if(!lockId.startsWith(LOCK_ID_PREFIX))
 throw new import_error_classes.Invalid("the lock ID is malformed; pass the string to which `detach` resolved");const entry=this.#locks.findLease(lockId);if(!entry)
 throw notAttachedError();checkRange("ttl",Math.round(spec.ttl),MIN_TTL,Infinity);return this.#addLease(spec,entry)}async leader(name){this.#locks.connect();checkName(
-name);const holder=this.#locks.holderOf(name);return holder?holder.spec.owner??"":null}async close(){this.#locks.fail([...this.#waiters],closedError);await Promise.
-all([...this.#leases].map(lease=>lease.shutDown()))}#addLease(spec,entry){const held=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held)).held;this.#leases.
-add(held);return held}};var FakeService=class{#locks;constructor(options={}){this.#locks=new FakeLocks(limitsFrom(options))}get isAvailable(){return this.#locks.isAvailable}set isAvailable(value){
+name);const holder=this.#locks.holderOf(name);return holder?holder.spec.owner??"":null}async revoke({name,reason,ownerSuffix=""}){this.#locks.connect();checkName(
+name);checkReason(reason);const holders=this.#locks.holdersOf(name).filter(({spec})=>(spec.owner??"").endsWith(ownerSuffix));for(const entry of holders)this.#locks.
+revokeName(entry,name);return holders.length>0}async close(){this.#locks.fail([...this.#waiters],closedError);await Promise.all([...this.#leases].map(lease=>lease.
+shutDown()))}#addLease(spec,entry){const held=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held)).held;this.#leases.add(held);return held}};var FakeService=class{#locks;constructor(options={}){this.#locks=new FakeLocks(limitsFrom(options))}get isAvailable(){return this.#locks.isAvailable}set isAvailable(value){
 this.#locks.isAvailable=value}client(options={}){return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const locks=this.#locks;
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.

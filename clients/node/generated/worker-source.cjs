@@ -129,12 +129,12 @@ const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}return new Htt
 since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/
 IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);
 if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
-/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var LOCK_SERVICE_PATHS={
+/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var METHOD_PATHS={
 Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
-/redlock.v1.LockService/Renew"};var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(response,[]);return{isNotServing:response.
-text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+/redlock.v1.LockService/Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(
+response,[]);return{isNotServing:response.text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
-LOCK_SERVICE_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}pace(){
+METHOD_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}pace(){
 return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token),
 options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{
 timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();
@@ -289,7 +289,14 @@ e it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);th
 onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=
 true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,
 ()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximu\\
-m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix}){const options={semaphore:semaphores2.calls,until:clock2.
+now()+RETRY_TIMEOUT};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("Get",{name}),options)).response;if(!held2?.lease||!held2.
+owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{let isUnanswered=false;const onUnanswered=late=>{
+isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},{onUnanswered})).response;if(deleted||free)
+return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcome; check that the address is a redlockd proxy")}catch(error){
+const{field,isUnavailable:isUnavailable2}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&!field)return false;if(ifLease||!(isUnanswered||
+isUnavailable2))throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(\`the lock may or may not have been released: \${describeFailure(
+proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=IS_BUN_OR_DENO?0:256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
@@ -311,9 +318,9 @@ lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((res
 clock.now()>=validUntil);const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)
 failedReleases.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({
 name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Ge\\
-t",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);
-Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",
-0);return renewer}async function handle(message){if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){
-post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(
-port));count++)handle(next.message)});
+t",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(context,revocation)},async flush({
+done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)
+throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(message.cancel);
+try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{
+handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
 `;

@@ -5,7 +5,7 @@ import { MessageChannel } from "node:worker_threads";
 import { blockArguments, blockResult, runBlock } from "./block.js";
 import { Contended, Invalid, Unavailable } from "./errors.js";
 import { Lease } from "./lease.js";
-import { checkOptions, lockSpec } from "./options.js";
+import { checkKeys, checkOptions, lockSpec } from "./options.js";
 import { isInsideJob } from "./running-jobs.js";
 import { clientSettings } from "./settings.js";
 import { WorkerHandle } from "./worker-handle.js";
@@ -176,6 +176,13 @@ export class Client {
   /** @param {string} name */
   async leader(name) {
     return this.#openBackend().leader(name);
+  }
+
+  /** @type {(name: string, options?: { reason?: string }) => Promise<boolean>} */
+  async forceRelease(name, options = {}) {
+    if (typeof name !== "string") throw new Invalid("the lock name must be a string");
+    checkKeys(options, ["reason"], '{ reason: "the worker was replaced" }');
+    return this.#openBackend().revoke({ name, reason: options.reason || "released by name" });
   }
 
   async close() {

@@ -51,12 +51,13 @@ const RENEW_BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
 const CALL_BATCH_PATH = "/redlock.v1.CallBatchService/CallBatch";
 /** Makes the proxy reject a batch that spans node groups, instead of waiting for the slowest. */
 const SINGLE_GROUP_HEADER = "redlock-single-group: 1\r\n";
-const LOCK_SERVICE_PATHS = {
+const METHOD_PATHS = {
   Acquire: "/redlock.v1.LockService/Acquire",
   Check: "/redlock.v1.LockService/Check",
   Get: "/redlock.v1.LockService/Get",
   Release: "/redlock.v1.LockService/Release",
   Renew: "/redlock.v1.LockService/Renew",
+  Revoke: "/redlock.v1.OperatorService/Revoke",
 };
 
 /**
@@ -100,11 +101,11 @@ export class RedlockProxy {
   }
 
   /**
-   * Calls a method of the lock service.
-   * @type {(method: keyof typeof LOCK_SERVICE_PATHS, message: Message, options?: CallOptions) => Promise<Reply>}
+   * Calls a method that concerns one lock.
+   * @type {(method: keyof typeof METHOD_PATHS, message: Message, options?: CallOptions) => Promise<Reply>}
    */
   call(method, message, options) {
-    return this.#send(LOCK_SERVICE_PATHS[method], message, (response, token) => decodeResponse(response, [message], token), options);
+    return this.#send(METHOD_PATHS[method], message, (response, token) => decodeResponse(response, [message], token), options);
   }
 
   get hasIdleConnection() { return this.#pool.hasIdleConnection; }

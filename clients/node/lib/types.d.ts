@@ -70,11 +70,20 @@ export interface BackendLease {
   detach(): Promise<string>;
 }
 
+/** A request to delete the lease or hold on a name. */
+export interface Revocation {
+  name: string;
+  reason: string;
+  /** If set, only a holder whose owner label ends with this text is affected. */
+  ownerSuffix?: string;
+}
+
 /** The source of a client's leases: the worker thread, or the in-memory test double. */
 export interface Backend {
   lock(spec: LockSpec, signal?: AbortSignal): Promise<HeldLock>;
   attach(lockId: string, spec: LockSpec): Promise<HeldLock>;
   leader(name: string): Promise<string | null>;
+  revoke(revocation: Revocation): Promise<boolean>;
   /** Cancels pending calls and ends all leases with `HeldLock.shutDown`. */
   close(): Promise<void>;
 }

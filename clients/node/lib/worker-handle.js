@@ -91,6 +91,11 @@ export class WorkerHandle {
     return this.#call({ task: "leader", name });
   }
 
+  /** @type {Backend["revoke"]} */
+  async revoke(revocation) {
+    return this.#call({ task: "revoke", revocation });
+  }
+
   async close() {
     this.#cancelAll();
     const flush = () => this.#worker && this.#call({ task: "flush" }).catch(() => {});

@@ -19,6 +19,7 @@ import { unpackSpec } from "./options.js";
 import { RedlockProxy } from "./proxy.js";
 import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
+import { revoke } from "./revoke.js";
 import { IS_BUN_OR_DENO } from "./runtime.js";
 import { Timers } from "./timers.js";
 
@@ -165,6 +166,11 @@ const tasks = {
     const options = { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT };
     const { response } = await proxies.retry((proxy) => proxy.call("Get", { name }), options);
     return response.held ? response.held.owner ?? "" : null;
+  },
+
+  async revoke({ revocation }) {
+    requireCredentials();
+    return revoke(context, revocation);
   },
 
   /** Finishes the cleanup. The flag `done` wakes a main thread that blocks during process exit. */

@@ -67,6 +67,17 @@ for (const atMostEvery of [60_000, DAY]) {
   };
 }
 
+for (const options of [{}, { shared: true }, { slots: 2 }, { atMostEvery: DAY }, { and: ["*/other"] }]) {
+  SCRIPTS[`a forced release of ${JSON.stringify(options)}`] = async (client, unique) => {
+    const name = unique("*");
+    const lock = await client.lock(name, { ...options, and: options.and?.map(unique), ttl: 120_000 });
+    const results = [await client.forceRelease(name), await client.forceRelease(name, { reason: "again" })];
+    const other = await client.leader(unique("*/other"));
+    const invalid = [await outcome(client.forceRelease("")), await outcome(client.forceRelease(name, { reason: "\n" }))];
+    return [results, other, invalid, await outcome(client.lock(name)), await lock.release(), await client.leader(unique("*/other"))];
+  };
+}
+
 Object.assign(SCRIPTS, {
   async "a semaphore beside plain locks"(client, unique) {
     await client.lock(unique("*"));

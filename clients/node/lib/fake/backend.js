@@ -2,7 +2,7 @@
 
 import { Invalid, closedError, notAttachedError } from "../errors.js";
 import { FakeLease } from "./lease.js";
-import { MIN_TTL, checkName, checkRange, checkRequest } from "./limits.js";
+import { MIN_TTL, checkName, checkRange, checkReason, checkRequest } from "./limits.js";
 import { LOCK_ID_PREFIX } from "./locks.js";
 
 /** @import { HeldLock } from "../held-lock.js" */
@@ -71,6 +71,17 @@ export class FakeBackend {
     checkName(name);
     const holder = this.#locks.holderOf(name);
     return holder ? holder.spec.owner ?? "" : null;
+  }
+
+  /** @type {Backend["revoke"]} */
+  async revoke({ name, reason, ownerSuffix = "" }) {
+    this.#locks.connect();
+    checkName(name);
+    checkReason(reason);
+
+    const holders = this.#locks.holdersOf(name).filter(({ spec }) => (spec.owner ?? "").endsWith(ownerSuffix));
+    for (const entry of holders) this.#locks.revokeName(entry, name);
+    return holders.length > 0;
   }
 
   async close() {

@@ -46,6 +46,9 @@ export function checkName(name) {
   check(!name.startsWith("redlockd:"), `the lock name "${sanitize(name)}" must not start with the reserved prefix \`redlockd:\``);
 }
 
+/** @param {string} reason */
+export const checkReason = (reason) => checkText("the reason", reason, MAX_BYTES.reason);
+
 /** @type {(options: Partial<Limits>) => Limits} */
 export function limitsFrom(options) {
   checkKeys(options, Object.keys(SETTINGS), "{ maxTtl: 600_000 }");
@@ -90,5 +93,5 @@ export function checkRequest(spec, { maxTtl, maxHold }) {
   checkNames(spec);
   checkText("the owner", spec.owner ?? "", MAX_BYTES.owner);
   check(!spec.owner?.includes(";"), `the owner "${sanitize(spec.owner)}" must not contain a semicolon`);
-  checkText("the reason", spec.reason ?? "", MAX_BYTES.reason);
+  checkReason(spec.reason ?? "");
 }

@@ -18,6 +18,7 @@ import { claimsOf, namesOf, slotName } from "./keys.js";
  * @property {number} token
  * @property {number} slot
  * @property {number} holdUntil the end of the `atMostEvery` period
+ * @property {number} expiry the end of the lease, or `Infinity` while it is being renewed
  * @property {boolean} isLease false once only the hold remains
  * @property {Set<FakeLease>} holders the clients that renew the lease or have yet to release it
  * @property {() => void} cancelExpiry
@@ -83,7 +84,12 @@ export class FakeLocks {
    * @param {string} key
    */
   holderOf(key) {
-    return [...this.#keys.get(key)?.keys() ?? []].at(-1);
+    return this.holdersOf(key).at(-1);
+  }
+
+  /** @param {string} key */
+  holdersOf(key) {
+    return [...this.#keys.get(key)?.keys() ?? []];
   }
 
   /**
@@ -130,6 +136,7 @@ export class FakeLocks {
   expireAt(entry, instant) {
     if (!entry.isLease) return;
     entry.cancelExpiry();
+    entry.expiry = instant;
     entry.cancelExpiry = this.alarms.at(instant, () => this.release(entry, true));
   }
 
@@ -139,13 +146,14 @@ export class FakeLocks {
    */
   release(entry, keepsHold) {
     const wasHeld = entry.isLease;
+    keepsHold &&= entry.holdUntil > Date.now();
     if (!wasHeld && (keepsHold || !this.#entries.has(entry))) return false;
     this.#endLease(entry);
     const remove = () => {
       this.#remove(entry);
       this.#serveWaiters();
     };
-    if (!keepsHold || entry.holdUntil <= Date.now()) {
+    if (!keepsHold) {
       remove();
     } else {
       // A hold blocks only its own name, and not a subtree lock above it.
@@ -169,6 +177,22 @@ export class FakeLocks {
   revoke(entry) {
     this.#endLease(entry);
     this.#remove(entry);
+    nextIteration().then(() => this.#serveWaiters());
+  }
+
+  /**
+   * Ends a lease and frees one of its names. The others stay locked until its release or expiry.
+   * @type {(entry: Entry, revoked: string) => void}
+   */
+  revokeName(entry, revoked) {
+    const [name, ...and] = namesOf(entry.spec).filter((own) => own !== revoked);
+    if (!entry.spec.and?.length) return this.revoke(entry);
+
+    this.#endLease(entry);
+    entry.spec = { ...entry.spec, name, and };
+    this.#setClaims(entry, claimsOf(entry.spec, entry.slot));
+    if (entry.expiry === Infinity) entry.expiry = Date.now() + entry.spec.ttl;
+    entry.cancelExpiry = this.alarms.at(entry.expiry, () => this.release(entry, false));
     nextIteration().then(() => this.#serveWaiters());
   }
 
@@ -226,7 +250,7 @@ export class FakeLocks {
     const token = ++this.#lastToken;
     const holdUntil = spec.atMostEvery ? Date.now() + spec.atMostEvery : -Infinity;
     /** @type {Entry} */
-    const entry = { spec, claims: [], lockId: LOCK_ID_PREFIX + token, token, slot, holdUntil, isLease: true, holders: new Set(), cancelExpiry() {} };
+    const entry = { spec, claims: [], lockId: LOCK_ID_PREFIX + token, token, slot, holdUntil, expiry: Infinity, isLease: true, holders: new Set(), cancelExpiry() {} };
     this.#entries.add(entry);
     this.#setClaims(entry, claimsOf(spec, slot));
     return entry;
