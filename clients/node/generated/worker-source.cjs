@@ -92,14 +92,14 @@ resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(h
 then(answer=>callback(...answer),error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
 target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net2.default.connect(options);const servername=credentials2.
 serverName||("host"in target&&!import_node_net2.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
-credentials2),servername})}function verificationError({authorized,authorizationError}){if(authorized||process.env.NODE_TLS_REJECT_UNAUTHORIZED==="0")return void 0;
-return new Error(\`the proxy's certificate was rejected (\${authorizationError}); check caFile and serverName\`)}var closedEarlyError=()=>Object.assign(new Error("\\
-the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
+credentials2),servername})}function nameMismatch(socket,{target,isEncrypted},{serverName}){if(!process.versions.bun||!isEncrypted||!("host"in target))return void 0;
+return import_node_tls2.default.checkServerIdentity(serverName||target.host,socket.getPeerCertificate())}var closedEarlyError=()=>Object.assign(new Error("the c\\
+onnection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
 this.#onIdle=onIdle;const callback=(size,buffer)=>{this.#receive(buffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
-callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=route2.
-isEncrypted&&verificationError(this.#socket);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(
-this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(
-closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={isSent:false,close:readFor=>this.#halfClose(
+callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=nameMismatch(
+this.#socket,route2,credentials2);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.
+parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),
+false))}get isOpen(){return!this.#socket.destroyed}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={isSent:false,close:readFor=>this.#halfClose(
 exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();return exchange}destroy(){this.#socket.
 destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){if(this.#current?.
 exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=setTimeout(()=>this.destroy(),readFor).

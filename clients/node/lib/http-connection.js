@@ -48,12 +48,12 @@ function connect({ target, isEncrypted }, credentials, onread) {
 }
 
 /**
- * Returns the error for an unverified peer. Bun 1.3 completes a handshake despite a wrong name.
- * @param {tls.TLSSocket} socket
+ * Returns the error for a certificate with the wrong name, which Bun 1.3 accepts.
+ * @type {(socket: net.Socket, route: Route, credentials: Credentials) => Error | undefined}
  */
-function verificationError({ authorized, authorizationError }) {
-  if (authorized || process.env.NODE_TLS_REJECT_UNAUTHORIZED === "0") return undefined;
-  return new Error(`the proxy's certificate was rejected (${authorizationError}); check caFile and serverName`);
+function nameMismatch(socket, { target, isEncrypted }, { serverName }) {
+  if (!process.versions.bun || !isEncrypted || !("host" in target)) return undefined;
+  return tls.checkServerIdentity(serverName || target.host, /** @type {tls.TLSSocket} */ (socket).getPeerCertificate());
 }
 
 /** Returns the error for a connection that ended before its response did. */
@@ -90,7 +90,7 @@ export class HttpConnection {
     this.#socket.setNoDelay(true).setKeepAlive(true, TCP_KEEPALIVE_DELAY).unref();
     // Write only after the handshake, so that an unverified peer never receives a request.
     this.#socket.once(route.isEncrypted ? "secureConnect" : "connect", () => {
-      const error = route.isEncrypted && verificationError(/** @type {tls.TLSSocket} */ (this.#socket));
+      const error = nameMismatch(this.#socket, route, credentials);
       if (error) return this.#finish(error, false);
       this.#isConnected = true;
       this.#write();
