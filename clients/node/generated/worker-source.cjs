@@ -10,8 +10,8 @@ NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){r
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
 assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
-"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var RATE_LIMITED={http:429,grpc:8};var GRPC_UNAVAILABLE=14;var CODE_NAMES={3:"invalid_argument",7:"permission_d\\
-enied",9:"failed_precondition",16:"unauthenticated"};var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
+"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var RATE_LIMITED={http:429,grpc:8};var UNAVAILABLE_CODES=["unavailable",14,"deadline_exceeded",4];var CODE_NAMES={
+3:"invalid_argument",7:"permission_denied",9:"failed_precondition",16:"unauthenticated"};var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
 unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(
 error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.
 exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");return Number(
@@ -24,14 +24,14 @@ const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTT
 error2,{isMethodRejected,isRateLimited})}const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));
 const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const info=detail(
 "ErrorInfo");if(info?.reason==="MIXED_GROUPS")throw withFailureDetails(error,{isResponse:true,mixedPrefixes:String(info.metadata?.prefixes??"")});const delay=detail(
-"RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;const isUnavailable2=body.code==="unavailable";throw withFailureDetails(error,
-{isResponse:true,isUnavailable:isUnavailable2,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
+"RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;const isUnavailable2=UNAVAILABLE_CODES.includes(body.code);throw withFailureDetails(
+error,{isResponse:true,isUnavailable:isUnavailable2,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
 const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.length!==requests.length){throw new import_error_classes.Unavailable(
 "the batch response does not have one result per call; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(
 result.failed,requests[index],token):result??{})}}function decodeFailure({code,message,field,retryAfter},request,token){const text=redact(message||\`the call fai\\
 led with gRPC status \${code}\`,[request],token);const error=new(FINAL_ERRORS[CODE_NAMES[code]]??import_error_classes.Unavailable)(text);const isRateLimited=code===
-RATE_LIMITED.grpc;const isUnavailable2=code===GRPC_UNAVAILABLE;try{return withFailureDetails(error,{isResponse:true,isUnavailable:isUnavailable2,isRateLimited,field,
-retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
+RATE_LIMITED.grpc;const isUnavailable2=UNAVAILABLE_CODES.includes(code);try{return withFailureDetails(error,{isResponse:true,isUnavailable:isUnavailable2,isRateLimited,
+field,retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
 validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock2,notice,{page,index}){this.#clock=clock2;this.#notice=notice;this.#page=page;
 this.#index=index}static from(clock2,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock2,notice,cell)}get#value(){
 return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
@@ -128,31 +128,31 @@ RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(-1)?.connection.isOpen===fals
 const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,
 since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/
 IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);
-if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var BATCHED_CALL_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="\\
-/redlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var METHOD_PATHS={
+if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="/r\\
+edlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var METHOD_PATHS={
 Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
 /redlock.v1.LockService/Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(
 response,[]);return{isNotServing:response.text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
 METHOD_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}pace(){
 return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token),
-options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{proxyTimeout:BATCHED_CALL_TIMEOUT,onUnanswered})}#send(path,message,decode,{
-timeout=CALL_TIMEOUT,proxyTimeout,isWaiting=false,cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();
-const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.
-now();let isPending2=true;const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;
-const response=decode(outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){
-if(isUnavailable(error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(
-error)}},proxyTimeout,path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)
-cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(
-sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(
-()=>{this.#pool.onTimeout(exchange);fail(new import_error_classes.Unavailable("the request timed out"))},timeout);onStart?.(()=>this.#pool.onTimeout(exchange));
-if(cancellation)cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){
-this.#isCheckingHealth=true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.
-length>0&&await this.#findReasonToLeave();if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){
-const health=await this.#checkHealth();if(health==="silent")return"the proxy did not respond to a health check";if(health==="serving")return void 0;for(const other of this.
-alternatives){if(await other.#checkHealth()==="serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(
-HEALTH_PATH,{service:"redlock.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(
-error);if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
+options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{onUnanswered})}#send(path,message,decode,{timeout=CALL_TIMEOUT,isWaiting=false,
+cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(
+this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.
+post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(outcome,token);if(Array.
+isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(error))this.#pool.
+markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},isWaiting?void 0:PROXY_TIMEOUT,
+path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=
+void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.
+now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{this.#pool.onTimeout(
+exchange);fail(new import_error_classes.Unavailable("the request timed out"))},timeout);onStart?.(()=>this.#pool.onTimeout(exchange));if(cancellation)cancellation.
+onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=true;
+while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];const problem=waiting.length>0&&await this.#findReasonToLeave();
+if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(problem))}this.#isCheckingHealth=false}async#findReasonToLeave(){const health=await this.#checkHealth();
+if(health==="silent")return"the proxy did not respond to a health check";if(health==="serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()===
+"serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(HEALTH_PATH,{service:"redlo\\
+ck.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(error);
+if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
 now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
 late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered},
 lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||

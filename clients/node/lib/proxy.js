@@ -25,7 +25,6 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
 /**
  * @typedef {object} CallOptions
  * @property {number} [timeout] in milliseconds
- * @property {number} [proxyTimeout] the timeout that the proxy applies, in milliseconds
  * @property {boolean} [isWaiting] whether the call also fails when a health check fails
  * @property {(reportTimeout: () => void) => void} [onStart] receives the function to call if the
  *   caller retries before `timeout`, so that the retry avoids a silent connection
@@ -40,10 +39,10 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
  */
 export const CALL_TIMEOUT = 2_000;
 /**
- * The time after which a proxy fails the unfinished calls of a batch, in milliseconds. It leaves
- * time for the other results to arrive within `CALL_TIMEOUT`.
+ * The time after which a proxy fails a call that does not wait, in milliseconds. Its response then
+ * arrives within `CALL_TIMEOUT`, which keeps the connection and the other results of a batch.
  */
-const BATCHED_CALL_TIMEOUT = CALL_TIMEOUT - 200;
+const PROXY_TIMEOUT = CALL_TIMEOUT - 200;
 /** The statuses with which a load balancer reports that it cannot reach a proxy. */
 const GATEWAY_ERRORS = [502, 503, 504];
 const HEALTH_PATH = "/grpc.health.v1.Health/Check";
@@ -129,11 +128,11 @@ export class RedlockProxy {
    * @type {(encode: () => string, decode: Decode, onUnanswered: CallOptions["onUnanswered"]) => Promise<Reply>}
    */
   callBatch(encode, decode, onUnanswered) {
-    return this.#send(CALL_BATCH_PATH, encode, decode, { proxyTimeout: BATCHED_CALL_TIMEOUT, onUnanswered });
+    return this.#send(CALL_BATCH_PATH, encode, decode, { onUnanswered });
   }
 
   /** @type {(path: string, message: Message | (() => string), decode: Decode, options?: CallOptions) => Promise<Reply>} */
-  #send(path, message, decode, { timeout = CALL_TIMEOUT, proxyTimeout, isWaiting = false, cancellation, onStart, onUnanswered } = {}) {
+  #send(path, message, decode, { timeout = CALL_TIMEOUT, isWaiting = false, cancellation, onStart, onUnanswered } = {}) {
     return new Promise((resolve, reject) => {
       cancellation?.throwIfCancelled();
       const token = this.#tokenFile && path !== HEALTH_PATH ? readToken(this.#tokenFile) : undefined;
@@ -153,7 +152,7 @@ export class RedlockProxy {
           if (wasPending && exchange.isSent && !failureDetails(error).isResponse) onUnanswered?.(Promise.reject(error));
           reject(error);
         }
-      }, proxyTimeout, path === CALL_BATCH_PATH ? SINGLE_GROUP_HEADER : "");
+      }, isWaiting ? undefined : PROXY_TIMEOUT, path === CALL_BATCH_PATH ? SINGLE_GROUP_HEADER : "");
       const stopWaiting = () => {
         if (!isPending) return;
         isPending = false;

@@ -9,7 +9,7 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
  * Facts about a failed call that determine how it is retried. Callers of the client never see them.
  * @typedef {object} FailureDetails
  * @property {boolean} [isResponse] whether a proxy sent the error, so that nothing was granted
- * @property {boolean} [isUnavailable] whether the proxy responded with the status `unavailable`
+ * @property {boolean} [isUnavailable] whether the proxy responded with `unavailable` or `deadline_exceeded`
  * @property {boolean} [isRateLimited] whether a capacity limit kept the call from running
  * @property {boolean} [isStaleConnection] whether the peer had closed a reused connection
  * @property {boolean} [isMethodRejected] whether the proxy, or a gateway, does not accept the method
@@ -22,8 +22,8 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
 const REJECTION_STATUSES = [400, 403, 404, 405, 413, 501];
 /** The HTTP and gRPC statuses of a call that a capacity limit has rejected. */
 const RATE_LIMITED = { http: 429, grpc: 8 };
-/** The gRPC status of a call that a proxy cannot serve now. */
-const GRPC_UNAVAILABLE = 14;
+/** The gRPC statuses of a call that a proxy cannot serve now or in time, by name and number. */
+const UNAVAILABLE_CODES = ["unavailable", 14, "deadline_exceeded", 4];
 /**
  * The names of the gRPC status codes in `FINAL_ERRORS`. A batch result has only the number.
  * @type {Record<number, string>}
@@ -104,7 +104,7 @@ export function decodeResponse({ status, contentType, text }, requests, token) {
   if (info?.reason === "MIXED_GROUPS") throw withFailureDetails(error, { isResponse: true, mixedPrefixes: String(info.metadata?.prefixes ?? "") });
   const delay = detail("RetryInfo")?.retryDelay;
   const field = detail("BadRequest")?.fieldViolations?.[0]?.field;
-  const isUnavailable = body.code === "unavailable";
+  const isUnavailable = UNAVAILABLE_CODES.includes(body.code);
   throw withFailureDetails(error, { isResponse: true, isUnavailable, isMethodRejected, isRateLimited, field, retryAfter: delay ? parseDuration(delay) : undefined });
 }
 
@@ -129,7 +129,7 @@ function decodeFailure({ code, message, field, retryAfter }, request, token) {
   const text = redact(message || `the call failed with gRPC status ${code}`, [request], token);
   const error = new (FINAL_ERRORS[CODE_NAMES[code]] ?? Unavailable)(text);
   const isRateLimited = code === RATE_LIMITED.grpc;
-  const isUnavailable = code === GRPC_UNAVAILABLE;
+  const isUnavailable = UNAVAILABLE_CODES.includes(code);
   try {
     return withFailureDetails(error, { isResponse: true, isUnavailable, isRateLimited, field, retryAfter: retryAfter ? parseDuration(retryAfter) : undefined });
   } catch (malformed) {

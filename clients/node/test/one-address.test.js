@@ -38,6 +38,13 @@ test("a lease returns to the connection that responds if new ones time out", asy
   assert.equal(await lease.release(), true);
 });
 
+test("a call leaves the connection to a proxy that misses its deadline", async (t) => {
+  const proxy = await mock(t, { Get: (_, { socket }) => (socket === proxy.calls[0].socket ? refused(504, "deadline_exceeded") : { free: {} }) });
+
+  assert.equal(await client([proxy]).leader("a"), null);
+  assert.equal(proxy.calls[0].headers["connect-timeout-ms"], "1800");
+});
+
 test("a wait on a reused connection is short until the lock is contended", async (t) => {
   const proxy = await mock(t, { Acquire: ({ wait }) => (wait === "10.000s" ? granted() : { contended: {} }) });
   const locks = client([proxy]);
