@@ -1,15 +1,9 @@
 // Entry point of the redlockd client. The API is documented in `index.d.cts`.
 
-import { Client, wrapWork } from "./lib/client.js";
+import { Client, defaultClient, wrapWork } from "./lib/client.js";
 
 export { Client };
 export { Contended, Invalid, Lost, NotAllowed, RedlockdError, Unavailable } from "./lib/errors.js";
-
-/** @type {Client | undefined} */
-let client;
-
-/** Returns the default client, which is configured from the environment on first use. */
-const defaultClient = () => (client ??= new Client());
 
 /** @type {Client["lock"]} */
 export const lock = async (name, options) => defaultClient().lock(name, options);

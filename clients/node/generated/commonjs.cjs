@@ -3,7 +3,8 @@
 var __create=Object.create;var __defProp=Object.defineProperty;var __getOwnPropDesc=Object.getOwnPropertyDescriptor;var __getOwnPropNames=Object.getOwnPropertyNames;var __getProtoOf=Object.getPrototypeOf;var __hasOwnProp=Object.prototype.hasOwnProperty;var __export=(target,all)=>{for(var name in all)__defProp(target,name,{get:all[name],enumerable:true})};var __copyProps=(to,from,except,desc)=>{if(from&&typeof from===
 "object"||typeof from==="function"){for(let key of __getOwnPropNames(from))if(!__hasOwnProp.call(to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=
 __getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{
-value:mod,enumerable:true}):target,mod));var __toCommonJS=mod=>__copyProps(__defProp({},"__esModule",{value:true}),mod);var stdin_exports={};__export(stdin_exports,{index:()=>index_exports,nodeCron:()=>node_cron_exports,testing:()=>testing_exports});module.exports=__toCommonJS(stdin_exports);var index_exports={};__export(index_exports,{Client:()=>Client,Contended:()=>import_error_classes.Contended,Invalid:()=>import_error_classes.Invalid,Lost:()=>import_error_classes.Lost,
+value:mod,enumerable:true}):target,mod));var __toCommonJS=mod=>__copyProps(__defProp({},"__esModule",{value:true}),mod);var stdin_exports={};__export(stdin_exports,{dropIn:()=>drop_in_exports,index:()=>index_exports,nodeCron:()=>node_cron_exports,testing:()=>testing_exports});module.
+exports=__toCommonJS(stdin_exports);var index_exports={};__export(index_exports,{Client:()=>Client,Contended:()=>import_error_classes.Contended,Invalid:()=>import_error_classes.Invalid,Lost:()=>import_error_classes.Lost,
 NotAllowed:()=>import_error_classes.NotAllowed,RedlockdError:()=>import_error_classes.RedlockdError,Unavailable:()=>import_error_classes.Unavailable,attach:()=>attach,
 forceRelease:()=>forceRelease,lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks2=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
 Invalid:import_error_classes.Invalid};var deserializeError=({kind,message,fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu,
@@ -12,24 +13,24 @@ name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner)
 now()+holdLeft).toISOString()}`;const message=`${sanitize(name)} is held by ${owner||"an unnamed client"}${until}${reason&&`: ${reason}`}`;return Object.assign(
 new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
 `the lease of ${sanitize(subject)} is lost: ${reason}`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\
-ed",0);var goneAtReleaseError=name=>lostError(name,"it had ended before its release",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held,stopSignal){
-this.name=held.name;this.token=held.token;this.slot=held.slot;this.signal;Object.defineProperty(this,"signal",_Lease.#SIGNAL);this.#combinedSignal=stopSignal&&AbortSignal.
-any([held.signal,stopSignal]);this.#held=held;this.#isOutermost=held.holders++===0}get isValid(){return!this.#released&&this.#held.isValid}get validFor(){return this.#released?
-0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held=this.#held;if(this.#isOutermost)held.hasFailed=failed;this.#released=
---held.holders===0?held.release():Promise.resolve(held.isValid);return this.#released}async downgrade(){await this.#unreleased("downgrade").downgrade()}async detach(){
-return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){if(this.#released)throw new import_error_classes.Invalid(
-`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var import_node_async_hooks=require("node:async_hooks");var running=new Set;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held,work){
-running.add(held);try{return await enclosing.run([...enclosing.getStore()??[],held].filter(job=>running.has(job)),work)}finally{running.delete(held);if(running.
-size===0)enclosing.disable()}}function isInsideJob(held){if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.
-has(held)&&Boolean(enclosing.getStore()?.includes(held))}function interruptRunningJobs(){for(const held of running)held.isInterrupted=true}function failRunningJobs(code){
-for(const held of running){const hasSucceeded=Number(code)===0&&!held.isInterrupted;if(!held.hasUndecidedPeriod||hasSucceeded)continue;held.lose("the process is\
- exiting",0);held.hasFailed=true;held.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
+ed",0);var goneAtReleaseError=name=>lostError(name,"it had ended before its release",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held2,stopSignal){
+this.name=held2.name;this.token=held2.token;this.slot=held2.slot;this.signal;Object.defineProperty(this,"signal",_Lease.#SIGNAL);this.#combinedSignal=stopSignal&&
+AbortSignal.any([held2.signal,stopSignal]);this.#held=held2;this.#isOutermost=held2.holders++===0}get isValid(){return!this.#released&&this.#held.isValid}get validFor(){
+return this.#released?0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held2=this.#held;if(this.#isOutermost)held2.
+hasFailed=failed;this.#released=--held2.holders===0?held2.release():Promise.resolve(held2.isValid);return this.#released}async downgrade(){await this.#unreleased(
+"downgrade").downgrade()}async detach(){return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){
+if(this.#released)throw new import_error_classes.Invalid(`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var import_node_async_hooks=require("node:async_hooks");var running=new Set;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held2,work){
+running.add(held2);try{return await enclosing.run([...enclosing.getStore()??[],held2].filter(job=>running.has(job)),work)}finally{running.delete(held2);if(running.
+size===0)enclosing.disable()}}function isInsideJob(held2){if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.
+has(held2)&&Boolean(enclosing.getStore()?.includes(held2))}function interruptRunningJobs(){for(const held2 of running)held2.isInterrupted=true}function failRunningJobs(code){
+for(const held2 of running){const hasSucceeded=Number(code)===0&&!held2.isInterrupted;if(!held2.hasUndecidedPeriod||hasSucceeded)continue;held2.lose("the proces\
+s is exiting",0);held2.hasFailed=true;held2.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
 "the work must not be or return a generator, which would run after the release; call `lock` inside the generator")}}function blockArguments(options={},work){if(typeof options===
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
-name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held,work,stopSignal){const lock2=new Lease(held,stopSignal);
-const outcome={};try{if(held.loss)throw held.loss;const isJob=held.holders===1&&held.hasUndecidedPeriod;outcome.result=await(isJob?runJob(held,()=>work(lock2)):
-work(lock2));rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.loss=held.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.
-release({failed}).catch(()=>true);if(!wasHeld&&!held.isDetached)outcome.loss??=goneAtReleaseError(held.name);return outcome}function blockResult({result,failure,
+name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held2,work,stopSignal){const lock2=new Lease(held2,stopSignal);
+const outcome={};try{if(held2.loss)throw held2.loss;const isJob=held2.holders===1&&held2.hasUndecidedPeriod;outcome.result=await(isJob?runJob(held2,()=>work(lock2)):
+work(lock2));rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.loss=held2.loss;const failed=Boolean(outcome.failure);const wasHeld=await lock2.
+release({failed}).catch(()=>true);if(!wasHeld&&!held2.isDetached)outcome.loss??=goneAtReleaseError(held2.name);return outcome}function blockResult({result,failure,
 loss}){if(failure)throw failure.error;if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
 lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){
 if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(`the options must be an object, such as ${example}`)}const unknown=Object.
@@ -54,16 +55,16 @@ startsWith("/"))return UNIX+path;throw new import_error_classes.Invalid(`${sanit
 `${sanitize(trimmed.replace(/\/\/.*@/s,"//***@"))}: ${reason}; expected a URL such as http://127.0.0.1:50051`)}var DEFAULT_SERVER="http://127.0.0.1:50051";var EXAMPLE='{ servers: ["http://host:50051"] }';var MAX_OWNER_BYTES=128;var CREDENTIAL_VARIABLES={caFile:"REDLOCKD_\
 CA_FILE",certFile:"REDLOCKD_CERT_FILE",keyFile:"REDLOCKD_KEY_FILE",tokenFile:"REDLOCKD_TOKEN_FILE",serverName:"REDLOCKD_SERVER_NAME"};var CLIENT_OPTIONS=["serve\
 rs",...Object.keys(CREDENTIAL_VARIABLES),"owner","onRenewalError","batching"];function user(){try{return import_node_os.default.userInfo().username}catch{return"\
-unknown"}}function defaultOwner(){const label=Buffer.from(`${user()}@${import_node_os.default.hostname()}:${process.pid}`.replace(/[\p{C};]/gu,""));return label.
-subarray(0,MAX_OWNER_BYTES).toString().replace(/\ufffd+$/,"")}function serversFromVariable(list){if(!list?.trim())return[DEFAULT_SERVER];const servers=list.split(
-",").filter(server=>server.trim());if(servers.length===0)throw new import_error_classes.Invalid("REDLOCKD_SERVER contains no address; set it to a URL such as ht\
-tp://host:50051");return servers}function clientSettings(options,env){checkKeys(options,CLIENT_OPTIONS,EXAMPLE);const{servers=serversFromVariable(env.REDLOCKD_SERVER),
-owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.length===0||servers.some(server=>typeof server!=="string")){throw new import_error_classes.Invalid(
-`servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenewalError!==void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid(
-"onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="boolean")throw new import_error_classes.Invalid("batching must be true or false");
-const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}
-if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certFile and keyFile");return{servers:servers.
-map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
+unknown"}}function ownerLabel(label,suffix=""){const bytes=Buffer.from(label.replace(/[\p{C};]/gu,""));return bytes.subarray(0,MAX_OWNER_BYTES-suffix.length).toString().
+replace(/\ufffd+$/,"")+suffix}var defaultOwner=()=>ownerLabel(`${user()}@${import_node_os.default.hostname()}:${process.pid}`);function serversFromVariable(list){
+if(!list?.trim())return[DEFAULT_SERVER];const servers=list.split(",").filter(server=>server.trim());if(servers.length===0)throw new import_error_classes.Invalid(
+"REDLOCKD_SERVER contains no address; set it to a URL such as http://host:50051");return servers}function clientSettings(options,env){checkKeys(options,CLIENT_OPTIONS,
+EXAMPLE);const{servers=serversFromVariable(env.REDLOCKD_SERVER),owner,onRenewalError,batching}=options;if(!Array.isArray(servers)||servers.length===0||servers.some(
+server=>typeof server!=="string")){throw new import_error_classes.Invalid(`servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenewalError!==
+void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid("onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="\
+boolean")throw new import_error_classes.Invalid("batching must be true or false");const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=
+options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a \
+client certificate requires both certFile and keyFile");return{servers:servers.map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
 import_node_fs.default.readFileSync("/proc/uptime","latin1")):import_node_os2.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};
 var newTimeCell=()=>IS_BUN_OR_DENO?new BigInt64Array(new SharedArrayBuffer(8)):void 0;function publishTime(cell){if(!cell)return;Atomics.store(cell,0,BigInt(Math.
 floor(system.awake()*1e3)));Atomics.notify(cell,0)}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=
@@ -113,37 +114,43 @@ replaceAll('"',"").split("=")[0].replaceAll("_","-");function withoutOptions(opt
 word).startsWith("-"))current=optionName(word);return!names.includes(current)});return kept?.join(" ")??""}function startWorker(workerData){let options=withoutOptions(
 process.env.NODE_OPTIONS??"",LOADER_OPTIONS);for(;;){try{return new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData,
 execArgv:[],env:{...process.env,NODE_OPTIONS:options}})}catch(error){const{code,message}=error;if(code!=="ERR_WORKER_INVALID_EXEC_ARGV"||!options)throw error;const accepted=withoutOptions(
-options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(outcome.
-error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
+options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","lockFixed","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(
+outcome.error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){return signal?
 this.#lockCancellably(spec,signal):this.#startLease(++this.#lastId,"lock",spec)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;
 const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener(
-"abort",cancel)}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async revoke(revocation){
-return this.#call({task:"revoke",revocation})}async close(){this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.
-all([...this.#leases.values()].map(lease=>lease.shutDown()));flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.
-values()];const stopped=this.#stopAfter(undecided);if(undecided.length===0)await stopped}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.
-waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){
-const cell=nextCell(this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=
-cell.page;const outcome=this.#send(message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){
-message.id=++this.#lastId;return unwrap(await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,
-task}=message;worker.postMessage(message);if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.
-delete(id);if(this.#calls.size===0)worker.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,
-settle,settled});return settled}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){
-for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.
-delete(id)?this.#call(message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);const lease=new HeldLock(spec,{name,token,slot,deadline,
-release:failed=>end({task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call(
-{task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});
-const removeExitHook=onProcessExit(done=>{publishTime(timeCell);for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage(
-{task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.
-parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();
-this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.
-isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.
-renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){
-this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.
-name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid(
-"the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){
-const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;#jobs=new Set;constructor(options={}){
+"abort",cancel)}}async lockFixed(spec,observer){const id=++this.#lastId;const grant=unwrap(await this.#send({id,task:"lockFixed",spec},response=>{this.#fixedLeases.
+set(id,observer);return response}));return{token:grant.token,validFor:()=>grant.validUntil-this.#clock.now(),extend:async duration=>{grant.validUntil=await this.#call(
+{task:"extend",lease:id,name:spec.name,duration})},release:async()=>this.#fixedLeases.delete(id)&&this.#call({task:"release",lease:id,validUntil:null})}}attach(lockId,spec){
+return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async revoke(revocation){return this.#call(
+{task:"revoke",revocation})}async close(){this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.
+values()].map(lease=>lease.shutDown()));flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];
+const stopped=this.#stopAfter(undecided);if(undecided.length===0)await stopped}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));
+await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(
+this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(
+message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(
+await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);
+if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.
+unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){
+const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
+if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(
+message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end(
+{task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrad\
+e",lease:id})});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});const removeExitHook=onProcessExit(
+done=>{publishTime(timeCell);for(const[id,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id});worker.postMessage({task:"f\
+lush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(
+messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();
+this.#onExit(reason)});worker.unref();return worker}#onMessage(message){if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(message);const lease=this.#leases.
+get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
+message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({id,lost,isReleased}){const observer=this.#fixedLeases.
+get(id);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
+deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
+settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason);for(const id of[...this.#fixedLeases.
+keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
+aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))
+throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);
+checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(
+this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks2.AsyncLocalStorage;#jobs=new Set;constructor(options={}){
 const backend=options?.[BACKEND];const{owner,onRenewalError,...connection}=clientSettings(options,backend?{}:process.env);this.#owner=owner;this.#backend=backend??
 new WorkerHandle(connection,onRenewalError)}async lock(name,options={}){const spec=lockSpec("lock",name,options,this.#owner);return new Lease(await this.#openBackend().
 lock(spec,options.signal))}async tryLock(name,options){try{return await this.lock(name,options)}catch(error){if(error instanceof import_error_classes.Contended)
@@ -152,25 +159,26 @@ ring to which `detach` resolved");return new Lease(await this.#openBackend().att
 const[options,work]=blockArguments(optionsOrWork,lastArgument);const spec=lockSpec("using",name,options,this.#owner);const backend=this.#openBackend();if(!options.
 reentrant)return blockResult(await this.#runBlock(await backend.lock(spec,options.signal),work));const key=JSON.stringify([[name,...spec.and??[]].sort(),Boolean(
 spec.subtree)]);const scope=this.#scope.getStore();const outer=scope?.get(key);if(outer?.holders&&!outer.isDetached){options.signal?.throwIfAborted();outer.checkReentry(
-spec);return blockResult(await this.#runBlock(outer,work))}const held=await backend.lock(spec,options.signal);return blockResult(await this.#scope.run(new Map(scope).
-set(key,held),()=>this.#runBlock(held,work)))}wrap(name,optionsOrWork,lastArgument){return wrapWork(this.using.bind(this),name,optionsOrWork,lastArgument)}async lead(name,optionsOrWork,lastArgument){
+spec);return blockResult(await this.#runBlock(outer,work))}const held2=await backend.lock(spec,options.signal);return blockResult(await this.#scope.run(new Map(
+scope).set(key,held2),()=>this.#runBlock(held2,work)))}wrap(name,optionsOrWork,lastArgument){return wrapWork(this.using.bind(this),name,optionsOrWork,lastArgument)}async lead(name,optionsOrWork,lastArgument){
 const[options,work]=blockArguments(optionsOrWork,lastArgument);const spec={...lockSpec("lead",name,options,this.#owner),wait:Infinity};this.#openBackend();const signal=options.
 signal??new AbortController().signal;const keepAlive=new import_node_worker_threads2.MessageChannel().port1;keepAlive.ref();try{while(!signal.aborted&&!this.#isClosed){
-const held=await this.#campaign(spec,signal);if(!held)continue;const{failure,loss}=await this.#runBlock(held,work,signal);if(loss)continue;if(failure&&!isAbortError(
-held.signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.error;if(!failure&&options.repeat===false)return}}finally{keepAlive.close()}}#runBlock(held,work,stopSignal){
-if(held.holders>0||!held.hasUndecidedPeriod)return runBlock(held,work,stopSignal);const ended=Promise.resolve().then(()=>runBlock(held,work,stopSignal));const job={
-held,ended};this.#jobs.add(job);return ended.finally(()=>this.#jobs.delete(job))}async#campaign(spec,signal){try{return await this.#backend.lock(spec,signal)}catch(error){
+const held2=await this.#campaign(spec,signal);if(!held2)continue;const{failure,loss}=await this.#runBlock(held2,work,signal);if(loss)continue;if(failure&&!isAbortError(
+held2.signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.error;if(!failure&&options.repeat===false)return}}finally{keepAlive.close()}}#runBlock(held2,work,stopSignal){
+if(held2.holders>0||!held2.hasUndecidedPeriod)return runBlock(held2,work,stopSignal);const ended=Promise.resolve().then(()=>runBlock(held2,work,stopSignal));const job={
+held:held2,ended};this.#jobs.add(job);return ended.finally(()=>this.#jobs.delete(job))}async#campaign(spec,signal){try{return await this.#backend.lock(spec,signal)}catch(error){
 if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,
 void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async forceRelease(name,options={}){if(typeof name!=="string")throw new import_error_classes.Invalid(
 "the lock name must be a string");checkKeys(options,["reason"],'{ reason: "the worker was replaced" }');return this.#openBackend().revoke({name,reason:options.reason||
 "released by name"})}async close(){const jobsEnded=this.#interruptJobs();if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await Promise.
-all([this.#closed,jobsEnded])}async#interruptJobs(){const jobs=[...this.#jobs].filter(({held})=>held.hasUndecidedPeriod);const others=jobs.filter(({held})=>!isInsideJob(
-held));for(const{held}of others)held.isInterrupted=true;if(others.length===0||others.length<jobs.length)return;const timer=new AbortController;await Promise.race(
-[Promise.all(others.map(({ended})=>ended)),(0,import_promises2.setTimeout)(JOB_STOP_TIMEOUT,void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){
-await this.close()}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
-tryLock(name,options);var attach=async(lockId,options)=>defaultClient().attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,
-work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var forceRelease=async(name,options)=>defaultClient().
-forceRelease(name,options);var wrap=(name,options,work)=>wrapWork(using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var FIRING_KEY=/^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(
+all([this.#closed,jobsEnded])}async#interruptJobs(){const jobs=[...this.#jobs].filter(({held:held2})=>held2.hasUndecidedPeriod);const others=jobs.filter(({held:held2})=>!isInsideJob(
+held2));for(const{held:held2}of others)held2.isInterrupted=true;if(others.length===0||others.length<jobs.length)return;const timer=new AbortController;await Promise.
+race([Promise.all(others.map(({ended})=>ended)),(0,import_promises2.setTimeout)(JOB_STOP_TIMEOUT,void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){
+await this.close()}[INTERNALS](){return{backend:this.#openBackend(),owner:this.#owner}}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid("\
+the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().tryLock(name,options);var attach=async(lockId,options)=>defaultClient().
+attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,work);var lead=async(name,options,work)=>defaultClient().lead(name,
+options,work);var leader=async name=>defaultClient().leader(name);var forceRelease=async(name,options)=>defaultClient().forceRelease(name,options);var wrap=(name,options,work)=>wrapWork(
+using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var FIRING_KEY=/^(.+):\d{4}-\d\d-\d\dT[\d:.]+Z$/;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(
 key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){if(typeof client2?.tryLock!==
 "function")throw new import_error_classes.Invalid("the first argument must be a redlockd client, such as `new Client()`");checkKeys(options,["onError"],"{ onErr\
 or: console.error }");const{onError=printError}=options;if(typeof onError!=="function")throw new import_error_classes.Invalid("onError must be a function");this.#client=
@@ -185,7 +193,21 @@ get(`${task?.name}:${date.toISOString()}`)}async#isOnHold(name){try{if(await thi
 release().catch(()=>{});return false}catch(error){if(error instanceof import_error_classes.Contended)return error.holdLeft!==null;if(error instanceof import_error_classes.NotAllowed)
 return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.
 has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
-now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){const firstTtl=Math.
+max(duration,MIN_TTL);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,and,ttl:firstTtl,atMostEvery:0}:
+{...common,ttl:MIN_TTL,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
+const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
+ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
+expiry):wanted}finally{this.#schedule()}}release(){this.stop();return this.#stored.release(this.#storedUntil)}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){
+const expiry=await this.#stored.renew(ttl,retryUntil);this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
+splice(0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
+if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
+push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
+const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),now()).then(()=>void 0,error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof
+import_error_classes.Lost)this.#lose("it expired or was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){
+this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().
+catch(()=>{});this.#observer.onEnded()}};var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
@@ -211,7 +233,7 @@ quired with `shared` or `subtree`");this.#locks.downgrade(this.#entry)}async det
 if(this.#isReleased)return false;this.#isReleased=true;this.#forget();return this.#locks.release(this.#entry,!failed)}#forget(){this.#entry.holders.delete(this);
 this.#cancelLoss();this.#cancelMaxHold();this.#onForget()}#scheduleEnd(){const{alarms}=this.#locks;this.#cancelLoss();if(!this.#isLost)this.#cancelLoss=alarms.at(
 Math.min(this.#expiry,this.#maxHoldEnd)-this.#notice,()=>this.#signalLoss());this.#locks.expireAt(this.#entry,Math.max(...[...this.#entry.holders].map(holder=>holder.#expiry)))}#signalLoss(){
-this.held.lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
+this.held.lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL2=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL2,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
 owner:128,reason:256,keys:16<<10};var MAX_SLOTS=1e3;var MAX_NAMES=64;var MAX_KEYS=256;function check(isValid,message){if(!isValid)throw new import_error_classes.Invalid(
 message)}function checkRange(what,value,min,max,setting){const isInRange=typeof value==="number"&&value>=min&&value<=max;check(isInRange,`${what} is ${sanitize(
 value)}; the allowed range is ${min} to ${max}${setting?` (${setting})`:""}`)}function checkText(what,text,maxBytes){if(typeof text!=="string")throw new import_error_classes.Invalid(
@@ -229,8 +251,8 @@ map(({key})=>key);const bytes=Buffer.byteLength(keys.join(""));const size=`count
 subtree,slots}){check(typeof(subtree??false)==="boolean","subtree must be true or false");check(!(shared&&subtree),"a subtree lock is always exclusive; omit `su\
 btree` or `shared`");check(Number.isInteger(slots),"slots must be a whole number");if(slots===0||slots===1)return;checkRange("slots",slots,1,MAX_SLOTS);check(!shared&&
 !subtree&&!and?.length,"a semaphore cannot be `shared`, lock a `subtree` or have more names; omit `slots` or that option");checkText("the name of a semaphore",name,
-MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&
-spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,MIN_TTL,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??
+MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL2,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&
+spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,MIN_TTL2,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??
 "",MAX_BYTES.owner);check(!spec.owner?.includes(";"),`the owner "${sanitize(spec.owner)}" must not contain a semicolon`);checkReason(spec.reason??"")}var LOCK_ID_PREFIX="fake-";var unavailableError=()=>new import_error_classes.Unavailable("the fake service is unavailable; set `isAvailable` to true");var FakeLocks=class{alarms=new Alarms;#isAvailable=true;#entries=new Set;#keys=new Map;#waiters=new Set;#lastToken=0;constructor(limits){
 this.limits=limits}get isAvailable(){return this.#isAvailable}set isAvailable(value){this.alarms.catchUp();this.#isAvailable=value;for(const{holders}of this.#entries)
 for(const holder of holders)holder.setRenewed(value);if(!value)this.fail([...this.#waiters],unavailableError)}connect(){this.alarms.catchUp();if(!this.#isAvailable)
@@ -257,18 +279,86 @@ spec,0);const blocked=claims.findIndex(isBlocked);waiter.blockedAt=claims[blocke
 claims:[],lockId:LOCK_ID_PREFIX+token,token,slot,holdUntil,expiry:Infinity,isLease:true,holders:new Set,cancelExpiry(){}};this.#entries.add(entry);this.#setClaims(
 entry,claimsOf(spec,slot));return entry}#contended(spec,{key,name}){const holder=this.holderOf(key);const left=(holder?.holdUntil??0)-Date.now();const isHold=holder&&
 left>0&&(!holder.isLease||holder.spec.firstTtl>this.limits.maxTtl);return contendedError({name,owner:holder?.spec.owner??"",retryAfter:isHold?left:Math.max(left,
-(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};var FakeBackend=class{#locks;#leases=new Set;#waiters=new Set;constructor(locks){this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();const locks=this.#locks;
-locks.connect();checkRequest(spec,locks.limits);return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waiters.delete(waiter);signal?.removeEventListener(
-"abort",cancel)};const waiter={spec,onGrant:entry=>{stop();resolve(this.#addLease(spec,entry))},onFailure:error=>{stop();reject(error)}};const cancel=()=>locks.
-fail([waiter],()=>signal?.reason);const cancelTimeout=locks.alarms.at(Date.now()+spec.wait,()=>locks.refuse(waiter),true);this.#waiters.add(waiter);signal?.addEventListener(
-"abort",cancel);locks.enqueue(waiter);if(spec.wait===0)locks.refuse(waiter)})}async attach(lockId,spec){this.#locks.connect();if(!lockId.startsWith(LOCK_ID_PREFIX))
-throw new import_error_classes.Invalid("the lock ID is malformed; pass the string to which `detach` resolved");const entry=this.#locks.findLease(lockId);if(!entry)
-throw notAttachedError();checkRange("ttl",Math.round(spec.ttl),MIN_TTL,Infinity);return this.#addLease(spec,entry)}async leader(name){this.#locks.connect();checkName(
-name);const holder=this.#locks.holderOf(name);return holder?holder.spec.owner??"":null}async revoke({name,reason,ownerSuffix=""}){this.#locks.connect();checkName(
-name);checkReason(reason);const holders=this.#locks.holdersOf(name).filter(({spec})=>(spec.owner??"").endsWith(ownerSuffix));for(const entry of holders)this.#locks.
-revokeName(entry,name);return holders.length>0}async close(){this.#locks.fail([...this.#waiters],closedError);await Promise.all([...this.#leases].map(lease=>lease.
-shutDown()))}#addLease(spec,entry){const held=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held)).held;this.#leases.add(held);return held}};var FakeService=class{#locks;constructor(options={}){this.#locks=new FakeLocks(limitsFrom(options))}get isAvailable(){return this.#locks.isAvailable}set isAvailable(value){
+(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};function fakeStoredLease(locks,entry){locks.expireAt(entry,Date.now()+entry.spec.firstTtl);return{expiry:entry.expiry,isHold:false,now:()=>Date.now(),at:(instant,callback)=>locks.
+alarms.at(instant,callback),async release(){locks.connect();const wasHeld=locks.release(entry,false);await nextIteration();return wasHeld},async renew(ttl){locks.
+connect();if(!entry.isLease)throw lostError(entry.spec.name,"the fake service ended it",0);locks.expireAt(entry,Math.max(entry.expiry,Date.now()+ttl));return entry.
+expiry}}}var FakeBackend=class{#locks;#leases=new Set;#fixedLeases=new Map;#waiters=new Set;constructor(locks){this.#locks=locks}lock(spec,signal){return this.#acquire(spec,
+entry=>this.#addLease(spec,entry),signal)}lockFixed(spec,{onLost,onEnded}){return this.#acquire(spec,entry=>{const observer={onLost,onEnded:()=>this.#fixedLeases.
+delete(lease)&&onEnded()};const lease=new FixedLease(fakeStoredLease(this.#locks,entry),spec.firstTtl,observer);this.#fixedLeases.set(lease,observer);return{token:entry.
+token,validFor:()=>lease.validUntil-Date.now(),extend:duration=>lease.extend(duration),release:async()=>this.#fixedLeases.delete(lease)&&lease.release()}})}async#acquire(spec,hold,signal){
+signal?.throwIfAborted();const locks=this.#locks;locks.connect();checkRequest(spec,locks.limits);return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();
+this.#waiters.delete(waiter);signal?.removeEventListener("abort",cancel)};const waiter={spec,onGrant:entry=>{stop();resolve(hold(entry))},onFailure:error=>{stop();
+reject(error)}};const cancel=()=>locks.fail([waiter],()=>signal?.reason);const cancelTimeout=locks.alarms.at(Date.now()+spec.wait,()=>locks.refuse(waiter),true);
+this.#waiters.add(waiter);signal?.addEventListener("abort",cancel);locks.enqueue(waiter);if(spec.wait===0)locks.refuse(waiter)})}async attach(lockId,spec){this.#locks.
+connect();if(!lockId.startsWith(LOCK_ID_PREFIX))throw new import_error_classes.Invalid("the lock ID is malformed; pass the string to which `detach` resolved");const entry=this.#locks.
+findLease(lockId);if(!entry)throw notAttachedError();checkRange("ttl",Math.round(spec.ttl),MIN_TTL2,Infinity);return this.#addLease(spec,entry)}async leader(name){
+this.#locks.connect();checkName(name);const holder=this.#locks.holderOf(name);return holder?holder.spec.owner??"":null}async revoke({name,reason,ownerSuffix:ownerSuffix2=""}){
+this.#locks.connect();checkName(name);checkReason(reason);const holders=this.#locks.holdersOf(name).filter(({spec})=>(spec.owner??"").endsWith(ownerSuffix2));for(const entry of holders)
+this.#locks.revokeName(entry,name);return holders.length>0}async close(){this.#locks.fail([...this.#waiters],closedError);await Promise.all([...this.#leases].map(
+lease=>lease.shutDown()));for(const[lease,observer]of this.#fixedLeases){lease.stop();observer.onLost("the client was closed");observer.onEnded()}}#addLease(spec,entry){
+const held2=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held2)).held;this.#leases.add(held2);return held2}};var FakeService=class{#locks;constructor(options={}){this.#locks=new FakeLocks(limitsFrom(options))}get isAvailable(){return this.#locks.isAvailable}set isAvailable(value){
 this.#locks.isAvailable=value}client(options={}){return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const locks=this.#locks;
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
-covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};0&&(module.exports={index,nodeCron,testing});
+covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto2=require("node:crypto");var import_promises3=require("node:timers/promises");var import_node_buffer=require("node:buffer");var import_node_crypto=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto.createHash)(
+"sha256").update(data).digest("hex");var toBytes=key=>Buffer.isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[
+...clients].map(({isCluster,options})=>({db:isCluster?0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.
+compare(other.prefix));return resource=>{const key=Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPlain=key.length<=MAX_KEY_BYTES&&
+(0,import_node_buffer.isUtf8)(key)&&!new RegExp("\\p{Cc}","u").test(text)&&!text.startsWith(HASH_PREFIX);return`${namespace}/${db}/${isPlain?text:HASH_PREFIX+sha256(
+key)}`}}var held=new Map;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;async function acquireLease(client2,identity,{
+duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity;const key=keyOf(identity);let hasEnded=false;const observer={onLost(reason){
+const lock2=held.get(key)?.lock;if(lock2)lock2.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=true;held.delete(key)}};const spec=fixedSpec(
+names,duration,wait,ownerLabel(owner,ownerSuffix(value)));const handle=await backend.lockFixed(spec,observer).catch(error=>{if(!(error instanceof import_error_classes.Invalid)||
+names.length===1)throw error;throw new import_error_classes.Invalid(`${error.message}; lock at most 64 resources together, for at most \`limits.max_ttl\`, and the\
+n call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity){const lease=held.get(keyOf(identity));if(lease)
+return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity.names[0])}; to extend a lock in another process, use \`detac\
+h\` and \`attach\``)}var isHeldHere=identity=>held.has(keyOf(identity));async function releaseLease(client2,identity){const key=keyOf(identity);const lease=held.
+get(key);held.delete(key);const revocation={reason:"released with the lock's value",ownerSuffix:ownerSuffix(identity.value)};const releases=lease?[lease.handle.
+release()]:identity.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));if((await Promise.all(releases)).includes(false))throw lostError(
+identity.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
+const{stage=process.env.REDLOCKD_STAGE?.trim(),namespace=process.env.REDLOCKD_NAMESPACE?.trim(),client:client2}=settings;if(!STAGES.includes(stage)){throw new import_error_classes.Invalid(
+`the stage is ${describe(stage)}; set \`stage\` or REDLOCKD_STAGE to one of ${STAGES.join(", ")}`)}if(typeof namespace!=="string"||!NAMESPACE.test(namespace)){throw new import_error_classes.Invalid(
+`the namespace is ${describe(namespace)}; set \`namespace\` or REDLOCKD_NAMESPACE to 1 to 64 letters, digits, ".", "_" or "-"`)}if(client2!==void 0&&!client2?.[INTERNALS])
+throw new import_error_classes.Invalid("`client` must be a redlockd client, such as `new Client()`");if(stage!=="redis"&&Object.values(scripts).some(script=>typeof script===
+"function")){throw new import_error_classes.Invalid("redlockd cannot run custom Lua scripts; remove them, or use the options of `Client.lock`")}return{stage,namespace,
+client:client2}}var WATCHER=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var meanDelay=({retryDelay,retryJitter})=>Math.max(retryDelay||0,retryJitter/
+4||0,1);var waitLimit=settings=>settings.retryCount===-1?Infinity:Math.max(settings.retryCount||0,0)*meanDelay(settings);function defineRedlock(library){if(!library.
+ExecutionError)throw new import_error_classes.Invalid("redlockd/redlock requires version 5 of the package `redlock`; upgrade it, or use `Client`");return class Redlock extends library.
+default{#stage;#nameOf;#ownClient;constructor(clients,settings={},scripts={}){super(clients,settings,scripts);const{stage,namespace,client:client2}=migrationSettings(
+settings,scripts);this.#stage=stage;this.#nameOf=nameMapping(namespace,this.clients);this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){
+if(this.#isLibraryCall(resources,duration))return super.acquire(resources,duration,overrides);this.#checkDuration(duration);const settings={...this.settings,...overrides};
+const unique=[...new Map([...resources].map(resource=>[this.#nameOf(resource),resource])).values()];if(this.#stage==="both")return this.#acquireBoth(unique,duration,
+settings);const lock2=new library.Lock(this,unique,(0,import_node_crypto2.randomBytes)(16).toString("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(
+lock2,duration,waitLimit(settings),settings),duration,settings)}async extend(existing,duration,settings){const{resources,value,expiration}=existing;if(this.#isLibraryCall(
+resources,duration)||expiration<Date.now())return super.extend(existing,duration,settings);this.#checkDuration(duration);const copy=new library.Lock(this,resources,
+value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(existing));await lease.handle.extend(duration);const lock2=this.#stage===
+"both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(lock2,lease,duration,settings)}catch(error){existing.expiration=Math.
+min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises3.setTimeout)(Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-
+Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);const identity=this.#identify(
+lock2);const needsOnlyOne=this.#stage==="both"&&!isHeldHere(identity);lock2.expiration=0;const failure=await releaseLease(this.#client,identity).then(()=>void 0,
+error=>error);const released={attempts:this.#attempts()};if(needsOnlyOne&&!failure)return super.release(lock2,NO_RETRIES).catch(()=>released);const result=this.#stage===
+"both"?await super.release(lock2,settings):released;if(failure&&!(needsOnlyOne&&failure instanceof import_error_classes.Lost))throw this.#libraryError(failure);
+return result}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??settingsOrRoutine;if(this.#stage==="redis"||typeof routine!==
+"function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;const signal=controller.signal;const watcher={
+abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,[WATCHER]:watcher},inner=>{inner.
+addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
+const lease=this.#stage!=="redis"&&this.#client.forceRelease(this.#nameOf(resource));await Promise.allSettled([lease]);const keys=this.#stage==="redlockd"?[]:[...this.
+clients].map(redis=>redis.del(resource));return(await Promise.all([lease,...keys])).some(Boolean)}#needsLease(resources){return this.#stage!=="redis"&&resources.
+length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<
+Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({resources,value}){return{
+names:[...new Set([...resources].map(this.#nameOf))],value}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.
+max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/meanDelay(settings))){const first=await super.acquire(resources,duration,
+{...settings,retryCount});const lease=await this.#acquireLease(first,duration,timeLeft(),settings).catch(async error=>{await super.release(first,NO_RETRIES).catch(
+()=>{});throw error});try{first.expiration=(await this.#restart(first,duration,settings)).expiration;return this.#bind(first,lease,duration,settings)}catch(error){
+await releaseLease(this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({resources,value},duration,settings){const once={
+...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,once)}catch{return super.acquire.call(Object.
+create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER]:watcher}){const onLost=cause=>{const error=this.#libraryError(
+cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,wait,onLost});if(watcher)watcher.fencingToken=lease.
+handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*(1-(settings?.driftFactor??this.
+settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),this.#validity(duration,settings));
+lease.lock=lock2;return Object.assign(lock2,{expiration:Math.min(lock2.expiration,leaseEnd),fencingToken:lease.handle.token})}#attempts(error){const clients=[...this.
+clients];return[Promise.resolve({membershipSize:clients.length,quorumSize:Math.floor(clients.length/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(
+error&&clients.map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;
+const vote=cause instanceof import_error_classes.Contended||cause instanceof import_error_classes.Lost?new library.ResourceLockedError(cause.message):cause;this.
+emit("error",vote);const message="The operation was unable to achieve a quorum during its retry window.";return Object.assign(new library.ExecutionError(message,
+this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});

@@ -180,17 +180,18 @@ void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#
 atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
 "LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(
 notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
-ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
-const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=
-now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.
-includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=
-error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an\\
- atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
-fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a va\\
-lid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(clock2,sent,granted);if(expiry-this.#spec.
-notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,
-token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(
-failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
+ttl)});if(this.#ttlError&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
+void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
+0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
+const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
+holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
+\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){
+const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
+"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(
+clock2,sent,granted);if(expiry-this.#spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the gran\\
+t arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});return{name:this.#spec.name,lockId,token,slot,expiry,holdEnd,
+sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(
+error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
 const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
 semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
 options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.
@@ -242,7 +243,19 @@ source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(s
 return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.
 stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)
 return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.
-load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
+load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
+const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
+ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
+expiry):wanted}finally{this.#schedule()}}release(){this.stop();return this.#stored.release(this.#storedUntil)}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){
+const expiry=await this.#stored.renew(ttl,retryUntil);this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel2 of this.#cancelTimers.
+splice(0))cancel2()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
+if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
+push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
+const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),now()).then(()=>void 0,error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof
+import_error_classes.Lost)this.#lose("it expired or was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){
+this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().
+catch(()=>{});this.#observer.onEnded()}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
 using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var unpackSpec=([name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,reason])=>({name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,
 atMostFor,shared,and,subtree,reason});var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
@@ -296,7 +309,11 @@ isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call(
 return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcome; check that the address is a redlockd proxy")}catch(error){
 const{field,isUnavailable:isUnavailable2}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&!field)return false;if(ifLease||!(isUnanswered||
 isUnavailable2))throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(\`the lock may or may not have been released: \${describeFailure(
-proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_TTL=36e5;function storedLease(context2,{name,lockId,expiry,holdEnd}){const{clock:clock2,timers:timers2,proxies:proxies2,semaphores:semaphores2}=context2;
+return{expiry:holdEnd??expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.at(instant,callback),release:storedUntil=>release(context2,
+{name,lockId,expiry:storedUntil}),renew:(ttl,until)=>proxies2.retry(async proxy=>{const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(Math.
+min(ttl,MAX_TTL))});if(response.lost)throw lostError(name,"it expired or was revoked",0);if(!response.renewed)throw new import_error_classes.Unavailable("the re\\
+newal response has no outcome; check that the address is a redlockd proxy");return leaseExpiry(clock2,sent,response.renewed)},{semaphore:semaphores2.renewals,until})}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=IS_BUN_OR_DENO?0:256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;
@@ -306,21 +323,26 @@ credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(cl
 {clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];
 var failedReleases=new Set;var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
 startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
-outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;
-const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending2[id]={cancellation,result};let grant;try{grant=await result}finally{delete pending2[id]}
-const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
+outbox=[]})}async function runCancellably(id,obtain,hold){requireCredentials();const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]=
+{cancellation,result};try{return hold(await result)}finally{delete pending2[id]}}function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=
+page;const spec=unpackSpec(packed);return runCancellably(id,cancellation=>obtain(spec,cancellation),grant=>startRenewer(id,spec,grant,{page,index}))}function startRenewer(id,spec,grant,cell){
+const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
 error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}
 function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);
 function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,
 (spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.
-lockId,cancellation)),release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
-"no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&
-clock.now()>=validUntil);const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});if(failed)
-failedReleases.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({
-name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Ge\\
-t",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(context,revocation)},async flush({
-done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)
-throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){if(message.cancel)return cancel(message.cancel);
-try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{
-handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
+lockId,cancellation)),lockFixed:({id,spec})=>runCancellably(id,cancellation=>new AcquireRequest(context,spec,cancellation).acquire(),grant=>{const lease=new FixedLease(
+storedLease(context,grant),spec.firstTtl,{onLost:reason=>post({id,lost:reason}),onEnded(){takeLease(id);post({id,isReleased:true})}});held[id]=lease;return{token:grant.
+token,validUntil:lease.validUntil}}),async extend({lease:id,name,duration}){const lease=held[id];if(!(lease instanceof FixedLease))throw lostError(name,"it expi\\
+red",0);await lease.extend(duration);return lease.validUntil},release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{
+reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(
+wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.
+delete(released)});if(failed)failedReleases.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(
+takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.
+retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(
+context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};
+function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){
+if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
+error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
+handle(next.message)});
 `;

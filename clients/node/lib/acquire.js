@@ -183,6 +183,8 @@ export class AcquireRequest {
     };
     if (slots !== 1) message.slots = slots;
     if (this.#ttlError) Object.assign(message, { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) });
+    // Nothing renews the lease under a fixed hold, so the proxy's default TTL suits it.
+    if (this.#ttlError && this.#spec.isFixed) delete message.ttl;
     if (isAbandon) message.abandon = true;
     else message.wait = formatDuration(wait);
     if (wait > 0 && this.#firstSent !== undefined) message.waited = formatDuration(now - this.#firstSent);
@@ -223,7 +225,8 @@ export class AcquireRequest {
     const { clock } = this.#context;
     const expiry = leaseExpiry(clock, sent, granted);
     if (expiry - this.#spec.notice <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the grant arrived");
-    return { name: this.#spec.name, lockId, token, slot, expiry, sent, proxy };
+    const holdEnd = granted.holdFor && leaseExpiry(clock, sent, { ...granted, validity: granted.holdFor });
+    return { name: this.#spec.name, lockId, token, slot, expiry, holdEnd, sent, proxy };
   }
 
   /** @type {(proxy: RedlockProxy, late: Promise<Reply>) => void} */

@@ -16,6 +16,8 @@ import { WorkerHandle } from "./worker-handle.js";
 
 /** The private option with which the test double replaces the worker thread. */
 export const BACKEND = Symbol("backend");
+/** The private method for the drop-in. It is registered, so that `import` and `require` share it. */
+export const INTERNALS = Symbol.for("redlockd.internals");
 /** The delay before `lead` retries after an `Unavailable` error, in milliseconds. */
 const LEAD_RETRY_DELAY = 1_000;
 /**
@@ -212,9 +214,19 @@ export class Client {
     await this.close();
   }
 
+  [INTERNALS]() {
+    return { backend: this.#openBackend(), owner: this.#owner };
+  }
+
   /** Returns the backend, or throws `Invalid` if the client is closed. */
   #openBackend() {
     if (this.#isClosed) throw new Invalid("the client was closed; create a new Client");
     return this.#backend;
   }
 }
+
+/** @type {Client | undefined} */
+let client;
+
+/** Returns the default client, which is configured from the environment on first use. */
+export const defaultClient = () => (client ??= new Client());

@@ -31,11 +31,13 @@ function user() {
   }
 }
 
-/** Returns `user@host:pid`, cleaned and truncated to be a valid owner label. */
-export function defaultOwner() {
-  const label = Buffer.from(`${user()}@${os.hostname()}:${process.pid}`.replace(/[\p{C};]/gu, ""));
-  return label.subarray(0, MAX_OWNER_BYTES).toString().replace(/\ufffd+$/, "");
+/** Returns `label` and `suffix` as a valid owner label. Only `label` is cleaned and truncated. */
+export function ownerLabel(/** @type {string} */ label, suffix = "") {
+  const bytes = Buffer.from(label.replace(/[\p{C};]/gu, ""));
+  return bytes.subarray(0, MAX_OWNER_BYTES - suffix.length).toString().replace(/\ufffd+$/, "") + suffix;
 }
+
+export const defaultOwner = () => ownerLabel(`${user()}@${os.hostname()}:${process.pid}`);
 
 /** @type {(list: string | undefined) => string[]} */
 function serversFromVariable(list) {

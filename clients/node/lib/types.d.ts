@@ -34,6 +34,8 @@ export interface LockSpec {
   and?: string[];
   subtree?: boolean;
   reason?: string;
+  /** Whether the request is for a `FixedLease`, which lasts for `firstTtl`. */
+  isFixed?: boolean;
 }
 
 /** The services that all operations on the worker thread share. */
@@ -56,6 +58,8 @@ export interface Grant {
   /** The time just before the request was sent. */
   sent: number;
   expiry: number;
+  /** The end of the long hold, if the lease has one. */
+  holdEnd?: number;
   proxy: RedlockProxy;
 }
 
@@ -70,6 +74,35 @@ export interface BackendLease {
   detach(): Promise<string>;
 }
 
+/** A granted lease and its clock, as a `FixedLease` uses them. */
+export interface StoredLease {
+  /** The time up to which the grant is stored. */
+  expiry: number;
+  /** Whether it is a long hold, which the nodes store for longer than requested. */
+  isHold: boolean;
+  now(): number;
+  /** Schedules a callback, and returns a function that cancels it. */
+  at(instant: number, callback: () => void): () => void;
+  /** Resolves to the new expiry, or rejects with `Lost`. */
+  renew(ttl: number, retryUntil: number): Promise<number>;
+  release(storedUntil: number): Promise<boolean>;
+}
+
+export interface FixedLeaseObserver {
+  /** Called if the lease may not last until its end. */
+  onLost(reason: string): void;
+  /** Called when the backend forgets a lease that its holder has not released. */
+  onEnded(): void;
+}
+
+/** A `FixedLease` as a backend provides it to the main thread. */
+export interface FixedLeaseHandle {
+  token: number;
+  validFor(): number;
+  extend(duration: number): Promise<void>;
+  release(): Promise<boolean>;
+}
+
 /** A request to delete the lease or hold on a name. */
 export interface Revocation {
   name: string;
@@ -81,6 +114,7 @@ export interface Revocation {
 /** The source of a client's leases: the worker thread, or the in-memory test double. */
 export interface Backend {
   lock(spec: LockSpec, signal?: AbortSignal): Promise<HeldLock>;
+  lockFixed(spec: LockSpec, observer: FixedLeaseObserver): Promise<FixedLeaseHandle>;
   attach(lockId: string, spec: LockSpec): Promise<HeldLock>;
   leader(name: string): Promise<string | null>;
   revoke(revocation: Revocation): Promise<boolean>;

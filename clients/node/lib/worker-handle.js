@@ -11,7 +11,7 @@ import { startWorker } from "./start-worker.js";
 /** @import { Worker } from "node:worker_threads" */
 /** @import { ClientOptions } from "../index.cjs" */
 /** @import { DeadlineCell } from "./deadline.js" */
-/** @import { Backend, Credentials, LockSpec, Message } from "./types.js" */
+/** @import { Backend, Credentials, FixedLeaseObserver, LockSpec, Message } from "./types.js" */
 
 /**
  * A call that the worker has not completed. `settle` takes the worker's message, or `{ thrown }`.
@@ -19,7 +19,7 @@ import { startWorker } from "./start-worker.js";
  */
 
 /** The tasks that closing the client, or exiting, cancels. */
-const CANCELLABLE_TASKS = ["lock", "attach", "leader"];
+const CANCELLABLE_TASKS = ["lock", "lockFixed", "attach", "leader"];
 
 /**
  * Returns the result of a call, or throws its error. The error is created here, after the caller's
@@ -53,6 +53,11 @@ export class WorkerHandle {
    * @type {Map<number, HeldLock>}
    */
   #leases = new Map();
+  /**
+   * The observers of the fixed leases, by the ID of the call that acquired them.
+   * @type {Map<number, FixedLeaseObserver>}
+   */
+  #fixedLeases = new Map();
 
   /**
    * @param {{ servers: string[], credentials: Credentials, batching?: boolean }} settings
@@ -79,6 +84,21 @@ export class WorkerHandle {
     } finally {
       signal.removeEventListener("abort", cancel);
     }
+  }
+
+  /** @type {Backend["lockFixed"]} */
+  async lockFixed(spec, observer) {
+    const id = ++this.#lastId;
+    const grant = unwrap(await this.#send({ id, task: "lockFixed", spec }, (response) => {
+      this.#fixedLeases.set(id, observer);
+      return response;
+    }));
+    return {
+      token: grant.token,
+      validFor: () => grant.validUntil - this.#clock.now(),
+      extend: async (duration) => { grant.validUntil = await this.#call({ task: "extend", lease: id, name: spec.name, duration }); },
+      release: async () => this.#fixedLeases.delete(id) && this.#call({ task: "release", lease: id, validUntil: null }),
+    };
   }
 
   /** @type {Backend["attach"]} */
@@ -201,7 +221,7 @@ export class WorkerHandle {
     const removeExitHook = onProcessExit((done) => {
       // A worker that is still starting could not request the time from a blocked thread.
       publishTime(timeCell);
-      for (const [id, { task }] of this.#calls) if (task === "lock") worker.postMessage({ cancel: id });
+      for (const [id, { task }] of this.#calls) if (task === "lock" || task === "lockFixed") worker.postMessage({ cancel: id });
       worker.postMessage({ task: "flush", done });
     });
     let reason = "the client was closed";
@@ -220,12 +240,20 @@ export class WorkerHandle {
 
   /** @param {Message} message */
   #onMessage(message) {
+    if (this.#fixedLeases.has(message.id)) return this.#onFixedLeaseMessage(message);
     const lease = this.#leases.get(message.id);
     if (message.lost) lease?.lose(message.lost);
     // Forget a lease at its maximum hold, because its holder may never release it.
     else if (message.isReleased) this.#leases.delete(message.id);
     else if (!message.renewalError) this.#calls.get(message.id)?.settle(message);
     else if (lease) this.#reportRenewalError(message.renewalError, lease).catch(() => {});
+  }
+
+  /** @param {Message} message */
+  #onFixedLeaseMessage({ id, lost, isReleased }) {
+    const observer = this.#fixedLeases.get(id);
+    if (lost) observer?.onLost(lost);
+    if (isReleased && this.#fixedLeases.delete(id)) observer?.onEnded();
   }
 
   /** @type {(error: import("./errors.js").SerializedError, lease: HeldLock) => Promise<void>} */
@@ -240,5 +268,6 @@ export class WorkerHandle {
     this.#leases.clear();
     for (const { settle } of [...this.#calls.values()]) settle({ thrown: new Unavailable(reason) });
     for (const lease of leases) lease.lose(reason);
+    for (const id of [...this.#fixedLeases.keys()]) this.#onFixedLeaseMessage({ id, lost: reason, isReleased: true });
   }
 }

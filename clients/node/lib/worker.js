@@ -14,6 +14,7 @@ import { Clock, workerTimeSource } from "./clock.js";
 import { checkCredentials } from "./credentials.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
+import { FixedLease } from "./fixed-lease.js";
 import { MAX_CALL_CONNECTIONS } from "./lanes.js";
 import { unpackSpec } from "./options.js";
 import { RedlockProxy } from "./proxy.js";
@@ -21,6 +22,7 @@ import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
 import { revoke } from "./revoke.js";
 import { IS_BUN_OR_DENO } from "./runtime.js";
+import { storedLease } from "./stored-lease.js";
 import { Timers } from "./timers.js";
 
 /** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
@@ -48,7 +50,7 @@ const context = { clock, timers, proxies, semaphores, cleanup, batcher, schedule
 const pending = {};
 /**
  * The held leases, by the ID of the call that acquired them.
- * @type {Record<number, LeaseRenewer | undefined>}
+ * @type {Record<number, LeaseRenewer | FixedLease | undefined>}
  */
 const held = {};
 /**
@@ -87,21 +89,32 @@ function post(message) {
   });
 }
 
-/** @type {(message: Message, obtain: (spec: LockSpec, cancellation: Cancellation) => Promise<Grant>) => Promise<Message>} */
-async function startLease({ id, spec: packed, page = deadlinePage, index }, obtain) {
-  deadlinePage = page;
+/**
+ * Obtains a grant that `cancel` can withdraw. `hold` must add it to `held`, and returns the response.
+ * @type {(id: number, obtain: (cancellation: Cancellation) => Promise<Grant>, hold: (grant: Grant) => Message) => Promise<Message>}
+ */
+async function runCancellably(id, obtain, hold) {
   requireCredentials();
   const cancellation = new Cancellation();
-  const spec = unpackSpec(packed);
-  const result = obtain(spec, cancellation);
+  const result = obtain(cancellation);
   pending[id] = { cancellation, result };
-  let grant;
   try {
-    grant = await result;
+    return hold(await result);
   } finally {
     delete pending[id];
   }
-  const renewer = new LeaseRenewer(context, spec, grant, { page, index }, {
+}
+
+/** @type {(message: Message, obtain: (spec: LockSpec, cancellation: Cancellation) => Promise<Grant>) => Promise<Message>} */
+function startLease({ id, spec: packed, page = deadlinePage, index }, obtain) {
+  deadlinePage = page;
+  const spec = unpackSpec(packed);
+  return runCancellably(id, (cancellation) => obtain(spec, cancellation), (grant) => startRenewer(id, spec, grant, { page, index }));
+}
+
+/** @type {(id: number, spec: LockSpec, grant: Grant, cell: import("./deadline.js").DeadlineCell) => Message} */
+function startRenewer(id, spec, grant, cell) {
+  const renewer = new LeaseRenewer(context, spec, grant, cell, {
     onLost: (reason) => post({ id, lost: reason }),
     onError: (error) => reportsRenewalErrors && post({ id, renewalError: serializeError(error) }),
     onMaxHold() {
@@ -139,6 +152,25 @@ const tasks = {
   lock: (message) => startLease(message, (spec, cancellation) => new AcquireRequest(context, spec, cancellation).acquire()),
 
   attach: (message) => startLease(message, (spec, cancellation) => attachLease(context, spec, message.lockId, cancellation)),
+
+  lockFixed: ({ id, spec }) => runCancellably(id, (cancellation) => new AcquireRequest(context, spec, cancellation).acquire(), (grant) => {
+    const lease = new FixedLease(storedLease(context, grant), spec.firstTtl, {
+      onLost: (reason) => post({ id, lost: reason }),
+      onEnded() {
+        takeLease(id);
+        post({ id, isReleased: true });
+      },
+    });
+    held[id] = lease;
+    return { token: grant.token, validUntil: lease.validUntil };
+  }),
+
+  async extend({ lease: id, name, duration }) {
+    const lease = held[id];
+    if (!(lease instanceof FixedLease)) throw lostError(name, "it expired", 0);
+    await lease.extend(duration);
+    return lease.validUntil;
+  },
 
   /** `validUntil` is the end of the lease when its holder released it, or null if it was lost. */
   release({ lease, failed, validUntil }) {
@@ -183,9 +215,9 @@ const tasks = {
   },
 };
 
-/** @param {LeaseRenewer | undefined} renewer */
+/** @param {LeaseRenewer | FixedLease | undefined} renewer */
 function requireLease(renewer) {
-  if (!renewer) throw lostError("this lock", "it reached its maximum hold (atMostFor)", 0);
+  if (!(renewer instanceof LeaseRenewer)) throw lostError("this lock", "it reached its maximum hold (atMostFor)", 0);
   return renewer;
 }
 

@@ -26,6 +26,13 @@ export async function cluster(t, proxies) {
   return all;
 }
 
+/** Starts a proxy with the default token counter on one Redis server. */
+export async function singleProxy(t, redisUrl, ...flags) {
+  const started = await proxy(t, ["serve", "--nodes-urls", redisUrl, "--nodes-bootstrap", "now", ...flags]);
+  await until("the proxy to become ready", () => isServing(started.url));
+  return started;
+}
+
 async function isServing(url) {
   const [headers, body] = [{ "content-type": "application/json" }, JSON.stringify({ service: "redlock.v1.LockService" })];
   const response = await fetch(`${url}/grpc.health.v1.Health/Check`, { method: "POST", headers, body });

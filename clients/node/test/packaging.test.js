@@ -4,12 +4,14 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import fs from "node:fs";
 import { createRequire } from "node:module";
+import { join } from "node:path";
 import { test } from "node:test";
 
 import { granted } from "./mock.js";
 import { Program, folder, mock, until } from "./support.js";
 
-const { buildSync } = createRequire(import.meta.url)("esbuild");
+const require = createRequire(import.meta.url);
+const { buildSync } = require("esbuild");
 
 /** A program that takes a lock and blocks its event loop until standard input closes. */
 const BODY = `redlockd.using("a", { ttl: 600 }, () => { fs.readFileSync(0); }).then(() => console.log("done"));`;
@@ -24,6 +26,19 @@ const SOURCES = {
       assert.deepEqual(Object.keys(require(entry)).sort(), Object.keys(await import(entry)));
     }
     assert.equal(require("redlockd").Contended, (await import("redlockd")).Contended);
+  `,
+  "drop-in.mjs": `
+    import assert from "node:assert/strict";
+    import { createRequire } from "node:module";
+    import { FakeService } from "redlockd/testing";
+    for (const load of [createRequire(import.meta.url), (name) => import(name)]) {
+      const library = await load("redlock");
+      const dropIn = await load("redlockd/redlock");
+      assert.deepEqual(Object.keys(dropIn).sort(), [...Object.keys(library), "Redlock"].sort());
+      const redlock = new dropIn.default([{}], { stage: "redlockd", namespace: "shop", client: new FakeService().client(), retryCount: 0 });
+      assert(await redlock.acquire(["a"], 60_000) instanceof library.Lock);
+      await assert.rejects(redlock.acquire(["a"], 60_000), library.ExecutionError);
+    }
   `,
 };
 
@@ -62,4 +77,9 @@ test("the installed package", async (t) => {
       return assertRenewsWhileBlocked(t, outfile);
     });
   }
+
+  await t.test("extends the copy of node-redlock that `import` or `require` loads", async (t) => {
+    fs.symlinkSync(join(require.resolve("redlock"), "../../.."), file("node_modules/redlock"));
+    assert.equal(await new Program(t, process.execPath, [file("drop-in.mjs")]).ended, 0);
+  });
 });

@@ -13,9 +13,11 @@ import { Mock } from "./mock.js";
 
 /** The timeout for conditions that should hold soon. Generous, because the host may be busy. */
 export const TEST_TIMEOUT = 20_000;
+/** The timeout for conditions that need several processes to start. */
+export const START_TIMEOUT = 90_000;
 
-export async function until(what, condition) {
-  for (const end = performance.now() + TEST_TIMEOUT; performance.now() < end; await sleep(10)) {
+export async function until(what, condition, timeout = TEST_TIMEOUT) {
+  for (const end = performance.now() + timeout; performance.now() < end; await sleep(10)) {
     const value = await condition();
     if (value) return value;
   }
@@ -69,8 +71,8 @@ export class Program {
   }
 
   /** Waits for the first output line that matches. */
-  line(what, matches) {
-    return until(what, () => this.lines.find(matches));
+  line(what, matches, timeout) {
+    return until(what, () => this.lines.find(matches), timeout);
   }
 }
 

@@ -23,7 +23,7 @@ function workerSource() {
 
 /** Returns the CommonJS form of all entry points. It shares two modules with the ES module form. */
 function commonJs() {
-  const entries = { index: "index", nodeCron: "node-cron", testing: "testing" };
+  const entries = { index: "index", nodeCron: "node-cron", testing: "testing", dropIn: "lib/redlock/drop-in" };
   const contents = Object.entries(entries).map(([name, file]) => `export * as ${name} from "./${file}.js";`).join("\n");
   const code = bundle({ stdin: { contents, resolveDir: ROOT }, external: ["*.cjs"], minifyWhitespace: true, lineLimit: 160 });
   return code.replaceAll('"./error-classes.cjs"', '"../lib/error-classes.cjs"');

@@ -1,12 +1,14 @@
 // Serves one client of the test double, in place of the worker thread.
 
 import { Invalid, closedError, notAttachedError } from "../errors.js";
+import { FixedLease } from "../fixed-lease.js";
 import { FakeLease } from "./lease.js";
 import { MIN_TTL, checkName, checkRange, checkReason, checkRequest } from "./limits.js";
 import { LOCK_ID_PREFIX } from "./locks.js";
+import { fakeStoredLease } from "./stored-lease.js";
 
 /** @import { HeldLock } from "../held-lock.js" */
-/** @import { Backend, LockSpec } from "../types.js" */
+/** @import { Backend, FixedLeaseObserver, LockSpec } from "../types.js" */
 /** @import { Entry, FakeLocks, Waiter } from "./locks.js" */
 
 /** @implements {Backend} */
@@ -14,6 +16,8 @@ export class FakeBackend {
   #locks;
   /** @type {Set<HeldLock>} */
   #leases = new Set();
+  /** @type {Map<FixedLease, FixedLeaseObserver>} */
+  #fixedLeases = new Map();
   /** @type {Set<Waiter>} */
   #waiters = new Set();
 
@@ -23,7 +27,28 @@ export class FakeBackend {
   }
 
   /** @type {Backend["lock"]} */
-  async lock(spec, signal) {
+  lock(spec, signal) {
+    return this.#acquire(spec, (entry) => this.#addLease(spec, entry), signal);
+  }
+
+  /** @type {Backend["lockFixed"]} */
+  lockFixed(spec, { onLost, onEnded }) {
+    return this.#acquire(spec, (entry) => {
+      /** @type {FixedLeaseObserver} */
+      const observer = { onLost, onEnded: () => this.#fixedLeases.delete(lease) && onEnded() };
+      const lease = new FixedLease(fakeStoredLease(this.#locks, entry), spec.firstTtl, observer);
+      this.#fixedLeases.set(lease, observer);
+      return {
+        token: entry.token,
+        validFor: () => lease.validUntil - Date.now(),
+        extend: (duration) => lease.extend(duration),
+        release: async () => this.#fixedLeases.delete(lease) && lease.release(),
+      };
+    });
+  }
+
+  /** @type {<T>(spec: LockSpec, hold: (entry: Entry) => T, signal?: AbortSignal) => Promise<T>} */
+  async #acquire(spec, hold, signal) {
     signal?.throwIfAborted();
     const locks = this.#locks;
     locks.connect();
@@ -39,7 +64,7 @@ export class FakeBackend {
         spec,
         onGrant: (entry) => {
           stop();
-          resolve(this.#addLease(spec, entry));
+          resolve(hold(entry));
         },
         onFailure: (error) => {
           stop();
@@ -87,6 +112,11 @@ export class FakeBackend {
   async close() {
     this.#locks.fail([...this.#waiters], closedError);
     await Promise.all([...this.#leases].map((lease) => lease.shutDown()));
+    for (const [lease, observer] of this.#fixedLeases) {
+      lease.stop();
+      observer.onLost("the client was closed");
+      observer.onEnded();
+    }
   }
 
   /** @type {(spec: LockSpec, entry: Entry) => HeldLock} */

@@ -1,0 +1,263 @@
+// The subclass of node-redlock's class that takes the locks of each stage. See `../../redlock.d.cts`.
+
+import { randomBytes } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { defaultClient } from "../client.js";
+import { Contended, Invalid, Lost } from "../errors.js";
+import { acquireLease, isHeldHere, releaseLease, requireLease } from "./leases.js";
+import { nameMapping } from "./names.js";
+import { migrationSettings } from "./settings.js";
+
+/** @import { ExecutionStats, Lock, RedlockAbortSignal, Settings } from "redlock" */
+/** @import { HeldLease } from "./leases.js" */
+
+/** The private setting through which `using` follows the lease that the library's `using` acquires. */
+const WATCHER = Symbol("watcher");
+const NO_RETRIES = { retryCount: 0 };
+/** The delay before a failed extension is reported, in milliseconds. */
+const EXTEND_FAILURE_DELAY = 50;
+
+/** @typedef {{ fencingToken?: number, abort(error?: Error): void }} Watcher */
+/** @typedef {Partial<Settings> & { [WATCHER]?: Watcher }} CallSettings */
+
+/**
+ * Returns the library's mean delay between attempts. Its jitter adds time if the delay is near zero.
+ * @param {Settings} settings
+ */
+const meanDelay = ({ retryDelay, retryJitter }) => Math.max(retryDelay || 0, retryJitter / 4 || 0, 1);
+
+/** @param {Settings} settings */
+const waitLimit = (settings) => (settings.retryCount === -1 ? Infinity : Math.max(settings.retryCount || 0, 0) * meanDelay(settings));
+
+/**
+ * Returns the drop-in class. The library is an argument, because `import` and `require` load
+ * different copies of it, and a program's `instanceof` checks need its own copy.
+ * @param {typeof import("redlock")} library
+ */
+export function defineRedlock(library) {
+  if (!library.ExecutionError) throw new Invalid("redlockd/redlock requires version 5 of the package `redlock`; upgrade it, or use `Client`");
+
+  return class Redlock extends library.default {
+    #stage;
+    #nameOf;
+    #ownClient;
+
+    /** @param {ConstructorParameters<typeof library.default>[0]} clients */
+    constructor(clients, settings = {}, scripts = {}) {
+      super(clients, settings, scripts);
+      const { stage, namespace, client } = migrationSettings(settings, scripts);
+      this.#stage = stage;
+      this.#nameOf = nameMapping(namespace, this.clients);
+      this.#ownClient = client;
+    }
+
+    get #client() { return this.#ownClient ?? defaultClient(); }
+
+    /** @type {(resources: string[], duration: number, overrides?: CallSettings) => Promise<Lock>} */
+    async acquire(resources, duration, overrides) {
+      if (this.#isLibraryCall(resources, duration)) return super.acquire(resources, duration, overrides);
+      this.#checkDuration(duration);
+      const settings = { ...this.settings, ...overrides };
+      const unique = [...new Map([...resources].map((resource) => [this.#nameOf(resource), resource])).values()];
+      if (this.#stage === "both") return this.#acquireBoth(unique, duration, settings);
+
+      const lock = new library.Lock(this, unique, randomBytes(16).toString("hex"), this.#attempts(), Infinity);
+      return this.#bind(lock, await this.#acquireLease(lock, duration, waitLimit(settings), settings), duration, settings);
+    }
+
+    /** @type {(existing: Lock, duration: number, settings?: CallSettings) => Promise<Lock>} */
+    async extend(existing, duration, settings) {
+      const { resources, value, expiration } = existing;
+      if (this.#isLibraryCall(resources, duration) || expiration < Date.now()) return super.extend(existing, duration, settings);
+      this.#checkDuration(duration);
+
+      // The library would refuse a lock whose expiration passes while redlockd extends it.
+      const copy = new library.Lock(this, resources, value, this.#attempts(), Infinity);
+      const start = Date.now();
+      try {
+        const lease = requireLease(this.#identify(existing));
+        await lease.handle.extend(duration);
+        const lock = this.#stage === "both" ? await super.extend(copy, duration, settings) : copy;
+        existing.expiration = 0;
+        return this.#bind(lock, lease, duration, settings);
+      } catch (error) {
+        // One of the two locks may have been shortened.
+        existing.expiration = Math.min(existing.expiration, start + this.#validity(duration, settings));
+        // The library's `using` retries without a pause until the lock expires.
+        await sleep(Math.max(Math.min(EXTEND_FAILURE_DELAY, existing.expiration - Date.now()), 0));
+        throw this.#libraryError(error);
+      }
+    }
+
+    /** @type {(lock: Lock, settings?: CallSettings) => Promise<import("redlock").ExecutionResult>} */
+    async release(lock, settings) {
+      if (!this.#needsLease(lock.resources)) return super.release(lock, settings);
+      const identity = this.#identify(lock);
+      // Another process may have taken the lock in a stage with only one of the two locks.
+      const needsOnlyOne = this.#stage === "both" && !isHeldHere(identity);
+      lock.expiration = 0;
+
+      const failure = await releaseLease(this.#client, identity).then(() => undefined, (error) => error);
+      const released = { attempts: this.#attempts() };
+      if (needsOnlyOne && !failure) return super.release(lock, NO_RETRIES).catch(() => released);
+
+      const result = this.#stage === "both" ? await super.release(lock, settings) : released;
+      if (failure && !(needsOnlyOne && failure instanceof Lost)) throw this.#libraryError(failure);
+      return result;
+    }
+
+    /**
+     * Runs the library's `using` with a signal that also reports a loss between two extensions.
+     * @type {(resources: string[], duration: number, settingsOrRoutine: any, lastArgument?: any) => Promise<any>}
+     */
+    async using(resources, duration, settingsOrRoutine, lastArgument) {
+      const routine = lastArgument ?? settingsOrRoutine;
+      if (this.#stage === "redis" || typeof routine !== "function") return super.using(resources, duration, settingsOrRoutine, lastArgument);
+
+      const controller = new AbortController();
+      /** @type {RedlockAbortSignal} */
+      const signal = controller.signal;
+      /** @type {Watcher} */
+      const watcher = {
+        abort(error) {
+          signal.error ??= error;
+          controller.abort();
+        },
+      };
+      return super.using(resources, duration, { ...(lastArgument && settingsOrRoutine), [WATCHER]: watcher }, (inner) => {
+        inner.addEventListener("abort", () => watcher.abort(inner.error));
+        return routine(Object.assign(signal, { fencingToken: watcher.fencingToken }));
+      });
+    }
+
+    /** @param {string} resource */
+    async forceRelease(resource) {
+      const lease = this.#stage !== "redis" && this.#client.forceRelease(this.#nameOf(resource));
+      // Free redlockd's lock first, so that the next holder of the key does not lose its new lease.
+      await Promise.allSettled([lease]);
+      const keys = this.#stage === "redlockd" ? [] : [...this.clients].map((redis) => redis.del(resource));
+      return (await Promise.all([lease, ...keys])).some(Boolean);
+    }
+
+    /** @param {string[]} resources */
+    #needsLease(resources) {
+      return this.#stage !== "redis" && resources.length > 0;
+    }
+
+    /**
+     * Returns whether the library handles a call alone. It rejects a fractional duration by itself.
+     * @type {(resources: string[], duration: number) => boolean}
+     */
+    #isLibraryCall(resources, duration) {
+      return !this.#needsLease(resources) || Math.floor(duration) !== duration;
+    }
+
+    /** @param {number} duration */
+    #checkDuration(duration) {
+      if (duration > 0 && duration < Infinity) return;
+      throw this.#libraryError(new RangeError(`the duration is ${duration}; pass a positive number of milliseconds`));
+    }
+
+    /** @param {Lock} lock */
+    #identify({ resources, value }) {
+      return { names: [...new Set([...resources].map(this.#nameOf))], value };
+    }
+
+    /**
+     * Takes the library's lock and then redlockd's, within one wait limit. A failure leaves neither.
+     * @type {(resources: string[], duration: number, settings: Settings & CallSettings) => Promise<Lock>}
+     */
+    async #acquireBoth(resources, duration, settings) {
+      const deadline = Date.now() + waitLimit(settings);
+      const timeLeft = () => Math.max(deadline - Date.now(), 0);
+      for (let { retryCount } = settings; ; retryCount = Math.floor(timeLeft() / meanDelay(settings))) {
+        const first = await super.acquire(resources, duration, { ...settings, retryCount });
+        const lease = await this.#acquireLease(first, duration, timeLeft(), settings).catch(async (error) => {
+          await super.release(first, NO_RETRIES).catch(() => {});
+          throw error;
+        });
+
+        try {
+          first.expiration = (await this.#restart(first, duration, settings)).expiration;
+          return this.#bind(first, lease, duration, settings);
+        } catch (error) {
+          await releaseLease(this.#client, this.#identify(first)).catch(() => {});
+          if (timeLeft() === 0) throw error;
+        }
+      }
+    }
+
+    /**
+     * Resets the timeout of the library's lock, or takes it again if it expired during the wait.
+     * @type {(lock: Lock, duration: number, settings: Settings) => Promise<Lock>}
+     */
+    async #restart({ resources, value }, duration, settings) {
+      const once = { ...settings, ...NO_RETRIES };
+      try {
+        return await super.extend(new library.Lock(this, resources, value, [], Infinity), duration, once);
+      } catch {
+        // Keep the value, whose hash is in the owner label of the lease.
+        return super.acquire.call(Object.create(this, { _random: { value: () => value } }), resources, duration, once);
+      }
+    }
+
+    /** @type {(lock: Lock, duration: number, wait: number, settings: CallSettings) => Promise<HeldLease>} */
+    async #acquireLease(lock, duration, wait, { [WATCHER]: watcher }) {
+      const onLost = (/** @type {Error} */ cause) => {
+        const error = this.#libraryError(cause);
+        watcher?.abort(error);
+      };
+      try {
+        const lease = await acquireLease(this.#client, this.#identify(lock), { duration, wait, onLost });
+        if (watcher) watcher.fencingToken = lease.handle.token;
+        return lease;
+      } catch (error) {
+        throw this.#libraryError(error);
+      }
+    }
+
+    /** @type {(duration: number, settings?: CallSettings) => number} */
+    #validity(duration, settings) {
+      return Math.floor(duration * (1 - (settings?.driftFactor ?? this.settings.driftFactor))) - 2;
+    }
+
+    /**
+     * Gives a lock the token of its lease, and the earlier of the two expirations.
+     * @type {(lock: Lock, lease: HeldLease, duration: number, settings?: CallSettings) => Lock}
+     */
+    #bind(lock, lease, duration, settings) {
+      const leaseEnd = Date.now() + Math.min(Math.floor(lease.handle.validFor()), this.#validity(duration, settings));
+      lease.lock = lock;
+      return Object.assign(lock, { expiration: Math.min(lock.expiration, leaseEnd), fencingToken: lease.handle.token });
+    }
+
+    /**
+     * Describes redlockd's result as one attempt in which all Redis clients voted alike.
+     * @type {(error?: Error) => Promise<ExecutionStats>[]}
+     */
+    #attempts(error) {
+      const clients = [...this.clients];
+      return [Promise.resolve({
+        membershipSize: clients.length,
+        quorumSize: Math.floor(clients.length / 2) + 1,
+        votesFor: new Set(error ? [] : clients),
+        votesAgainst: new Map(error && clients.map((redis) => [redis, error])),
+      })];
+    }
+
+    /**
+     * Emits a failure as the library does, and returns the error to throw. `Invalid` stays, because
+     * programs take an `ExecutionError` for a held lock, and would skip their work for ever.
+     * @type {(cause: any) => Error}
+     */
+    #libraryError(cause) {
+      if (cause instanceof Invalid || cause instanceof library.ExecutionError) return cause;
+      const vote = cause instanceof Contended || cause instanceof Lost ? new library.ResourceLockedError(cause.message) : cause;
+      this.emit("error", vote);
+      // Programs match this text.
+      const message = "The operation was unable to achieve a quorum during its retry window.";
+      return Object.assign(new library.ExecutionError(message, this.#attempts(vote)), { cause });
+    }
+  };
+}

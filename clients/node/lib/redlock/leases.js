@@ -1,0 +1,92 @@
+// redlockd's side of the drop-in's locks. Like the library, it identifies a lock by its keys and value.
+
+import { INTERNALS } from "../client.js";
+import { Invalid, Lost, lostError, sanitize } from "../errors.js";
+import { fixedSpec } from "../fixed-lease.js";
+import { ownerLabel } from "../settings.js";
+import { sha256 } from "./names.js";
+
+/** @import { Client } from "../client.js" */
+/** @import { FixedLeaseHandle } from "../types.js" */
+
+/** @typedef {{ names: string[], value: string }} LockIdentity */
+
+/**
+ * @typedef {object} HeldLease
+ * @property {FixedLeaseHandle} handle
+ * @property {{ expiration: number }} [lock] the latest `Lock` object, which a loss invalidates
+ */
+
+/**
+ * The leases of this process until their ends. Any instance can extend or release them.
+ * @type {Map<string, HeldLease>}
+ */
+const held = new Map();
+
+/** @param {LockIdentity} identity */
+const keyOf = ({ names, value }) => [value, ...[...names].sort()].join("\n");
+
+/** @param {string} value the lock's secret value, which the public owner label must not reveal */
+const ownerSuffix = (value) => ` #${sha256(value).slice(0, 32)}`;
+
+/**
+ * Acquires a lease for `duration`. `onLost` is called if it may end before that time.
+ * @param {Client} client
+ * @param {LockIdentity} identity
+ * @param {{ duration: number, wait: number, onLost: (error: Error) => void }} options
+ */
+export async function acquireLease(client, identity, { duration, wait, onLost }) {
+  const { backend, owner } = client[INTERNALS]();
+  const { names, value } = identity;
+  const key = keyOf(identity);
+  let hasEnded = false;
+  const observer = {
+    onLost(/** @type {string} */ reason) {
+      const lock = held.get(key)?.lock;
+      if (lock) lock.expiration = 0;
+      onLost(lostError(names[0], reason, 0));
+    },
+    onEnded() {
+      hasEnded = true;
+      held.delete(key);
+    },
+  };
+
+  const spec = fixedSpec(names, duration, wait, ownerLabel(owner, ownerSuffix(value)));
+  const handle = await backend.lockFixed(spec, observer).catch((error) => {
+    if (!(error instanceof Invalid) || names.length === 1) throw error;
+    throw new Invalid(`${error.message}; lock at most 64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``);
+  });
+
+  /** @type {HeldLease} */
+  const lease = { handle };
+  if (!hasEnded) held.set(key, lease);
+  return lease;
+}
+
+/**
+ * Returns a lease of this process, or throws `Lost`.
+ * @param {LockIdentity} identity
+ */
+export function requireLease(identity) {
+  const lease = held.get(keyOf(identity));
+  if (lease) return lease;
+  throw new Lost(`this process holds no lease of ${sanitize(identity.names[0])}; to extend a lock in another process, use \`detach\` and \`attach\``);
+}
+
+/** @param {LockIdentity} identity */
+export const isHeldHere = (identity) => held.has(keyOf(identity));
+
+/**
+ * Releases a lease of this or another process. Rejects with `Lost` if it had ended.
+ * @type {(client: Client, identity: LockIdentity) => Promise<void>}
+ */
+export async function releaseLease(client, identity) {
+  const key = keyOf(identity);
+  const lease = held.get(key);
+  held.delete(key);
+
+  const revocation = { reason: "released with the lock's value", ownerSuffix: ownerSuffix(identity.value) };
+  const releases = lease ? [lease.handle.release()] : identity.names.map((name) => client[INTERNALS]().backend.revoke({ name, ...revocation }));
+  if ((await Promise.all(releases)).includes(false)) throw lostError(identity.names[0], "it had ended before its release", 0);
+}

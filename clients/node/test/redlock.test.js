@@ -1,0 +1,102 @@
+// The settings, lock names and timing of the drop-in, without servers.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+
+import { Invalid, Unavailable } from "../index.js";
+import { nameMapping, sha256 } from "../lib/redlock/names.js";
+import { FakeService } from "../testing.js";
+import { HANG, granted, refused } from "./mock.js";
+import { ExecutionError, Redis, Redlock } from "./redlock/packages.js";
+import { simulated } from "./simulation.js";
+import { failure } from "./support.js";
+
+const LAZY = { lazyConnect: true };
+const dropIn = (settings, scripts) => new Redlock([new Redis(LAZY)], { stage: "redlockd", namespace: "shop", ...settings }, scripts);
+
+/** A proxy whose maximum TTL is 9 s. */
+const CAPPED = { Acquire: () => granted({ validity: "9s" }), Renew: ({ ttl }) => ({ renewed: { validity: `${Math.min(parseFloat(ttl), 9)}s` } }) };
+
+test("the stage and the namespace are required, and custom scripts are refused", () => {
+  for (const settings of [{ stage: undefined }, { stage: "new" }, { namespace: undefined }, { namespace: "a/b" }, { client: {} }]) {
+    assert.throws(() => dropIn(settings), Invalid);
+  }
+  assert.throws(() => dropIn({}, { extendScript: String }), Invalid);
+  assert.doesNotThrow(() => dropIn({ stage: "redis" }, { extendScript: String }));
+});
+
+test("keys have the same lock names as in the Python client", () => {
+  const nameOf = nameMapping("shop", [new Redis(LAZY)]);
+
+  for (const key of ["", "lock:é {a}", "a".repeat(400)]) assert.equal(nameOf(key), `shop/0/${key}`);
+  for (const key of ["a".repeat(401), "é".repeat(201), "\u0085", Buffer.from([255]), "sha256:x"]) assert.equal(nameOf(key), `shop/0/sha256:${sha256(key)}`);
+  assert.equal(nameOf("a\nb"), "shop/0/sha256:7e18f737311b2dc3b2f269dd78396b0351f14fb66efa879f768cb23181883c78");
+});
+
+test("a lock name has the database and the key prefix, in any order of the clients", () => {
+  const clients = [new Redis("redis://127.0.0.1/3", { ...LAZY, keyPrefix: "app:" }), new Redis({ ...LAZY, db: 12 })];
+  const cluster = new Redis.Cluster([], { ...LAZY, redisOptions: { keyPrefix: "app:" } });
+
+  const names = [clients, clients.toReversed(), [cluster]].map((list) => nameMapping("shop", list)("a"));
+  assert.deepEqual(names, ["shop/3/app:a", "shop/3/app:a", "shop/0/app:a"]);
+});
+
+test("the retry settings become one wait, and the request does not reveal the value", simulated(async (sim) => {
+  const redlock = dropIn({ client: await sim.start(CAPPED, CAPPED) });
+  const { value } = await redlock.acquire(["a"], 9_000);
+  for (const retryCount of [0, -1]) await redlock.acquire(["a"], 9_000, { retryCount });
+  await sim.sleep(20_000);
+
+  assert.deepEqual(sim.calls("Acquire").map(({ message }) => message.wait), ["2.000s", "0.000s", "10.000s"]);
+  assert(!JSON.stringify(sim.calls("Acquire")).includes(value));
+  assert.deepEqual([sim.times("Renew"), sim.times("Release")], [[], []]);
+}));
+
+test("an unreachable proxy gives the library's error and event", simulated(async (sim) => {
+  const redlock = dropIn({ client: await sim.start({ Acquire: () => new Error("connection refused") }) });
+
+  const [[event], error] = await Promise.all([once(redlock, "error"), failure(redlock.acquire(["a"], 9_000))]);
+  assert(event instanceof Unavailable && error instanceof ExecutionError);
+  assert.deepEqual([...(await error.attempts[0]).votesAgainst.values()], [event]);
+}));
+
+test("a capped extension is repeated until its end is covered", simulated(async (sim) => {
+  const lock = await dropIn({ client: await sim.start(CAPPED) }).acquire(["a"], 9_000);
+  await lock.extend(16_000);
+  await sim.sleep(30_000);
+
+  assert.deepEqual(sim.calls("Renew").map(({ at, message }) => [at, message.ttl]), [[0, "16.000s"], [3_000, "13.000s"], [6_000, "10.000s"], [9_000, "7.000s"]]);
+}));
+
+for (const [name, response, lostAt] of [["an outage", refused(503, "unavailable"), 8_500], ["a hung proxy", HANG, 8_500], ["a revocation", { lost: {} }, 3_000]]) {
+  test(`${name} invalidates a capped extension in time`, simulated(async (sim) => {
+    const redlock = dropIn({ client: await sim.start(CAPPED) });
+    const lock = await (await redlock.acquire(["a"], 9_000)).extend(100_000);
+    sim.handlers[0].Renew = () => response;
+
+    await once(redlock, "error");
+    assert.deepEqual([sim.now, lock.expiration], [lostAt, 0]);
+  }));
+}
+
+test("closing the client signals `using`, and leaves its lock to expire", async () => {
+  const service = new FakeService();
+  const client = service.client();
+  let reported;
+
+  await failure(dropIn({ client }).using(["a"], 60_000, (signal) => client.close().then(() => { reported = signal.error; })));
+  assert(reported instanceof ExecutionError);
+  assert(service.isHeld("shop/0/a"));
+});
+
+test("on the test double, a lock follows fake timers", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout", "Date"] });
+  const service = new FakeService();
+  await (await dropIn({ client: service.client() }).acquire(["a"], 5_000)).extend(3_600_000);
+
+  t.mock.timers.tick(3_599_999);
+  assert(service.isHeld("shop/0/a"));
+  t.mock.timers.tick(1);
+  assert(!service.isHeld("shop/0/a"));
+});
