@@ -6,7 +6,7 @@ import (
 )
 
 // Times in this package are durations on the lease clock, which keeps running while the host is
-// suspended if the platform allows that.
+// suspended.
 
 // never is a time that the lease clock does not reach.
 const never time.Duration = math.MaxInt64

@@ -2,12 +2,23 @@
 
 package redlockd
 
-import "time"
+import (
+	"runtime"
+	"time"
+)
 
-var began = time.Now()
+var (
+	began       = time.Now()
+	systemClock = sleepAwareClock{sample: func() (wall, monotonic time.Duration) {
+		at := time.Now()
+		return at.Round(0).Sub(began), at.Sub(began)
+	}}
+)
 
-// systemNow reads the clock of the standard library. On some systems that clock stops while the
-// machine is suspended, so a lease appears to last longer than it does.
 func systemNow() time.Duration {
-	return time.Since(began)
+	if runtime.GOOS == "windows" {
+		// There, the monotonic clock keeps running while the host is suspended.
+		return time.Since(began)
+	}
+	return systemClock.now()
 }
