@@ -14,8 +14,8 @@ const (
 	// serve it. It also bounds how long Release and Close wait for a release.
 	retryTimeout = 10 * time.Second
 	// maxRequestWait is the longest wait of one request. It is below the default timeouts of common
-	// load balancers. A longer wait takes several requests.
-	maxRequestWait = 20 * time.Second
+	// load balancers, such as Envoy's 15 s. A longer wait takes several requests.
+	maxRequestWait = 10 * time.Second
 	// trialWait is the wait of a request that also tests the proxy's quorum. It ends before a health
 	// check.
 	trialWait = 1500 * time.Millisecond

@@ -82,13 +82,13 @@ func TestRejectedHoldExplainsTheRemedy(t *testing.T) {
 func TestLongWaitIsSplitWithoutPauses(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 		proxy.onAcquire(staysContended)
-		_, _, err := client.Lock(context.Background(), "a", Options{Wait: 50 * time.Second})
+		_, _, err := client.Lock(context.Background(), "a", Options{Wait: 25 * time.Second})
 		expectEqual(t, "contended", errors.As(err, new(*Contended)), true)
 		var got []string
 		for _, request := range proxy.requests("Acquire") {
 			got = append(got, fmt.Sprint(request.fields["attempt"], request.at, request.duration("waited"), request.duration("wait")))
 		}
-		expectEqual(t, "attempt, time, waited and wait", strings.Join(got, ", "), "1 0s 0s 20s, 2 20s 20s 20s, 3 40s 40s 10s")
+		expectEqual(t, "attempt, time, waited and wait", strings.Join(got, ", "), "1 0s 0s 10s, 2 10s 10s 10s, 3 20s 20s 5s")
 	})
 }
 
@@ -103,7 +103,7 @@ func TestLongWaitOmitsWaitedForAnOlderProxy(t *testing.T) {
 		_, _, err := client.Lock(context.Background(), "a", Options{Wait: time.Minute})
 		expectEqual(t, "contended", errors.As(err, new(*Contended)), true)
 		expectEqual(t, "elapsed", now(), time.Minute)
-		expectEqual(t, "requests", len(proxy.requests("Acquire")), 4)
+		expectEqual(t, "requests", len(proxy.requests("Acquire")), 7)
 	})
 }
 
@@ -124,11 +124,11 @@ func TestFurtherWaitIsSentUnlessZeroOrRejected(t *testing.T) {
 		want    string
 	}{
 		{0, staysContended, "[<nil>]"},
-		{20 * time.Second, staysContended, "[<nil>]"},
-		{45 * time.Second, staysContended, "[25.000000000s 5.000000000s <nil>]"},
+		{10 * time.Second, staysContended, "[<nil>]"},
+		{25 * time.Second, staysContended, "[15.000000000s 5.000000000s <nil>]"},
 		{Forever, grantsAtOnce, "[315360000.000000000s]"},
 		// The last request goes to the second proxy.
-		{90 * time.Second, olderProxy, "[70.000000000s <nil> <nil> 50.000000000s]"},
+		{90 * time.Second, olderProxy, "[80.000000000s <nil> <nil> 70.000000000s]"},
 	} {
 		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
 			first.onAcquire(test.respond)
@@ -174,13 +174,13 @@ func TestGrantLongAfterTheCancellationIsReleased(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
 			if request.duration("wait") > 0 {
-				return delayed(21*time.Second, grants("60s", "21s"))
+				return delayed(11*time.Second, grants("60s", "11s"))
 			}
 			return staysContended(request)
 		})
 		lockAndCancel(t, client)
 		time.Sleep(time.Minute)
-		expectEqual(t, "release time", proxy.requests("Release")[0].at, 21*time.Second)
+		expectEqual(t, "release time", proxy.requests("Release")[0].at, 11*time.Second)
 	})
 }
 
@@ -220,10 +220,10 @@ func TestWaiterLeavesAnUnhealthyProxyOnlyForABetterOne(t *testing.T) {
 	}{
 		{notServing, nil, 2 * time.Second},
 		{respondWith(http.StatusBadGateway, "<html>"), nil, 2 * time.Second},
-		{notServing, notServing, 15 * time.Second},
+		{notServing, notServing, 9 * time.Second},
 	} {
 		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
-			first.on("Acquire", delayed(15*time.Second, grants("10s", "15s")))
+			first.on("Acquire", delayed(9*time.Second, grants("10s", "9s")))
 			first.on("Check", test.first)
 			second.on("Check", test.second)
 			mustLock(t, client, Options{Wait: time.Minute})
@@ -246,8 +246,8 @@ func TestLookupPassesOverAProxyWithoutAQuorum(t *testing.T) {
 
 func TestWaitAtOneAddressIsShortUntilContendedOrFor10Seconds(t *testing.T) {
 	for want, response := range map[string]http.HandlerFunc{
-		"[1.5s 20s 20s 20s 20s]":    respondOK(`{"contended": {}}`),
-		"[1.5s 1.5s 1.5s 1.5s 20s]": noQuorum,
+		"[1.5s 10s 10s 10s 10s]":    respondOK(`{"contended": {}}`),
+		"[1.5s 1.5s 1.5s 1.5s 10s]": noQuorum,
 	} {
 		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 			only := client.first.Load()

@@ -30,7 +30,7 @@ module Redlockd
   # How long to keep retrying while no proxy can serve a request, in seconds.
   RETRY_TIMEOUT = 10
   # The longest wait of one request, in seconds. It is below the timeouts of common load balancers.
-  MAX_REQUEST_WAIT = 20
+  MAX_REQUEST_WAIT = 10
   MAX_RESPONSE_BYTES = 4 << 20
   FINAL_ERRORS = %w[invalid_argument unauthenticated permission_denied].freeze
   # A clock that keeps running while the host is suspended, if the system has one.

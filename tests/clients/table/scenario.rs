@@ -18,7 +18,7 @@ use super::{Checked, ensure};
 use crate::driver::ConformanceDriver;
 use crate::support::std_duration;
 
-/// The longest time for one step. A waiter may stay at a faulty proxy for 20 s.
+/// The longest time for one step. A waiter may stay at a faulty proxy for 10 s.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time in which a client's background requests, right or wrong, reach a working proxy.
