@@ -89,3 +89,18 @@ func TestHoldUntilReleasedRejectsOptionsThatCannotBeStored(t *testing.T) {
 		expectEqual(t, "release error", lease.Release(), nil)
 	})
 }
+
+func TestForceReleaseFailsOverUnlessItsResponseWasLost(t *testing.T) {
+	for retries, handler := range []http.HandlerFunc{hangs, noQuorum} {
+		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+			first.on("Revoke", handler)
+			second.on("Revoke", respondOK(`{"deleted": {}}`))
+
+			wasHeld, err := client.ForceRelease(context.Background(), "a")
+
+			expectEqual(t, "retries", len(second.requests("Revoke")), retries)
+			expectEqual(t, "was held", wasHeld, retries == 1)
+			expectEqual(t, "unavailable", errors.Is(err, ErrUnavailable), retries == 0)
+		})
+	}
+}

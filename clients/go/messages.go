@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// JSON forms of the messages in proto/redlock/v1/lock.proto.
+// JSON forms of the messages in proto/redlock/v1.
 
 // jsonDuration is a duration in the protobuf JSON format, such as "1.5s".
 type jsonDuration time.Duration
@@ -216,6 +216,17 @@ type getResponse struct {
 		Owner string `json:"owner"`
 	} `json:"held"`
 	Free *struct{} `json:"free"`
+}
+
+type revokeRequest struct {
+	Name   string `json:"name"`
+	Reason string `json:"reason"`
+	Now    bool   `json:"now"`
+}
+
+type revokeResponse struct {
+	Deleted *struct{} `json:"deleted"`
+	Free    *struct{} `json:"free"`
 }
 
 // errorResponse is an error in the format of the Connect protocol.

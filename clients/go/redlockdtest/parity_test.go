@@ -131,6 +131,48 @@ func recordHolds(s *transcript) {
 	s.try("//jobs", options{Subtree: true})
 }
 
+func recordForcedReleases(s *transcript) {
+	force := func(name string) {
+		wasHeld, err := s.client.ForceRelease(background, name)
+		s.record(fmt.Sprintf("ForceRelease(%q) = %v", name, wasHeld), err)
+	}
+	force("")
+
+	for i, kind := range []options{{}, {Shared: true}, {Subtree: true}, {Slots: 2}, {And: []string{"second"}}, {AtMostEvery: time.Hour}} {
+		name := fmt.Sprint("//forced", i)
+		lease := s.lock(name, kind)
+		s.lock(name, options{Shared: kind.Shared, Slots: kind.Slots})
+		force(name + "/child")
+		force(name)
+		force(name)
+		// The wait lets a proxy finish on its slowest node.
+		s.try(name, options{Subtree: true, Wait: time.Minute})
+		s.leader(name + "#1")
+		// A proxy may have given this lease any slot.
+		if kind.Slots == 0 {
+			s.record("Release of "+name, lease.Release())
+		}
+	}
+
+	for _, period := range []time.Duration{time.Minute, time.Hour} {
+		s.record("Release", s.lock("period", options{AtMostEvery: period}).Release())
+		force("period")
+		s.leader("period")
+	}
+}
+
+func TestForceReleaseFreesTheLockOfAnotherOwner(t *testing.T) {
+	service := New(t)
+	service.Hold("a", "another host")
+
+	for _, want := range []bool{true, false} {
+		wasHeld, err := service.Client().ForceRelease(background, "a")
+		if wasHeld != want || err != nil || service.IsHeld("a") {
+			t.Errorf("ForceRelease = %v, %v; want %v and a free lock", wasHeld, err, want)
+		}
+	}
+}
+
 func TestDoubleRespondsLikeAProxy(t *testing.T) {
 	url := testcluster.Start(t, "--nodes-timeout", "2s", "--fencing-timeout", "2s").URL
 	client, err := redlockd.New(redlockd.Config{Servers: []string{url}})
@@ -139,7 +181,7 @@ func TestDoubleRespondsLikeAProxy(t *testing.T) {
 	}
 	defer client.Close()
 	proxy, double := &transcript{client: client}, &transcript{client: New(t).Client()}
-	for _, record := range []func(*transcript){recordLimits, recordConflicts, recordSemaphores, recordHolds} {
+	for _, record := range []func(*transcript){recordLimits, recordConflicts, recordSemaphores, recordHolds, recordForcedReleases} {
 		record(proxy)
 		record(double)
 	}

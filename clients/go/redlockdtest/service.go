@@ -73,12 +73,17 @@ func (s *Service) Hold(name, owner string) (release func()) {
 func (s *Service) Lose(name string) {
 	s.update(func() {
 		for _, held := range s.table.covering(name) {
-			for _, lose := range s.lossSignals {
-				lose(held.lockID)
-			}
-			delete(s.table.entries, held.lockID)
+			s.lose(held)
 		}
 	})
+}
+
+// lose signals the loss of an entry to its holder, and removes the entry.
+func (s *Service) lose(held *entry) {
+	for _, signal := range s.lossSignals {
+		signal(held.lockID)
+	}
+	delete(s.table.entries, held.lockID)
 }
 
 // SetUnavailable starts or ends a simulated outage. During an outage, calls fail with

@@ -16,6 +16,7 @@ const (
 	modeShared  = "LOCK_MODE_SHARED"
 	lockService = "/redlock.v1.LockService/"
 	renewBatch  = "/redlock.v1.BatchService/RenewBatch"
+	revoke      = "/redlock.v1.OperatorService/Revoke"
 )
 
 var errOutage = errors.New("the test simulates an outage")
@@ -87,6 +88,8 @@ func (s *Service) serve(ctx context.Context, method string, r request) (object, 
 		return s.check(r)
 	case lockService + "Get":
 		return s.get(r)
+	case revoke:
+		return s.revoke(r)
 	}
 	// The only other method that a client calls is the health check.
 	return object{"status": "SERVING"}, nil
@@ -184,4 +187,18 @@ func (s *Service) get(r request) (object, error) {
 		return object{"held": object{"owner": held.request.Owner}}, nil
 	}
 	return object{"free": object{}}, nil
+}
+
+func (s *Service) revoke(r request) (object, error) {
+	if err := checkName(r.Name); err != nil {
+		return nil, err
+	}
+
+	outcome := "free"
+	wanted := key{name: r.Name}
+	for held := s.table.holder(wanted); held != nil; held = s.table.holder(wanted) {
+		s.lose(held)
+		outcome = "deleted"
+	}
+	return object{outcome: object{}}, nil
 }
