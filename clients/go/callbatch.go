@@ -17,9 +17,6 @@ import (
 
 const (
 	callBatchMethod = "redlock.v1.CallBatchService/CallBatch"
-	// batchedCallTimeout is the proxy's deadline for each call in a batch. It is below callTimeout, so
-	// that the other results still arrive if one call is slow.
-	batchedCallTimeout = callTimeout - 200*time.Millisecond
 	// maxYields limits how often a leader yields, because each yield is slow in a CPU-bound program.
 	maxYields = 4
 

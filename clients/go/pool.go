@@ -4,12 +4,15 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
 // reconnectInterval is the least time between two replacements of a pool's connections. It limits
-// the new connections while no proxy has a quorum.
+// the new connections while no proxy has a quorum. It is also the time that a replacement has to
+// connect, before later requests return to the old connections.
 const reconnectInterval = time.Second
 
 // connectionPool holds the connections for one kind of request to one address.
@@ -25,10 +28,19 @@ type connectionPool struct {
 
 	mu      sync.Mutex
 	current *http.Transport
-	// fallback is the replaced transport until current has its first result, and otherwise nil.
-	fallback   *http.Transport
-	isSuspect  bool
-	replacedAt time.Time
+	// trial is the replacement for current that is being tried, or nil.
+	trial     *trialTransport
+	isSuspect bool
+	// switchedAt is the time at which requests last moved to a trial, or back from one.
+	switchedAt time.Time
+}
+
+// trialTransport is a new transport that has not delivered a response yet.
+type trialTransport struct {
+	*http.Transport
+	hasConnected, hasFailed atomic.Bool
+	// The pool's mutex guards wasPromoted.
+	wasPromoted bool
 }
 
 func newPool(at address, credentials *credentials, connections int) *connectionPool {
@@ -55,47 +67,57 @@ func (p *connectionPool) RoundTrip(request *http.Request) (*http.Response, error
 		return p.substitute.RoundTrip(request)
 	}
 
-	transport, isNew := p.selectTransport()
-	response, err := transport.RoundTrip(request)
-	if isNew && (err == nil || request.Context().Err() == nil) {
-		p.finishReplacement(transport, err == nil)
+	current, trial := p.selectTransport()
+	if trial == nil {
+		return current.RoundTrip(request)
 	}
-	return response, err
+
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { trial.hasConnected.Store(true) }}
+	response, err := trial.RoundTrip(request.WithContext(httptrace.WithClientTrace(request.Context(), trace)))
+	if err != nil {
+		trial.hasFailed.Store(true)
+		return nil, err
+	}
+	p.promote(trial)
+	return response, nil
 }
 
-// selectTransport returns the transport for a request. isNew is set if it has had no result yet.
-func (p *connectionPool) selectTransport() (transport *http.Transport, isNew bool) {
+// selectTransport starts or ends a trial if that is due. A request must use the trial, if there is one.
+func (p *connectionPool) selectTransport() (*http.Transport, *trialTransport) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.isSuspect && time.Since(p.replacedAt) >= reconnectInterval {
-		// A transport without a result has no idle connections, so it needs no replacement.
-		if p.fallback == nil {
-			p.fallback = p.current
-			p.current = p.Clone()
-		}
-		p.isSuspect = false
-		p.replacedAt = time.Now()
+	isDue := time.Since(p.switchedAt) >= reconnectInterval
+	switch {
+	case p.trial == nil && p.isSuspect && isDue:
+		p.trial = &trialTransport{Transport: p.Clone()}
+	case p.trial != nil && (p.trial.hasFailed.Load() || isDue && !p.trial.hasConnected.Load()):
+		// This also cancels the dials that no request waits for.
+		p.trial.CloseIdleConnections()
+		p.trial = nil
+	default:
+		return p.current, p.trial
 	}
-	return p.current, p.fallback != nil
+
+	p.isSuspect = false
+	p.switchedAt = time.Now()
+	return p.current, p.trial
 }
 
-// finishReplacement keeps a new transport if it has responded, and otherwise returns to the old one.
-func (p *connectionPool) finishReplacement(transport *http.Transport, hasResponded bool) {
+// promote replaces the current transport with a trial that has delivered a response. This includes a
+// trial that has ended, so that a slow handshake does not keep the client at a faulty proxy.
+func (p *connectionPool) promote(trial *trialTransport) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if transport != p.current || p.fallback == nil {
+	if trial.wasPromoted {
 		return
 	}
 
-	unused := p.fallback
-	if !hasResponded {
-		unused = p.current
-		p.current = p.fallback
-	}
-	p.fallback = nil
-	p.isSuspect = false
 	// This also closes the connections that become idle later.
-	unused.CloseIdleConnections()
+	p.current.CloseIdleConnections()
+	p.current = trial.Transport
+	trial.wasPromoted = true
+	p.trial = nil
+	p.isSuspect = false
 }
 
 func (p *connectionPool) markSuspect() {
@@ -104,9 +126,9 @@ func (p *connectionPool) markSuspect() {
 	p.isSuspect = true
 }
 
-// checkUnavailable marks the connections as suspect if err is an unavailable response.
+// checkUnavailable marks the connections as suspect if err shows that the proxy gets no quorum.
 func (p *connectionPool) checkUnavailable(err error) {
-	if failed, ok := err.(*Unavailable); ok && failed.code == "unavailable" {
+	if failed, ok := err.(*Unavailable); ok && (failed.code == "unavailable" || failed.code == "deadline_exceeded") {
 		p.markSuspect()
 	}
 }
@@ -115,7 +137,7 @@ func (p *connectionPool) closeIdle() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.current.CloseIdleConnections()
-	if p.fallback != nil {
-		p.fallback.CloseIdleConnections()
+	if p.trial != nil {
+		p.trial.CloseIdleConnections()
 	}
 }

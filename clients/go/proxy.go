@@ -21,6 +21,9 @@ const (
 	// callTimeout is the timeout for a call that does not wait for a lock. It is also the interval
 	// between health checks while a call waits.
 	callTimeout = 2 * time.Second
+	// proxyTimeout is the proxy's deadline for such a call. It is below callTimeout, so that slow nodes
+	// cost neither the connection nor the other results of a batch.
+	proxyTimeout = callTimeout - 200*time.Millisecond
 	// maxCallConns limits the connections for the acquires and releases of one lane.
 	maxCallConns = 128
 	// These constants limit the connections in each pool of one proxy.
@@ -120,10 +123,12 @@ func (p *proxy) post(ctx context.Context, pool *connectionPool, method string, b
 		return 0, nil, &Invalid{Detail: sanitize(err.Error())}
 	}
 	post.Header.Set("Content-Type", "application/json")
+	if pool != p.waits {
+		post.Header.Set("Connect-Timeout-Ms", strconv.FormatInt(proxyTimeout.Milliseconds(), 10))
+	}
 	switch method {
-	case lockService + "Acquire", lockService + "Release":
+	case lockService + "Acquire", lockService + "Release", revokeMethod:
 	case callBatchMethod:
-		post.Header.Set("Connect-Timeout-Ms", strconv.FormatInt(batchedCallTimeout.Milliseconds(), 10))
 		post.Header.Set("Redlock-Single-Group", "1")
 	default:
 		// This entry sends no header. It makes the transport repeat the request if a load balancer
