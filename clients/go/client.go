@@ -80,6 +80,10 @@ type Client struct {
 	mu sync.Mutex
 	// isClosed rejects new leases. isStopped is set later, when Close stops waiting for new releases.
 	isClosed, isStopped bool
+	// closedAt is the time at which isClosed was set.
+	closedAt time.Duration
+	// periodicWork maps the lock of each running Do call with AtMostEvery to the end of its period.
+	periodicWork map[*heldLock]time.Duration
 	// ticks has every lease that needs a tick, ordered by the time of that tick.
 	ticks leaseQueue
 	// joins has the leases whose next renewal is a regular one, ordered by the time from which they
@@ -127,7 +131,7 @@ func New(config Config) (*Client, error) {
 	}
 	client := &Client{
 		owner: config.Owner, onRenewalError: config.OnRenewalError,
-		wake: make(chan struct{}, 1),
+		wake: make(chan struct{}, 1), periodicWork: make(map[*heldLock]time.Duration),
 	}
 	if client.owner == "" {
 		client.owner = defaultOwner()
@@ -191,6 +195,14 @@ func (c *Client) Do(ctx context.Context, name string, options Options, work func
 	if err != nil {
 		return err
 	}
+	if options.AtMostEvery > 0 && !lease.isNested {
+		return c.runPeriodicWork(lease.held, options.AtMostEvery, func() error { return runWork(ctx, held, lease, work) })
+	}
+	return runWork(ctx, held, lease, work)
+}
+
+// runWork runs work with the lease's context, held, and releases the lease. ctx is the caller's context.
+func runWork(ctx, held context.Context, lease *Lease, work func(context.Context, *Lease) error) error {
 	hasSucceeded := false
 	defer func() {
 		// The work may have panicked.
@@ -198,7 +210,7 @@ func (c *Client) Do(ctx context.Context, name string, options Options, work func
 			_ = lease.ReleaseAtOnce()
 		}
 	}()
-	err = work(held, lease)
+	err := work(held, lease)
 	if hasSucceeded = err == nil; hasSucceeded {
 		// Ignore a failed release, which continues in the background.
 		_ = lease.Release()

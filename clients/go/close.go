@@ -9,12 +9,19 @@ import "time"
 // [Options.Notice] for each holder to release its lease, and up to 10 s for those releases. Any
 // other lock stays held until its holder releases it or its TTL expires, because the work may still
 // be running. Running Lock and Lead calls end, and later ones fail with an *Unavailable.
-func (c *Client) Close() { c.closeOnce.Do(c.shutDown) }
+//
+// Close also waits up to 10 s for calls of [Client.Do] in their [Options.AtMostEvery] period, because
+// work that fails must end its period before the program exits. It does not if such work calls it.
+func (c *Client) Close() {
+	c.closeOnce.Do(c.shutDown)
+	c.awaitPeriodicWork()
+}
 
 func (c *Client) shutDown() {
 	c.mu.Lock()
 	c.isClosed = true
-	leases, signaledAt := c.ticks.leases(), c.clock.now()
+	c.closedAt = c.clock.now()
+	leases := c.ticks.leases()
 	for _, lease := range leases {
 		lease.signalClose()
 	}
@@ -24,7 +31,7 @@ func (c *Client) shutDown() {
 	defer acquireTimeout.Stop()
 
 	for _, lease := range leases {
-		lease.awaitRelease(signaledAt + lease.notice)
+		lease.awaitRelease(c.closedAt + lease.notice)
 	}
 	// renewLoop runs until it has started the releases for AtMostFor that were already signaled.
 	c.wakeRenewer()

@@ -59,6 +59,36 @@ func TestCloseEndsOnceTheHolderHasReleased(t *testing.T) {
 	})
 }
 
+func TestCloseWaitsUpToTenSecondsForPeriodicWork(t *testing.T) {
+	for timeToStop, releases := range map[time.Duration]int{3 * time.Second: 1, 30 * time.Second: 0} {
+		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+			go client.Do(context.Background(), "a", Options{AtMostEvery: time.Hour}, func(ctx context.Context, _ *Lease) error {
+				<-ctx.Done()
+				time.Sleep(timeToStop)
+				return ctx.Err()
+			})
+			time.Sleep(time.Second)
+
+			client.Close()
+
+			expectEqual(t, "duration of Close", now()-time.Second, atMost(10*time.Second, timeToStop))
+			expectEqual(t, "releases", len(proxy.requests("Release")), releases)
+			time.Sleep(time.Minute)
+			expectEqual(t, "keepFor", proxy.requests("Release")[0].duration("keepFor"), 0)
+		})
+	}
+}
+
+func TestCloseDoesNotWaitForItsOwnCaller(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, _, _ *mock) {
+		_ = client.Do(context.Background(), "a", Options{AtMostEvery: time.Hour}, func(context.Context, *Lease) error {
+			client.Close()
+			return nil
+		})
+		expectEqual(t, "end of Close", now(), maxDefaultNotice)
+	})
+}
+
 func TestAtMostForSignalsThenReleases(t *testing.T) {
 	for limit, signal := range map[time.Duration]time.Duration{25 * time.Second: 23 * time.Second, 60 * time.Millisecond: 30 * time.Millisecond} {
 		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
