@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static redlockd.Durations.MILLISECOND;
 import static redlockd.Durations.SECOND;
 
+import com.google.protobuf.StringValue;
 import io.grpc.Attributes;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
@@ -32,8 +33,8 @@ import java.util.concurrent.CompletableFuture;
  * to two minutes, drops connections that a network silently discards, and rereads the TLS files.
  *
  * <p>A suspect channel is replaced too, because behind a load balancer only a new connection
- * reaches another proxy. It is closed only once the new one works, because a load balancer without
- * a ready proxy accepts no connection.
+ * reaches another proxy. A load balancer without a ready proxy accepts no connection. Calls
+ * therefore return to a replaced channel that still responds if the new one does not connect.
  */
 final class GrpcTransport implements Transport {
   private static final Metadata.Key<String> AUTHORIZATION =
@@ -41,7 +42,7 @@ final class GrpcTransport implements Transport {
   private static final long RECONNECT_INTERVAL = 100 * MILLISECOND;
   private static final long SHUTDOWN_TIMEOUT = SECOND;
 
-  /** The least time between two replacements of a suspect channel. */
+  /** The least time between two replacements of a suspect channel, and the time to connect. */
   private static final long SUSPECT_INTERVAL = SECOND;
 
   /** Extra time for the first calls of a JVM, which load and initialize gRPC's classes. */
@@ -56,15 +57,37 @@ final class GrpcTransport implements Transport {
   /** The I/O thread, which starts on first use. Unlike gRPC's shared threads, it can be stopped. */
   private final SingleThreadIoEventLoop io;
 
-  private ManagedChannel channel;
-  private long openedAt;
+  private Connection current;
+
+  /** The time at which calls last moved to another connection. */
+  private long switchedAt;
+
   private String token = "";
   private boolean isClosed;
-  private volatile ManagedChannel timedOut;
   private boolean isSuspect;
 
-  /** The suspect channel until its replacement has a result, and otherwise null. */
-  private volatile ManagedChannel fallback;
+  /** The replaced connection until a new one has delivered a response, and otherwise null. */
+  private volatile Connection fallback;
+
+  /** A channel, and whether it responds. */
+  private static final class Connection {
+    final ManagedChannel channel;
+
+    /** Whether a call has timed out since the last response. */
+    volatile boolean isSilent;
+
+    Connection(ManagedChannel channel) {
+      this.channel = channel;
+    }
+
+    boolean isConnected() {
+      return channel.getState(false) == ConnectivityState.READY;
+    }
+
+    boolean hasFailed() {
+      return isSilent || channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
+    }
+  }
 
   GrpcTransport(Address address, Credentials credentials, EventLoop loop) {
     this.address = address;
@@ -76,7 +99,7 @@ final class GrpcTransport implements Transport {
             loop.threads.factory("io", FastThreadLocalThread::new),
             NioIoHandler.newFactory());
     try {
-      channel = open();
+      switchTo(new Connection(open()));
     } catch (InvalidException e) {
       io.shutdownGracefully(0, 0, NANOSECONDS);
       throw e;
@@ -85,7 +108,6 @@ final class GrpcTransport implements Transport {
 
   private ManagedChannel open() {
     try {
-      openedAt = LeaseClock.now();
       return newBuilder()
           .eventLoopGroup(io)
           .offloadExecutor(loop.callbacks)
@@ -126,23 +148,26 @@ final class GrpcTransport implements Transport {
       return unavailable("the client was closed");
     }
     try {
-      reconnectIfFailed();
-      replaceIfSuspect();
+      selectConnection();
       token = credentials.token();
     } catch (InvalidException e) {
       // The file may be in the middle of a rotation, so the call can be retried.
       return unavailable(e.getMessage());
     }
+    return start(current, method, request, timeout);
+  }
+
+  private <Q, R> CompletableFuture<R> start(
+      Connection used, MethodDescriptor<Q, R> method, Q request, long timeout) {
     Metadata headers = new Metadata();
     if (!token.isEmpty()) {
       headers.put(AUTHORIZATION, "Bearer " + token);
     }
     long allowed = hasCompletedCall ? timeout : timeout + STARTUP_ALLOWANCE;
-    ManagedChannel used = channel;
     StreamWatcher stream = new StreamWatcher();
     CallOptions options =
         CallOptions.DEFAULT.withDeadlineAfter(allowed, NANOSECONDS).withStreamTracerFactory(stream);
-    ClientCall<Q, R> call = used.newCall(method, options);
+    ClientCall<Q, R> call = used.channel.newCall(method, options);
     CompletableFuture<R> result = new CompletableFuture<>();
     call.start(
         new ClientCall.Listener<R>() {
@@ -155,11 +180,13 @@ final class GrpcTransport implements Transport {
 
           @Override
           public void onClose(Status status, Metadata trailers) {
-            if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) {
-              timedOut = used;
-            } else if (fallback != null && status.getCode() != Status.Code.CANCELLED) {
-              boolean hasResponded = stream.hasTrailers;
-              loop.schedule(0, () -> finishReplacement(used, hasResponded));
+            if (stream.hasTrailers) {
+              used.isSilent = false;
+              if (fallback != null) {
+                loop.schedule(0, () -> finishReplacement(used));
+              }
+            } else if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) {
+              used.isSilent = true;
             }
             if (status.isOk() && response != null) {
               hasCompletedCall = true;
@@ -211,51 +238,54 @@ final class GrpcTransport implements Transport {
     }
   }
 
-  private void reconnectIfFailed() {
-    boolean hasFailed =
-        timedOut == channel || channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
-    if (hasFailed && LeaseClock.now() - openedAt > RECONNECT_INTERVAL) {
-      ManagedChannel failed = channel;
-      channel = open();
-      isSuspect = false;
-      // Calls in flight continue until their deadlines.
-      failed.shutdown();
-    }
-  }
-
   @Override
   public synchronized void markSuspect() {
     isSuspect = true;
   }
 
-  private void replaceIfSuspect() {
-    if (!isSuspect || LeaseClock.now() - openedAt < SUSPECT_INTERVAL) {
-      return;
-    }
-    ManagedChannel suspect = channel;
-    channel = open();
-    isSuspect = false;
+  /** Returns to the fallback, or opens a new connection, if either is due. */
+  private void selectConnection() {
+    long age = LeaseClock.now() - switchedAt;
+    boolean isDue = age >= SUSPECT_INTERVAL;
+    boolean canReturn = fallback != null && fallback.isConnected() && !fallback.isSilent;
 
-    if (fallback == null) {
-      fallback = suspect;
-    } else {
-      suspect.shutdown();
+    if (canReturn && !current.isConnected() && (isDue || current.hasFailed())) {
+      // Calls in flight continue until their deadlines.
+      current.channel.shutdown();
+      switchTo(fallback);
+      fallback = null;
+    } else if ((isSuspect && isDue) || (current.hasFailed() && age > RECONNECT_INTERVAL)) {
+      replaceConnection();
     }
   }
 
-  /** Keeps a new channel if it has responded, and otherwise returns to the suspect one. */
-  private synchronized void finishReplacement(ManagedChannel used, boolean hasResponded) {
-    if (used != channel || fallback == null) {
-      return;
-    }
-    if (hasResponded) {
-      fallback.shutdown();
+  private void replaceConnection() {
+    Connection replaced = current;
+    switchTo(new Connection(open()));
+    if (fallback != null || !replaced.isConnected()) {
+      replaced.channel.shutdown();
     } else {
-      channel.shutdown();
-      channel = fallback;
-      isSuspect = false;
+      fallback = replaced;
     }
-    fallback = null;
+
+    if (fallback != null && fallback.isSilent) {
+      // Hung nodes cause timeouts too. A health check does not wait for them.
+      start(fallback, Proxy.HEALTH_CHECK, StringValue.getDefaultInstance(), Proxy.CALL_TIMEOUT);
+    }
+  }
+
+  private void switchTo(Connection next) {
+    current = next;
+    switchedAt = LeaseClock.now();
+    isSuspect = false;
+  }
+
+  /** Closes the fallback if the connection that has responded is its replacement. */
+  private synchronized void finishReplacement(Connection responding) {
+    if (responding == current && fallback != null) {
+      fallback.channel.shutdown();
+      fallback = null;
+    }
   }
 
   @Override
@@ -268,9 +298,9 @@ final class GrpcTransport implements Transport {
     if (!isClosed) {
       isClosed = true;
       if (fallback != null) {
-        fallback.shutdownNow();
+        fallback.channel.shutdownNow();
       }
-      ManagedChannel last = channel.shutdownNow();
+      ManagedChannel last = current.channel.shutdownNow();
       loop.callbacks.execute(() -> stopIoThreadAfter(last));
     }
   }

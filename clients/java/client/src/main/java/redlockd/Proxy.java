@@ -49,7 +49,7 @@ final class Proxy {
   private static final int NOT_SERVING = 2;
 
   /** The standard health check, whose messages have the same encoding as these wrappers. */
-  private static final MethodDescriptor<StringValue, Int32Value> HEALTH_CHECK =
+  static final MethodDescriptor<StringValue, Int32Value> HEALTH_CHECK =
       MethodDescriptor.newBuilder(
               ProtoUtils.marshaller(StringValue.getDefaultInstance()),
               ProtoUtils.marshaller(Int32Value.getDefaultInstance()))

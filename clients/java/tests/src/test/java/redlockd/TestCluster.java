@@ -54,8 +54,18 @@ final class TestCluster {
 
   /** Returns a connection to the shared proxy, for a {@link ScriptedProxy} to wrap. */
   static Transport transport() {
+    return transport(address());
+  }
+
+  static Transport transport(String address) {
     Credentials none = new Credentials(null, null, null, null, null);
-    return new GrpcTransport(Address.parseList(address()).get(0), none, new EventLoop());
+    return new GrpcTransport(Address.parseList(address).get(0), none, new EventLoop());
+  }
+
+  /** Returns the URL of one Redis server. */
+  static String redisUrl() {
+    address();
+    return NODES.get(0);
   }
 
   static String uniqueName() {
