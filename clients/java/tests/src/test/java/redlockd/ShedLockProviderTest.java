@@ -5,8 +5,13 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowableOfType;
 
 import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.ExecutionException;
 import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
+import net.javacrumbs.shedlock.core.LockProvider;
+import net.javacrumbs.shedlock.support.LockException;
 import net.javacrumbs.shedlock.test.support.AbstractExtensibleLockProviderIntegrationTest;
+import net.javacrumbs.shedlock.test.support.FuzzTester;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
@@ -49,6 +54,23 @@ class ShedLockProviderTest extends AbstractExtensibleLockProviderIntegrationTest
     } catch (InterruptedException e) {
       throw new AssertionError(e);
     }
+  }
+
+  @Test
+  @Override
+  public void fuzzTestShouldPass() throws ExecutionException, InterruptedException {
+    LockProvider provider = getLockProvider();
+    LockProvider skipsLateGrants =
+        configuration -> {
+          try {
+            return provider.lock(configuration);
+          } catch (LockException e) {
+            // On a busy machine, a grant can arrive too late to start the job.
+            assertThat(e).hasMessageContaining("its lock arrived after");
+            return Optional.empty();
+          }
+        };
+    new FuzzTester(skipsLateGrants).doFuzzTest();
   }
 
   @Test
