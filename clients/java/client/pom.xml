@@ -57,6 +57,7 @@
           <protoSourceRoot>${project.basedir}/../../../proto</protoSourceRoot>
           <includes>
             <include>redlock/v1/lock.proto</include>
+            <include>redlock/v1/operator.proto</include>
           </includes>
           <checkStaleness>true</checkStaleness>
           <protocArtifact>com.google.protobuf:protoc:${protoc.version}:exe:${os.detected.classifier}</protocArtifact>
@@ -64,11 +65,24 @@
           <pluginArtifact>io.grpc:protoc-gen-grpc-java:${grpc.version}:exe:${os.detected.classifier}</pluginArtifact>
         </configuration>
         <executions>
+          <!-- The staleness check misses a new include, so each version has its own output. -->
           <execution>
+            <id>messages</id>
             <goals>
               <goal>compile</goal>
+            </goals>
+            <configuration>
+              <outputDirectory>${project.build.directory}/generated-sources/messages-${project.version}</outputDirectory>
+            </configuration>
+          </execution>
+          <execution>
+            <id>services</id>
+            <goals>
               <goal>compile-custom</goal>
             </goals>
+            <configuration>
+              <outputDirectory>${project.build.directory}/generated-sources/services-${project.version}</outputDirectory>
+            </configuration>
           </execution>
         </executions>
       </plugin>
@@ -142,6 +156,7 @@
                   <excludes>
                     <exclude>redlock.v1.BatchService</exclude>
                     <exclude>redlock.v1.LockService</exclude>
+                    <exclude>redlock.v1.OperatorService</exclude>
                   </excludes>
                 </relocation>
                 <!-- Netty derives the file name of its TLS library from its package name. -->

@@ -18,8 +18,8 @@ import redlockd.Proxy.Reply;
 
 /** All attempts to acquire one lock, with one request ID. Methods run on the event loop. */
 final class Acquisition {
-  /** The longest wait of one request, which is below the usual timeouts of load balancers. */
-  private static final long MAX_WAIT = 20 * SECOND;
+  /** The longest wait of one request, which is below load balancer timeouts like Envoy's 15 s. */
+  private static final long MAX_WAIT = 10 * SECOND;
 
   /** The wait of a request that also tests the proxy's quorum. It ends before a health check. */
   private static final long TRIAL_WAIT = 1_500 * MILLISECOND;

@@ -63,6 +63,7 @@ final class Election {
         () -> {
           Throwable failure = null;
           try {
+            lease.held.workThread = Thread.currentThread();
             lease.interruptOnLoss();
             work.run(lease);
           } catch (Throwable e) {

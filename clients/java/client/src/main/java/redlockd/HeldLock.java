@@ -29,6 +29,9 @@ final class HeldLock {
   /** The latest grant. Only {@link #replaceWithHold} changes it. */
   volatile Grant grant;
 
+  /** The thread that runs the work of withLock or lead, or null if any thread may do the work. */
+  volatile Thread workThread;
+
   /** Completes when nothing is left to renew or release automatically. */
   final CompletableFuture<Void> ended = new CompletableFuture<>();
 
@@ -317,10 +320,9 @@ final class HeldLock {
   }
 
   /** Returns whether closing the client leaves the lease to its holder, without waiting for it. */
-  synchronized boolean outlastsClient(boolean isExiting) {
+  synchronized boolean outlastsClient(boolean awaitsWork) {
     boolean isUndecided = release == null && LeaseClock.now() < storedPeriodEnd();
-    // The JVM halts after its shutdown hooks, so a later release would never be sent.
-    return options.holdUntilReleased || (isUndecided && !isExiting);
+    return options.holdUntilReleased || (isUndecided && !awaitsWork);
   }
 
   long notice() {

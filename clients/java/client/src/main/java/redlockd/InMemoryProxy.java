@@ -18,6 +18,7 @@ import redlock.v1.Lock.RenewBatchRequest;
 import redlock.v1.Lock.RenewBatchResponse;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
+import redlock.v1.Operator.RevokeRequest;
 
 /** The proxy behind {@link InMemoryLocks}, which passes each request to its table or its queue. */
 final class InMemoryProxy implements Transport {
@@ -71,6 +72,8 @@ final class InMemoryProxy implements Transport {
       return table.check(check.getLockId());
     } else if (request instanceof GetRequest get) {
       return table.get(get.getName());
+    } else if (request instanceof RevokeRequest revoke) {
+      return table.revoke(revoke.getName());
     }
     return Int32Value.getDefaultInstance();
   }

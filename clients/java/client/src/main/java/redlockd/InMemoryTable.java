@@ -26,6 +26,8 @@ import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
 import redlock.v1.Lock.Renewed;
 import redlock.v1.Lock.StillHeld;
+import redlock.v1.Operator.Deleted;
+import redlock.v1.Operator.RevokeResponse;
 
 /** The leases and holds of the test double. {@link InMemoryProxy} serializes the calls. */
 final class InMemoryTable {
@@ -178,6 +180,13 @@ final class InMemoryTable {
         .ifPresent(
             entry -> response.setHeld(Holder.newBuilder().setOwner(entry.request.getOwner())));
     return response.build();
+  }
+
+  RevokeResponse revoke(String name) {
+    InMemoryLimits.checkName(name);
+    return entries.values().removeIf(entry -> entry.keys.containsKey(name))
+        ? RevokeResponse.newBuilder().setDeleted(Deleted.getDefaultInstance()).build()
+        : RevokeResponse.newBuilder().setFree(Free.getDefaultInstance()).build();
   }
 
   /** Removes all entries that cover a name or one of its slots, and returns their lock IDs. */

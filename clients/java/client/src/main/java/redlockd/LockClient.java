@@ -130,6 +130,7 @@ public final class LockClient implements AutoCloseable {
   public <T, E extends Exception> T withLock(
       String name, LockOptions options, LockedWork<T, E> work) throws E, InterruptedException {
     try (Lease lease = lock(name, options)) {
+      lease.held.workThread = Thread.currentThread();
       try {
         return work.run(lease);
       } catch (Throwable failure) {
@@ -167,6 +168,22 @@ public final class LockClient implements AutoCloseable {
                             response -> response.hasHeld() || response.hasFree())))
             .response();
     return state.hasHeld() ? Optional.of(state.getHeld().getOwner()) : Optional.empty();
+  }
+
+  /**
+   * Frees a lock at once, whoever holds it. This needs the {@code force} permission.
+   *
+   * <p>A holder that is still running finds the loss only at its next renewal, so the lock can have
+   * two holders until then. To release a lock safely in another process, use {@link Lease#detach}.
+   *
+   * @return whether the call ended a lease or an {@code atMostEvery} period
+   * @throws UnavailableException also if the response is lost. The lock may then be free, and a
+   *     second call could end the next holder's lease.
+   */
+  public boolean forceRelease(String name) throws InterruptedException {
+    LockOptions.checkName("name", name);
+    throwIfInterrupted();
+    return EventLoop.get(loop.submit(() -> ring.revokeNow(name)));
   }
 
   /**
@@ -341,7 +358,8 @@ public final class LockClient implements AutoCloseable {
    * LockOptions#interruptOnLoss}.
    *
    * <p>A lease in its {@code atMostEvery} period also stays until its holder closes it, because the
-   * work's result decides about the period. In a shutdown hook, the call waits up to 10 s for that.
+   * work's result decides about the period. In a shutdown hook, the call waits up to 10 s for that,
+   * unless the work of {@link #withLock} or {@link #lead} has itself called {@link System#exit}.
    */
   @Override
   public void close() {
@@ -353,7 +371,8 @@ public final class LockClient implements AutoCloseable {
     boolean isExiting = isExiting();
     for (HeldLock held : remaining) {
       EventLoop.await(held.ended, noticeEnd - LeaseClock.now());
-      if (held.outlastsClient(isExiting)) {
+      // The JVM halts after its shutdown hooks, so a later release would never be sent.
+      if (held.outlastsClient(isExiting && !isBlockedByShutdown(held.workThread))) {
         outlasting.add(held.ended);
       } else {
         EventLoop.await(held.ended, noticeEnd + ProxyRing.RETRY_TIMEOUT - LeaseClock.now());
@@ -392,6 +411,17 @@ public final class LockClient implements AutoCloseable {
     } catch (IllegalStateException e) {
       return true;
     }
+  }
+
+  /** Returns whether a thread, which may be null, cannot continue during this shutdown hook. */
+  private static boolean isBlockedByShutdown(Thread thread) {
+    if (thread == null) {
+      return false;
+    }
+    return thread == Thread.currentThread()
+        || Arrays.stream(thread.getStackTrace())
+            .filter(frame -> frame.getClassName().equals(Runtime.class.getName()))
+            .anyMatch(frame -> frame.getMethodName().equals("exit"));
   }
 
   private static void updateExitHook(Runnable update) {

@@ -14,6 +14,8 @@ import redlock.v1.Lock.ReleaseResponse;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
 import redlock.v1.LockServiceGrpc;
+import redlock.v1.Operator.RevokeRequest;
+import redlock.v1.OperatorServiceGrpc;
 import redlockd.Proxy.Reply;
 
 /** Calls that fail over between a client's proxies. Methods run on the event loop. */
@@ -67,6 +69,17 @@ final class ProxyRing {
         LockServiceGrpc.getRenewMethod(),
         request,
         response -> response.hasRenewed() || response.hasLost());
+  }
+
+  /** Deletes the leases on a name. The result is false if there were none. */
+  CompletableFuture<Boolean> revokeNow(String name) {
+    RevokeRequest request =
+        RevokeRequest.newBuilder().setName(name).setReason("released by name").setNow(true).build();
+    return call(
+            OperatorServiceGrpc.getRevokeMethod(),
+            request,
+            response -> response.hasDeleted() || response.hasFree())
+        .thenApply(reply -> reply.response().hasDeleted());
   }
 
   /** Releases a lease that no caller has received. */
@@ -163,13 +176,18 @@ final class ProxyRing {
       return result;
     }
 
+    /** Returns false for a Revoke without a response, whose retry could end the next lease. */
+    private boolean isSafeToRetry(UnavailableException error) {
+      return error.hadNoEffect || error.isFromProxy || !(request.get() instanceof RevokeRequest);
+    }
+
     private void retry(Proxy failed, UnavailableException error) {
       isInDoubt |= !error.hadNoEffect;
       long delay = errors.add(failed, error);
       Proxy next = skip(failed);
       if (isClosed) {
         result.completeExceptionally(UnavailableException.closed());
-      } else if (LeaseClock.now() + delay >= deadline) {
+      } else if (LeaseClock.now() + delay >= deadline || !isSafeToRetry(error)) {
         result.completeExceptionally(new UnavailableException(errors.toString()));
       } else {
         loop.executeAfter(delay, () -> send(next));

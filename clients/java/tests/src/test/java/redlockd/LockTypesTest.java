@@ -58,6 +58,23 @@ class LockTypesTest {
     }
 
     @Test
+    void forceReleaseEndsLeasesAndPeriods() throws Exception {
+      assertThat(other.forceRelease(name)).isFalse();
+
+      Lease lease = client.lock(name, WAITING);
+      assertThat(other.forceRelease(name)).isTrue();
+      assertThatThrownBy(lease::close).isInstanceOf(LostException.class);
+
+      client.lock(name, WAITING.shared(true)).detach();
+      client.lock(name, WAITING.shared(true)).detach();
+      assertThat(other.forceRelease(name)).isTrue();
+
+      client.lock(name, WAITING.atMostEvery(Duration.ofHours(1))).release();
+      assertThat(other.forceRelease(name)).isTrue();
+      other.lock(name, WAITING).release();
+    }
+
+    @Test
     void exclusiveLockPassesToItsWaiter() throws Exception {
       Lease lease = client.lock(name, LONG.owner("first"));
       assertThat(catchThrowableOfType(ContendedException.class, () -> other.lock(name)).owner())

@@ -58,6 +58,7 @@ class PackagingTest {
             var before = Thread.getAllStackTraces().keySet();
             try (LockClient client = LockClient.builder().servers(arguments[0]).build()) {
               client.lock("packaging").downgrade();
+              client.forceRelease("packaging/free");
             }
             var left = Thread.getAllStackTraces().keySet();
             left.removeAll(before);

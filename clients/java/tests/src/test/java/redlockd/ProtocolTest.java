@@ -51,6 +51,19 @@ class ProtocolTest {
   }
 
   @Test
+  void forceReleaseFailsOverUnlessItsResponseWasLost() throws Exception {
+    locks.hold("a", "other");
+    first.reject = request -> ScriptedProxy.brokenConnection();
+    assertThatThrownBy(() -> client.forceRelease("a")).isInstanceOf(UnavailableException.class);
+    assertThat(second.requests(Object.class)).isEmpty();
+
+    first.reject = request -> null;
+    second.reject = request -> ScriptedProxy.noQuorum();
+    assertThat(client.forceRelease("a")).isTrue();
+    assertThat(second.requests(Object.class)).hasSize(1);
+  }
+
+  @Test
   void splitsLongWaitsAtOneProxy() throws Exception {
     locks.hold("a", "other");
     // End the first request early, as its timeout would.
@@ -66,7 +79,7 @@ class ProtocolTest {
     locks.serveWaiters();
     Await.result(waiter).close();
     List<AcquireRequest> requests = first.requests(AcquireRequest.class);
-    assertThat(requests).allMatch(request -> request.getWait().getSeconds() == 20);
+    assertThat(requests).allMatch(request -> request.getWait().getSeconds() == 10);
     assertThat(requests.get(0).hasWaited()).isFalse();
     assertThat(Durations.nanos(requests.get(1).getWaited())).isPositive();
     assertThat(second.requests(Object.class)).isEmpty();
@@ -92,14 +105,14 @@ class ProtocolTest {
       Await.until("a second request", () -> first.requests(AcquireRequest.class).size() > 1);
       assertThat(first.requests(AcquireRequest.class))
           .extracting(request -> Durations.nanos(request.getWait()) / Durations.MILLISECOND)
-          .startsWith(1_500L, 20_000L);
+          .startsWith(1_500L, 10_000L);
     }
   }
 
   @Test
   void sendsFurtherWaitOnlyIfTheWaitOutlastsTheRequest() throws Exception {
     client.lock("a", LONG).close();
-    client.lock("a", LONG.waitFor(Duration.ofSeconds(20))).close();
+    client.lock("a", LONG.waitFor(Duration.ofSeconds(10))).close();
     client.lock("a", LONG.waitFor(Duration.ofHours(1))).close();
     client.lead("a", LONG, lease -> {});
     locks.hold("a", "other");
@@ -111,7 +124,7 @@ class ProtocolTest {
     assertThat(requests)
         .extracting(AcquireRequest::hasFurtherWait)
         .containsExactly(false, false, true, true, true, false);
-    assertThat(requests.get(2).getFurtherWait().getSeconds()).isBetween(3_570L, 3_580L);
+    assertThat(requests.get(2).getFurtherWait().getSeconds()).isBetween(3_580L, 3_590L);
     assertThat(requests.get(3).getFurtherWait().getSeconds()).isEqualTo(315_360_000);
   }
 
