@@ -138,7 +138,7 @@ func TestLeaseSurvivesProxyFailureButNotQuorumLoss(t *testing.T) {
 	}
 	<-ctx.Done()
 	var lost *Lost
-	if !errors.As(lease.Err(), &lost) || !strings.Contains(lost.Detail, cluster.URL+": unavailable: ") {
+	if !errors.As(lease.Err(), &lost) || !strings.Contains(lost.Detail, cluster.URL+": ") {
 		t.Errorf("%#v", lease.Err())
 	}
 	for _, node := range cluster.Nodes[:2] {
