@@ -3,7 +3,6 @@
 //! It passes commands, proxy messages and timer events to the state machine, sends the resulting
 //! messages, and opens new sessions for failover.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -11,14 +10,13 @@ use futures::future::BoxFuture;
 use redlock_proto::{ReleaseOutcome, ReleaseRequest, SessionResponse};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::clock;
 
-use super::address::Proxy;
 use super::command::Command;
-use super::send_times::MessageSendTimes;
-use super::session::{self, Session};
+use super::proxy_rotation::ProxyRotation;
+use super::session::{self, OpenedSession, Session};
 use super::state_machine::{LockStateMachine, ReleaseFailure, is_denial};
 
 /// Maximum number of unary `Release` RPCs in flight at once.
@@ -28,25 +26,22 @@ const MAX_UNARY_RELEASES: usize = 32;
 ///
 /// Reading the responses first prevents a stall of this process from looking like an unresponsive
 /// proxy.
-const MAX_READS_BEFORE_TIMERS: usize = 1_024;
+const MAX_BUFFERED_READS: usize = 1_024;
 
 /// Maximum time to wait for a session to close gracefully.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Initial and maximum backoff after all proxies have failed. The delay doubles with each round.
-const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-
-/// Bounds of the time between two sessions at one address, while the current session stays open.
-///
-/// This limits the connections while no proxy has a quorum. The lower bound applies when a held
-/// lease is about to expire.
-const SESSION_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
-
-/// Minimum timeout for opening a session. The timeout shrinks towards this value when a held lease
-/// is about to expire.
-const MIN_OPEN_TIMEOUT: Duration = Duration::from_millis(50);
-
-type OpenSessionFuture = BoxFuture<'static, Result<(Session, MessageSendTimes), String>>;
+/// The progress of an attempt to open a session at the proxy that the rotation has selected.
+pub(super) enum Opening {
+    Idle,
+    /// The attempt starts at this time, if it is still needed.
+    Scheduled(Instant),
+    /// The attempt has started, and its opening message has the sequence number `seq`.
+    Started {
+        seq: u64,
+        result: BoxFuture<'static, Result<OpenedSession, String>>,
+    },
+}
 
 /// State of the client's background task, which performs all I/O for the state machine.
 pub(super) struct BackgroundTask {
@@ -55,7 +50,7 @@ pub(super) struct BackgroundTask {
     pub(super) has_callers: bool,
     pub(super) proxies: ProxyRotation,
     pub(super) session: Option<Session>,
-    pub(super) opening: Option<OpenSessionFuture>,
+    pub(super) opening: Opening,
     pub(super) successor: Option<ReplacementSession>,
     pub(super) unary_releases: JoinSet<(u64, Result<ReleaseOutcome, ReleaseFailure>)>,
     /// The shutdown in progress, if any.
@@ -76,79 +71,17 @@ pub(super) struct Shutdown {
 /// The switch happens once all responses on the current session have arrived.
 #[derive(Debug)]
 pub(super) struct ReplacementSession {
-    session: Session,
-    send_times: MessageSendTimes,
-    proxy: usize,
+    opened: OpenedSession,
     /// Time at which to switch to this session even if the old session still has unanswered
     /// requests.
     deadline: Instant,
-}
-
-/// Round-robin selection of the next proxy to connect to.
-#[derive(Debug)]
-pub(super) struct ProxyRotation {
-    pub(super) all: Vec<Proxy>,
-    /// Index of the most recently tried proxy.
-    pub(super) last_tried: usize,
-    /// Index of the proxy that serves the current session.
-    pub(super) current: Option<usize>,
-    /// Number of connection attempts since the client last had a working session.
-    pub(super) attempts: u32,
-    pub(super) open_timeout: Duration,
-    /// The time of the last failover to each proxy, by index.
-    pub(super) opened_at: BTreeMap<usize, Instant>,
-}
-
-impl ProxyRotation {
-    /// Selects the next proxy to try.
-    ///
-    /// Returns the proxy, the backoff before trying it, and the timeout for opening the session.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "only the state machine has to be deterministic, not the background task"
-    )]
-    fn next(&mut self, shortest_left: Option<Duration>) -> (Proxy, Duration, Duration) {
-        self.last_tried = (self.last_tried + 1) % self.all.len();
-        if Some(self.last_tried) == self.current {
-            self.last_tried = (self.last_tried + 1) % self.all.len();
-        }
-
-        let rounds = self.attempts / u32::try_from(self.all.len()).unwrap_or(u32::MAX);
-        self.attempts = self.attempts.saturating_add(1);
-        let backoff = if rounds == 0 {
-            Duration::ZERO
-        } else {
-            let (initial, max) = RECONNECT_BACKOFF;
-            let doubled = initial * 2_u32.pow(rounds.min(8) - 1);
-            doubled.min(max).mul_f64(rand::random_range(0.5..=1.0))
-        };
-
-        let max_backoff = shortest_left.unwrap_or(Duration::MAX) / 4;
-        let proxy = self.all[self.last_tried].clone();
-        (proxy, backoff.min(max_backoff), self.effective_timeout(shortest_left))
-    }
-
-    /// Returns the rest of the `SESSION_INTERVAL` of the proxy that `next` has selected.
-    fn interval_left(&self, now: Instant, shortest_left: Option<Duration>) -> Duration {
-        let Some(&opened_at) = self.opened_at.get(&self.last_tried) else { return Duration::ZERO };
-        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
-        let interval = left.clamp(SESSION_INTERVAL.0, SESSION_INTERVAL.1);
-        (opened_at + interval).saturating_duration_since(now)
-    }
-
-    /// Returns how long to wait for one proxy to respond. The timeout shrinks when a held lease is
-    /// about to expire, which leaves time to try other proxies.
-    fn effective_timeout(&self, shortest_left: Option<Duration>) -> Duration {
-        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
-        self.open_timeout.min(left.max(MIN_OPEN_TIMEOUT))
-    }
 }
 
 /// An event that wakes the background task.
 enum BackgroundTaskEvent {
     Command(Option<Command>),
     Received(Result<SessionResponse, String>),
-    Opened(Box<Result<(Session, MessageSendTimes), String>>),
+    Opened(Box<Result<OpenedSession, String>>),
     SendReady(Option<mpsc::OwnedPermit<redlock_proto::SessionRequest>>),
     CallDone(Option<(u64, Result<ReleaseOutcome, ReleaseFailure>)>),
     Timer,
@@ -208,7 +141,9 @@ impl BackgroundTask {
             if has_outbound { self.machine.next_timer() } else { self.machine.next_wakeup() };
         let switch_deadline = self.successor.as_ref().map(|successor| successor.deadline);
         let notice_end = self.shutdown.as_ref().and_then(|shutdown| shutdown.notice_end);
-        let wake_at = [machine_deadline, switch_deadline, notice_end].into_iter().flatten().min();
+        let open_at = if let Opening::Scheduled(at) = self.opening { Some(at) } else { None };
+        let wake_at =
+            [machine_deadline, open_at, switch_deadline, notice_end].into_iter().flatten().min();
 
         tokio::select! {
             command = self.commands.recv(), if self.has_callers => {
@@ -230,37 +165,59 @@ impl BackgroundTask {
         }
     }
 
-    /// Starts connecting to a proxy if the client needs a new session.
-    ///
-    /// That is the case if there is work but no session, or if the current proxy is draining or too
-    /// slow. Cancels the attempt when it is no longer needed.
-    fn open_session_if_needed(&mut self) {
-        let is_wanted = match self.session {
+    /// Returns whether there is work but no session, or the current proxy is draining or too slow.
+    fn needs_new_session(&self) -> bool {
+        match self.session {
             _ if self.successor.is_some() => false,
             None => self.machine.needs_session(),
             Some(_) => self.machine.needs_failover(),
-        };
-        if !is_wanted {
-            self.opening = None;
-            return;
         }
-        if self.opening.is_some() {
-            return;
-        }
+    }
 
-        let seq = self.machine.next_seq();
+    /// Schedules, starts or cancels the attempt to open a session.
+    fn open_session_if_needed(&mut self) {
+        match self.opening {
+            // The proxy may have moved the session to the new stream, so cancelling would break it.
+            Opening::Started { .. } => {}
+            _ if !self.needs_new_session() => self.opening = Opening::Idle,
+            Opening::Idle => self.schedule_open(),
+            Opening::Scheduled(at) if at <= clock::now() => self.start_open(),
+            Opening::Scheduled(_) => {}
+        }
+    }
+
+    fn schedule_open(&mut self) {
         let now = clock::now();
         let shortest_left = self.machine.min_time_left(now);
-        let (proxy, mut pause, open_timeout) = self.proxies.next(shortest_left);
-        if self.session.is_some() && !self.machine.is_draining() {
+        let is_draining = self.machine.is_draining();
+
+        let mut pause = self.proxies.select_next(shortest_left, is_draining);
+        if self.session.is_some() && !is_draining {
             pause = pause.max(self.proxies.interval_left(now, shortest_left));
         }
+        self.opening = Opening::Scheduled(now + pause);
+    }
 
-        let opening = async move {
-            sleep(pause).await;
-            Session::open(proxy, seq, open_timeout).await
+    fn start_open(&mut self) {
+        let proxy = self.proxies.all[self.proxies.last_tried].clone();
+        let time_limit = self.proxies.effective_timeout(self.machine.min_time_left(clock::now()));
+
+        let mut request = self.machine.open_request();
+        if self.proxies.last_tried != self.proxies.current {
+            // A request to resume would delay the failover by a round trip.
+            request.session_id.clear();
+        }
+
+        self.opening = Opening::Started {
+            seq: request.seq,
+            result: Session::open(proxy, request, time_limit).boxed(),
         };
-        self.opening = Some(opening.boxed());
+    }
+
+    fn end_open(&mut self) {
+        if let Opening::Started { seq, .. } = std::mem::replace(&mut self.opening, Opening::Idle) {
+            self.machine.end_open(seq);
+        }
     }
 
     fn start_unary_releases(&mut self) {
@@ -298,7 +255,7 @@ impl BackgroundTask {
                 let detached = self.machine.detach(now, id);
                 if detached.is_ok() {
                     // A session cannot forget a lease, but a broken one neither renews nor releases it.
-                    self.disconnect();
+                    self.abandon_session();
                 }
                 let _ = reply.send(detached);
             }
@@ -326,33 +283,59 @@ impl BackgroundTask {
                 false
             }
             Ok(response) => self.machine.on_message(now, response).is_ok(),
-            Err(_) => false,
+            Err(_) => return self.disconnect(),
         };
 
         if !is_usable {
-            self.disconnect();
+            self.abandon_session();
         } else if !self.machine.needs_failover() {
             self.proxies.attempts = 0;
         }
     }
 
+    /// Drops the connection. The next one may resume the session.
     fn disconnect(&mut self) {
         self.session = None;
-        self.proxies.current = None;
         self.machine.on_disconnect();
     }
 
-    fn on_opened(&mut self, opened: Result<(Session, MessageSendTimes), String>) {
-        self.opening = None;
-        let Ok((session, send_times)) = opened else { return };
+    /// Drops the connection and any attempt to resume the session, so that its renewals end.
+    fn abandon_session(&mut self) {
+        self.end_open();
+        self.disconnect();
+        self.machine.forget_previous_session();
+    }
+
+    fn on_opened(&mut self, opened: Result<OpenedSession, String>) {
+        self.end_open();
+        let Ok(opened) = opened else { return };
 
         let now = clock::now();
-        let deadline = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
-        let proxy = self.proxies.last_tried;
-        self.proxies.opened_at.insert(proxy, now);
+        self.proxies.opened_at.insert(self.proxies.last_tried, now);
 
-        self.machine.begin_switch();
-        self.successor = Some(ReplacementSession { session, send_times, proxy, deadline });
+        if opened.response.resumed {
+            self.resume_session(opened);
+        } else if self.needs_new_session() {
+            let deadline = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
+            self.machine.begin_switch();
+            self.successor = Some(ReplacementSession { opened, deadline });
+        }
+    }
+
+    /// Switches to the stream that has resumed the session. The proxy no longer reads the old one.
+    fn resume_session(&mut self, OpenedSession { session, send_times, response }: OpenedSession) {
+        // The last responses on the old stream may grant some of the listed leases.
+        self.read_buffered_responses();
+        self.disconnect();
+
+        if self.machine.on_resumed(clock::now(), send_times, &response.leases).is_ok() {
+            self.use_session(session);
+        }
+    }
+
+    fn use_session(&mut self, session: Session) {
+        self.session = Some(session);
+        self.proxies.current = self.proxies.last_tried;
     }
 
     /// Switches to the replacement session once the current session is no longer needed.
@@ -363,12 +346,11 @@ impl BackgroundTask {
         let now = clock::now();
         let may_leave = self.session.is_none() || self.machine.can_switch();
         let ready = self.successor.take_if(|next| may_leave || next.deadline <= now);
-        let Some(ReplacementSession { session, send_times, proxy, .. }) = ready else { return };
+        let Some(ReplacementSession { opened, .. }) = ready else { return };
 
         self.machine.on_disconnect();
-        self.machine.on_session(now, send_times, session.keeps_place);
-        self.session = Some(session);
-        self.proxies.current = Some(proxy);
+        self.machine.on_session(now, opened.send_times, opened.response);
+        self.use_session(opened.session);
     }
 
     fn on_send_ready(&mut self, permit: Option<mpsc::OwnedPermit<redlock_proto::SessionRequest>>) {
@@ -381,12 +363,16 @@ impl BackgroundTask {
         }
     }
 
-    fn on_timer(&mut self) {
-        for _ in 0..MAX_READS_BEFORE_TIMERS {
+    fn read_buffered_responses(&mut self) {
+        for _ in 0..MAX_BUFFERED_READS {
             let Some(session) = &mut self.session else { break };
             let Some(received) = session.next().now_or_never() else { break };
             self.on_received(received);
         }
+    }
+
+    fn on_timer(&mut self) {
+        self.read_buffered_responses();
 
         let now = clock::now();
         self.machine.on_timer(now);
@@ -409,7 +395,7 @@ impl BackgroundTask {
 
         self.successor = None;
         self.machine.finish_close(clock::now());
-        self.disconnect();
+        self.abandon_session();
 
         if let Some(shutdown) = self.shutdown.take() {
             for done in shutdown.waiters {
@@ -426,12 +412,10 @@ async fn recv_if_connected(session: &mut Option<Session>) -> Result<SessionRespo
     }
 }
 
-async fn wait_for_open(
-    opening: &mut Option<OpenSessionFuture>,
-) -> Result<(Session, MessageSendTimes), String> {
+async fn wait_for_open(opening: &mut Opening) -> Result<OpenedSession, String> {
     match opening {
-        Some(opening) => opening.await,
-        None => std::future::pending().await,
+        Opening::Started { result, .. } => result.await,
+        Opening::Idle | Opening::Scheduled(_) => std::future::pending().await,
     }
 }
 

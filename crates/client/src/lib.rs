@@ -31,6 +31,9 @@
 //! visible change to a [`Lease`] is a new lock ID. Before leaving a proxy that is shutting down,
 //! the client waits for its outstanding responses, so that the outcome of each release is known.
 //!
+//! The client tries its current proxy last. If that proxy still has the session, the client resumes
+//! it, and the lock IDs stay the same.
+//!
 //! # Lease expiry and fencing
 //!
 //! The client computes a lease's expiry on the local monotonic clock. It counts from just before it
@@ -49,6 +52,7 @@
 //! - `state_machine`: the state machine that makes all decisions, without I/O or clock access.
 //! - `send_times`: the send times from which validity is counted.
 //! - `session`: one connection and its stream.
+//! - `proxy_rotation`: the order and timing of reconnects.
 //! - `background_task`: the task that connects the state machine to a session.
 
 // A library must not write to the application's stdout or stderr.
@@ -75,6 +79,7 @@ mod lease;
 mod lease_state;
 mod lease_transfer;
 mod outcome;
+mod proxy_rotation;
 mod queries;
 mod request;
 mod send_times;
@@ -83,12 +88,13 @@ mod state_machine;
 pub mod testing;
 
 use address::{Credentials, Proxy};
-use background_task::{BackgroundTask, ProxyRotation};
+use background_task::{BackgroundTask, Opening};
 use command::{Command, LockOptions, PendingCaller};
 use lease::LeaseHandle;
 use lease::reentry::{self, LeaseRegistry};
 use lease_state::LeaseState;
-use session::Session;
+use proxy_rotation::ProxyRotation;
+use session::{OpenedSession, Session};
 use state_machine::{LockStateMachine, StateMachineConfig};
 
 pub use address::ConnectError;
@@ -256,10 +262,11 @@ impl ClientBuilder {
         loop {
             let mut failures = Vec::new();
             for (current, proxy) in proxies.iter().enumerate() {
-                match Session::open(proxy.clone(), machine.next_seq(), self.open_timeout).await {
+                let request = machine.first_open_request();
+                match Session::open(proxy.clone(), request, self.open_timeout).await {
                     Err(reason) => failures.push(format!("{proxy}: {reason}")),
-                    Ok((session, send_times)) => {
-                        machine.on_session(clock::now(), send_times, session.keeps_place);
+                    Ok(OpenedSession { session, send_times, response }) => {
+                        machine.on_session(clock::now(), send_times, response);
                         return Ok(self.start(machine, proxies, current, session));
                     }
                 }
@@ -284,7 +291,7 @@ impl ClientBuilder {
         let proxies = ProxyRotation {
             all: all.clone(),
             last_tried: current,
-            current: Some(current),
+            current,
             attempts: 0,
             opened_at: BTreeMap::new(),
             open_timeout: self.open_timeout,
@@ -297,7 +304,7 @@ impl ClientBuilder {
             has_callers: true,
             proxies,
             session: Some(session),
-            opening: None,
+            opening: Opening::Idle,
             successor: None,
             unary_releases: JoinSet::new(),
             shutdown: None,

@@ -36,6 +36,20 @@ impl MessageSendTimes {
         self.last_seq = seq;
     }
 
+    /// Appends the send times of the stream that has resumed this session.
+    pub(super) fn followed_by(mut self, next: Self) -> Self {
+        // This stream was still in use after the next one's first message. A lookup of that message
+        // can fall back to these entries, so none of them may be later.
+        if let Some(&(first_seq, first_sent)) = next.entries.front() {
+            self.entries.retain(|(seq, sent)| *seq < first_seq && *sent <= first_sent);
+        }
+
+        for (seq, sent) in next.entries {
+            self.on_send(seq, sent);
+        }
+        self
+    }
+
     /// Discards every other stored send time to bound memory use.
     ///
     /// A lookup of a discarded entry uses the preceding one, which is earlier and therefore safe.
@@ -111,6 +125,24 @@ mod tests {
             None,
             "precedes the first message"
         );
+    }
+
+    #[test]
+    fn overlapping_streams_never_yield_a_later_time() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut old = MessageSendTimes::default();
+        let mut new = MessageSendTimes::default();
+        old.on_send(1, at(0));
+        new.on_send(100, at(10));
+        old.on_send(2, at(20));
+        old.on_send(3, at(30));
+
+        let mut both = old.followed_by(new);
+        assert_eq!(both.validity_start(100, Duration::ZERO, at(50)), Some(at(10)));
+
+        both.thin();
+        assert_eq!(both.validity_start(100, Duration::ZERO, at(50)), Some(at(0)));
     }
 
     proptest! {

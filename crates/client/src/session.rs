@@ -16,20 +16,26 @@ use hyper_util::rt::TokioIo;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::session_request::Message as ClientMessage;
 use redlock_proto::session_response::Message as ProxyMessage;
-use redlock_proto::{ReleaseOutcome, ReleaseRequest, SessionOpen, SessionRequest, SessionResponse};
+use redlock_proto::{
+    ReleaseOutcome, ReleaseRequest, SessionOpen, SessionOpened, SessionRequest, SessionResponse,
+    proto_duration,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::codegen::http;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Uri;
 use tonic::{Code, Response, Status, Streaming};
+use tower::ServiceExt;
 
 use crate::clock;
 
 use super::address::{Calls, Proxy, reason};
 use super::send_times::MessageSendTimes;
-use super::state_machine::ReleaseFailure;
+use super::state_machine::{OpenRequest, ReleaseFailure};
 
 /// Capacity of the outbound message queue.
 const OUTBOUND_CAPACITY: usize = 64;
@@ -37,6 +43,12 @@ const OUTBOUND_CAPACITY: usize = 64;
 /// Interval between HTTP/2 pings that detect a dead proxy. Proxies allow at most one every 5 s.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long the proxy keeps renewing after it has seen the stream break.
+///
+/// Any time above zero makes a session resumable. A longer one would extend the leases of a client
+/// that was killed.
+const REATTACH: Duration = Duration::from_micros(1);
 
 /// Duplicate handle to a connection's socket. Dropping it shuts down both directions immediately,
 /// so that queued messages are never sent.
@@ -99,31 +111,58 @@ pub(super) struct Session {
     proxy: Proxy,
     /// The bearer token with which the session was opened. Its `Debug` output omits the value.
     token: Option<AsciiMetadataValue>,
-    /// Whether the proxy keeps a caller's place in the wait queue across several requests.
-    pub(super) keeps_place: bool,
+}
+
+/// A session that a proxy has just opened or resumed.
+#[derive(Debug)]
+pub(super) struct OpenedSession {
+    pub(super) session: Session,
+    pub(super) send_times: MessageSendTimes,
+    /// The proxy's response, with the leases of all its pages.
+    pub(super) response: SessionOpened,
 }
 
 type ErrorMessage = String;
 
 impl Session {
-    /// Opens a session with `proxy`, failing after `time_limit`. `seq` is the sequence number for
-    /// the `SessionOpen` message.
+    /// Opens a session with `proxy`, failing after `time_limit`.
+    ///
+    /// A request to resume ends the old stream even if its response is lost. It is therefore sent
+    /// only after the new connection has carried a response, and then has its own `time_limit`.
     pub(super) async fn open(
         proxy: Proxy,
-        seq: u64,
+        request: OpenRequest,
         time_limit: Duration,
-    ) -> Result<(Self, MessageSendTimes), ErrorMessage> {
-        let opened = timeout(time_limit, Self::try_open(proxy, seq)).await;
-        opened.unwrap_or_else(|_| Err(format!("no response within {time_limit:?}")))
+    ) -> Result<OpenedSession, ErrorMessage> {
+        let started = clock::now();
+        let time_left = || time_limit.saturating_sub(clock::now() - started);
+        let too_slow = |_| format!("no response within {time_limit:?}");
+
+        let token = proxy.token();
+        let (calls, socket) = timeout(time_limit, connect(&proxy)).await.map_err(too_slow)??;
+
+        let stream_timeout = if request.session_id.is_empty() {
+            time_left()
+        } else {
+            timeout(time_left(), round_trip(calls.clone())).await.map_err(too_slow)??;
+            time_limit
+        };
+        let stream = Self::open_stream(proxy, token, calls, socket, request);
+        timeout(stream_timeout, stream).await.map_err(too_slow)?
     }
 
-    async fn try_open(proxy: Proxy, seq: u64) -> Result<(Self, MessageSendTimes), ErrorMessage> {
-        let token = proxy.token();
-        let (calls, socket) = connect(&proxy).await?;
-
+    async fn open_stream(
+        proxy: Proxy,
+        token: Option<AsciiMetadataValue>,
+        calls: Calls,
+        socket: SocketGuard,
+        OpenRequest { seq, session_id }: OpenRequest,
+    ) -> Result<OpenedSession, ErrorMessage> {
         let (outbound, mut unsent) = mpsc::channel(OUTBOUND_CAPACITY);
         let mut send_times = MessageSendTimes::default();
         let message = Some(ClientMessage::Open(SessionOpen {
+            session_id,
+            reattach: Some(proto_duration(REATTACH)),
             explicit_close: true,
             ..SessionOpen::default()
         }));
@@ -148,15 +187,22 @@ impl Session {
             inbound: response.into_inner(),
             proxy,
             token,
-            keeps_place: false,
         };
 
-        let Some(ProxyMessage::Opened(opened)) = session.next().await?.message else {
-            let message = "protocol error: the proxy's first session message was not SessionOpened";
-            return Err(message.to_owned());
-        };
-        session.keeps_place = opened.keeps_place;
-        Ok((session, send_times))
+        let mut response = session.next_opened().await?;
+        while response.more {
+            let page = session.next_opened().await?;
+            response.leases.extend(page.leases);
+            response.more = page.more;
+        }
+        Ok(OpenedSession { session, send_times, response })
+    }
+
+    async fn next_opened(&mut self) -> Result<SessionOpened, ErrorMessage> {
+        match self.next().await?.message {
+            Some(ProxyMessage::Opened(opened)) => Ok(opened),
+            _ => Err("protocol error: the session did not start with SessionOpened".to_owned()),
+        }
     }
 
     /// Receives the next message, or returns the reason why the session ended. Cancel safe.
@@ -238,6 +284,19 @@ async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
     let calls = proxy.calls(channel)?;
     let socket = socket.ok_or("the connection to the proxy was not established")?;
     Ok((calls, socket))
+}
+
+/// Sends a health check, which needs no credentials, and waits for any response.
+async fn round_trip(calls: Calls) -> Result<(), ErrorMessage> {
+    const EMPTY_GRPC_MESSAGE: &str = "\0\0\0\0\0";
+
+    let request = http::Request::post("/grpc.health.v1.Health/Check")
+        .version(http::Version::HTTP_2)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Body::new(EMPTY_GRPC_MESSAGE.to_owned()))
+        .map_err(|error| reason(&error))?;
+    calls.oneshot(request).await.map(drop).map_err(|error| reason(&error))
 }
 
 /// Releases a lease with a unary call.

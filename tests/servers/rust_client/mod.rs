@@ -6,6 +6,7 @@ mod failover;
 mod leases;
 mod lock_types;
 mod recording;
+mod resume;
 
 use std::time::Duration;
 

@@ -2,32 +2,32 @@
 
 use std::time::Duration;
 
+use redlock_proto::SessionOpened;
 use tokio::time::Instant;
 
 use crate::send_times::MessageSendTimes;
 
-use super::{LockPhase, LockStateMachine, QueuedMessage, SessionState};
+use super::{LockPhase, LockStateMachine, PreviousSession, QueuedMessage, SessionState};
 
 impl LockStateMachine {
-    /// Starts using a newly opened session. Queues requests to move the held leases to that session
-    /// and to retry the pending acquires.
-    ///
-    /// Leases that expire first are moved first.
+    /// Starts using a new session, which has no leases.
     pub(crate) fn on_session(
         &mut self,
         now: Instant,
         send_times: MessageSendTimes,
-        keeps_place: bool,
+        opened: SessionOpened,
     ) {
-        self.session = Some(SessionState {
-            send_times,
-            last_sent: now,
-            last_received: now,
-            is_draining: false,
-            keeps_place,
-            awaited_before_switch: None,
-        });
+        self.previous = None;
+        self.session =
+            Some(SessionState::new(now, opened.session_id, send_times, opened.keeps_place));
+        self.queue_interrupted_work();
+    }
 
+    /// Queues requests to move the detached leases to the current session, and to retry the pending
+    /// acquires.
+    ///
+    /// Leases that expire first are moved first.
+    pub(super) fn queue_interrupted_work(&mut self) {
         let mut detached: Vec<(Instant, u64)> = Vec::new();
         let mut queued_acquires = Vec::new();
         for (id, entry) in &mut self.entries {
@@ -84,8 +84,11 @@ impl LockStateMachine {
 
     /// Handles the loss of the session. The outcome of every request in flight is unknown.
     pub(crate) fn on_disconnect(&mut self) {
-        self.session = None;
-        self.entry_by_seq.clear();
+        let entry_by_seq = std::mem::take(&mut self.entry_by_seq);
+        if let Some(state) = self.session.take() {
+            self.previous = Some(PreviousSession { state, entry_by_seq });
+        }
+
         self.outbox.clear();
         self.adopt_queue.clear();
         self.adopting.clear();

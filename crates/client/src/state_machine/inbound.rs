@@ -15,7 +15,7 @@ use crate::send_times::offset_send_time;
 
 use super::{
     DEFAULT_RETRY_DELAY, LockEntry, LockPhase, LockStateMachine, PendingDowngrade,
-    ProtocolViolation, QueuedMessage, ReleaseFailure,
+    ProtocolViolation, QueuedMessage, ReleaseFailure, expects_renewal,
 };
 
 /// Numeric gRPC status code, as sent in `SessionFailed.code`.
@@ -199,8 +199,7 @@ impl LockStateMachine {
         }
 
         entry.min_hold_until = entry.period_end;
-        let needs_ttl_reduction =
-            entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
+        let needs_ttl_reduction = entry.has_long_first_ttl();
         if let Some(caller) = entry.caller.take() {
             // If the caller has gone in the meantime, its drop guard releases the lease.
             let _ = caller.reply.send(Ok(state));
@@ -243,6 +242,9 @@ impl LockStateMachine {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let Some(state) = &entry.state else { return };
         state.extend(now, end);
+        if let Some(session) = &mut self.session {
+            session.probe.take_if(|(_, probed)| *probed == id);
+        }
 
         if let LockPhase::Held { lease, .. } = entry.phase {
             entry.phase = LockPhase::Held { lease, overdue_at: renewal_overdue_at(now, state) };
@@ -392,6 +394,10 @@ impl LockStateMachine {
         let after = failed.retry_after.map(|after| duration(Some(after)));
         if let Some(id) = self.pending_acquire(failed.request) {
             return self.on_acquire_failed(now, id, failed, after);
+        }
+
+        if failed.code == UNAVAILABLE {
+            self.on_probe_failed(failed.request, &failed.message);
         }
 
         if let Some(downgrade) = self.take_downgrade(failed.request) {
@@ -623,9 +629,9 @@ fn is_auth_error(code: u32) -> bool {
 ///
 /// The deadline is just after half of the lease's validity has passed. That is late enough for the
 /// proxy's own expiry warning to arrive first, and early enough to complete a failover.
-/// Returns `None` if the lease lasts until its maximum hold, so that no renewal is expected.
+/// Returns `None` if no renewal is expected.
 fn renewal_overdue_at(now: Instant, state: &LeaseState) -> Option<Instant> {
-    if state.lasts_until_max_hold() {
+    if !expects_renewal(now, state) {
         return None;
     }
 

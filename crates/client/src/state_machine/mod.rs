@@ -7,7 +7,8 @@
 //! the operation in progress, and its timer records when to act if no response arrives.
 //!
 //! A broken session only changes phases. Pending acquires are retried, held leases are adopted by
-//! (moved to) the next session, and pending releases are retried as unary calls.
+//! (moved to) the next session, and pending releases are retried as unary calls. If the proxy
+//! resumes the session instead, the leases that it still has need no adoption.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,11 +26,14 @@ mod failover;
 mod inbound;
 mod outbound;
 mod release;
+mod resume;
 mod timers;
 
 pub(super) use inbound::is_denial;
 use release::PendingRelease;
 pub(super) use release::ReleaseFailure;
+pub(super) use resume::OpenRequest;
+use resume::PreviousSession;
 
 /// Minimum and maximum delay before a retry.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
@@ -187,6 +191,11 @@ impl LockEntry {
         if self.release.is_some() { None } else { self.state.as_deref() }
     }
 
+    /// Returns whether the lock is acquired with a TTL that spans its `at_most_every` period.
+    fn has_long_first_ttl(&self) -> bool {
+        self.options.first_ttl > self.options.lock.ttl && !self.progress.uses_long_hold
+    }
+
     /// Returns when both the lease and its `at_most_every` period end, or `None` before the grant.
     fn stored_until(&self) -> Option<Instant> {
         let valid_until = self.state.as_ref()?.valid_until();
@@ -264,6 +273,10 @@ enum QueuedMessage {
     /// The initial TTL spans the lock's minimum hold period (`at_most_every`). If renewals kept
     /// using it, a crashed holder would block other callers for another whole period.
     ReduceTtl(EntryId),
+    /// Renews one lease of a resumed session, to find out whether the proxy has a quorum.
+    ///
+    /// The proxy renews all these leases anyway, but does not report each failure.
+    Probe(EntryId),
 }
 
 impl QueuedMessage {
@@ -278,6 +291,8 @@ impl QueuedMessage {
 /// The state machine's bookkeeping for the current session with a proxy.
 #[derive(Debug)]
 struct SessionState {
+    /// The secret with which the session can be resumed. Empty if the proxy has sent none.
+    id: String,
     send_times: MessageSendTimes,
     last_sent: Instant,
     last_received: Instant,
@@ -290,6 +305,23 @@ struct SessionState {
     /// `Some` once a replacement session is ready, after which no new requests are sent on this
     /// one.
     awaited_before_switch: Option<Vec<EntryId>>,
+    /// The sequence number and the entry of the [probe](QueuedMessage::Probe), until its result.
+    probe: Option<(u64, EntryId)>,
+}
+
+impl SessionState {
+    fn new(now: Instant, id: String, send_times: MessageSendTimes, keeps_place: bool) -> Self {
+        Self {
+            id,
+            send_times,
+            last_sent: now,
+            last_received: now,
+            is_draining: false,
+            keeps_place,
+            awaited_before_switch: None,
+            probe: None,
+        }
+    }
 }
 
 /// I/O-free state machine that tracks all locks of one client.
@@ -302,6 +334,8 @@ pub(super) struct LockStateMachine {
     /// The number of entries with each TTL. The shortest TTL sets the keep-alive interval.
     ttls: BTreeMap<Duration, usize>,
     session: Option<SessionState>,
+    /// The session to resume. `None` while there is a current one.
+    previous: Option<PreviousSession>,
     /// The entry that each sequence number and lease number of the current session refers to.
     entry_by_seq: BTreeMap<u64, EntryId>,
     outbox: VecDeque<QueuedMessage>,
@@ -326,6 +360,7 @@ impl LockStateMachine {
             timers: BTreeSet::new(),
             ttls: BTreeMap::new(),
             session: None,
+            previous: None,
             entry_by_seq: BTreeMap::new(),
             outbox: VecDeque::new(),
             adopt_queue: VecDeque::new(),
@@ -606,6 +641,11 @@ fn sequence_numbers(phase: LockPhase) -> Vec<u64> {
         | LockPhase::UnaryReleaseQueued { .. }
         | LockPhase::UnaryReleasing => Vec::new(),
     }
+}
+
+/// Returns whether a renewal could still extend the lease.
+fn expects_renewal(now: Instant, state: &LeaseState) -> bool {
+    !state.is_lost(now) && !state.lasts_until_max_hold()
 }
 
 fn midpoint(now: Instant, end: Instant) -> Instant {

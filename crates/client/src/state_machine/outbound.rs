@@ -17,8 +17,8 @@ const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// Longest wait per acquire request. Longer waits are split into several requests.
 ///
 /// Applies only if the proxy keeps the caller's place in the wait queue between requests. The limit
-/// exists because a load balancer closes a stream that has been silent for about a minute.
-const WAIT_SLICE: Duration = Duration::from_secs(20);
+/// exists because a load balancer may close a stream that has been silent for 15 s.
+const WAIT_SLICE: Duration = Duration::from_secs(10);
 
 /// Longest wait for the first acquire request if several proxies are configured.
 ///
@@ -76,7 +76,7 @@ impl LockStateMachine {
         self.outbox.pop_front()
     }
 
-    pub(crate) fn next_seq(&mut self) -> u64 {
+    pub(super) fn next_seq(&mut self) -> u64 {
         self.seq += 1;
         self.seq
     }
@@ -149,7 +149,12 @@ impl LockStateMachine {
                 Some(ClientMessage::Cancel(proto::SessionCancel { acquire }))
             }
             QueuedMessage::Downgrade(id) => self.downgrade_message(id, seq),
-            QueuedMessage::ReduceTtl(id) => self.reduce_ttl_message(id),
+            QueuedMessage::ReduceTtl(id) => self.renew_message(id),
+            QueuedMessage::Probe(id) => {
+                let message = self.renew_message(id)?;
+                self.session.as_mut()?.probe = Some((seq, id));
+                Some(message)
+            }
             QueuedMessage::ReleaseOrphan(lease) => {
                 Some(ClientMessage::Release(proto::SessionRelease { lease, ..Default::default() }))
             }
@@ -164,7 +169,7 @@ impl LockStateMachine {
         Some(ClientMessage::Renew(proto::SessionRenew { lease, ttl: None, downgrade: true }))
     }
 
-    fn reduce_ttl_message(&self, id: u64) -> Option<ClientMessage> {
+    fn renew_message(&self, id: u64) -> Option<ClientMessage> {
         let entry = self.entries.get(&id)?;
         let LockPhase::Held { lease, .. } = entry.phase else { return None };
 

@@ -18,8 +18,10 @@ use crate::outcome::LockId;
 use super::*;
 
 mod release;
+mod resume;
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const SESSION_ID: &str = "session";
 const TTL: Duration = Duration::from_secs(10);
 
 fn proto_duration(duration: Duration) -> Option<prost_types::Duration> {
@@ -66,7 +68,12 @@ impl Harness {
     fn connect(&mut self) {
         let mut send_times = MessageSendTimes::default();
         send_times.on_send(self.machine.next_seq(), self.now);
-        self.machine.on_session(self.now, send_times, self.keeps_place);
+        let opened = proto::SessionOpened {
+            session_id: SESSION_ID.to_owned(),
+            keeps_place: self.keeps_place,
+            ..Default::default()
+        };
+        self.machine.on_session(self.now, send_times, opened);
     }
 
     fn options(&self, wait: Duration) -> AcquireOptions {
@@ -328,10 +335,10 @@ fn a_cancelled_long_hold_with_an_unknown_result_is_abandoned() {
 fn a_long_wait_continues_at_once_and_states_its_age() {
     let mut harness = Harness { keeps_place: true, ..Harness::new(false) };
     harness.connect();
-    let _caller = harness.acquire(harness.options(ms(30_000)));
+    let _caller = harness.acquire(harness.options(ms(20_000)));
     let (seq, first) = harness.expect_acquire();
-    assert_eq!(first.request.unwrap().wait, proto_duration(ms(20_000)));
-    harness.now += ms(20_001);
+    assert_eq!(first.request.unwrap().wait, proto_duration(ms(10_000)));
+    harness.now += ms(10_001);
     harness.receive(
         seq,
         ProxyMessage::Contended(proto::SessionContended { acquire: seq, contended: None }),
@@ -339,7 +346,7 @@ fn a_long_wait_continues_at_once_and_states_its_age() {
     let second = harness.expect_acquire().1.request.unwrap();
     assert_eq!(
         (second.wait, second.waited),
-        (proto_duration(ms(9_999)), proto_duration(ms(20_001)))
+        (proto_duration(ms(9_999)), proto_duration(ms(10_001)))
     );
 }
 

@@ -1,0 +1,86 @@
+//! Selects the proxy, the delay and the timeout for each attempt to open a session.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::address::Proxy;
+
+/// Initial and maximum backoff after all proxies have failed. The delay doubles with each round.
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+
+/// Bounds of the time between two sessions at one address, while the current session stays open.
+///
+/// This limits the connections while no proxy has a quorum. The lower bound applies when a held
+/// lease is about to expire.
+const SESSION_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
+
+/// Minimum timeout for opening a session. The timeout shrinks towards this value when a held lease
+/// is about to expire.
+const MIN_OPEN_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Round-robin selection of the next proxy to connect to.
+#[derive(Debug)]
+pub(super) struct ProxyRotation {
+    pub(super) all: Vec<Proxy>,
+    /// Index of the most recently tried proxy.
+    pub(super) last_tried: usize,
+    /// Index of the proxy that serves the current session, or served the last one.
+    pub(super) current: usize,
+    /// Number of connection attempts since the client last had a working session.
+    pub(super) attempts: u32,
+    pub(super) open_timeout: Duration,
+    /// The time of the last failover to each proxy, by index.
+    pub(super) opened_at: BTreeMap<usize, Instant>,
+}
+
+impl ProxyRotation {
+    /// Selects the next proxy to try, and returns the backoff before trying it.
+    ///
+    /// The current proxy comes after all others, because only the connection to it may be at fault.
+    /// While it `is_draining`, it is selected only if there is no other address.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only the state machine has to be deterministic, not the background task"
+    )]
+    pub(super) fn select_next(
+        &mut self,
+        shortest_left: Option<Duration>,
+        is_draining: bool,
+    ) -> Duration {
+        let has_untried_others = (self.attempts as usize) < self.all.len() - 1;
+        self.last_tried = (self.last_tried + 1) % self.all.len();
+        if self.last_tried == self.current && (has_untried_others || is_draining) {
+            self.last_tried = (self.last_tried + 1) % self.all.len();
+        }
+
+        let rounds = self.attempts / u32::try_from(self.all.len()).unwrap_or(u32::MAX);
+        self.attempts = self.attempts.saturating_add(1);
+        let backoff = if rounds == 0 {
+            Duration::ZERO
+        } else {
+            let (initial, max) = RECONNECT_BACKOFF;
+            let doubled = initial * 2_u32.pow(rounds.min(8) - 1);
+            doubled.min(max).mul_f64(rand::random_range(0.5..=1.0))
+        };
+
+        let max_backoff = shortest_left.unwrap_or(Duration::MAX) / 4;
+        backoff.min(max_backoff)
+    }
+
+    /// Returns the rest of the `SESSION_INTERVAL` of the proxy that was selected last.
+    pub(super) fn interval_left(&self, now: Instant, shortest_left: Option<Duration>) -> Duration {
+        let Some(&opened_at) = self.opened_at.get(&self.last_tried) else { return Duration::ZERO };
+        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
+        let interval = left.clamp(SESSION_INTERVAL.0, SESSION_INTERVAL.1);
+        (opened_at + interval).saturating_duration_since(now)
+    }
+
+    /// Returns how long to wait for one proxy to respond. The timeout shrinks when a held lease is
+    /// about to expire, which leaves time to try other proxies.
+    pub(super) fn effective_timeout(&self, shortest_left: Option<Duration>) -> Duration {
+        let left = shortest_left.unwrap_or(Duration::MAX) / 4;
+        self.open_timeout.min(left.max(MIN_OPEN_TIMEOUT))
+    }
+}
