@@ -124,3 +124,22 @@ async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
         &["--at-most-every", "limits.max_hold", "35d"],
     );
 }
+
+#[tokio::test]
+async fn a_signal_that_reopens_the_period_is_reported() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let script = "trap 'exit 0' TERM; kill $REDLOCK_RUN; while :; do sleep 0.05; done";
+    let job = ["sh", "-c", script];
+
+    let without_period = ran(&proxy, &[], &job);
+    assert_eq!((without_period.code, without_period.stderr.contains("interrupted")), (DONE, false));
+
+    let reopened = ran(&proxy, &["-q", "--at-most-every", "4m"], &job);
+    assert_eq!(reopened.code, DONE);
+    assert_contains(&reopened.stderr, &["can run again", "SIGTERM interrupted"]);
+
+    let counted = ran(&proxy, &["--at-most-every", "4m", "--also-after-failure"], &job);
+    assert_eq!((counted.code, counted.stderr.contains("interrupted")), (DONE, false));
+    assert_eq!(ran(&proxy, &["--at-most-every", "4m"], &["true"]).code, CONFLICT);
+}

@@ -27,6 +27,7 @@ use redlockd_format::holder::{hold_terms, owner_label};
 mod exec_wrapper;
 mod nested_invocation;
 mod once_per;
+mod period_outcome;
 mod processes;
 mod signals;
 mod supervisor;
@@ -35,6 +36,7 @@ mod wait_notice;
 
 pub use exec_wrapper::{RunChildArgs, run_child};
 use once_per::{OncePerArgs, PeriodicJob};
+use period_outcome::PeriodOutcome;
 use signals::Signals;
 use supervisor::SupervisedCommand;
 
@@ -116,7 +118,7 @@ Environment of the command:
   REDLOCK_FENCING_TOKEN  Fencing token. The protected resource should reject
                          any token lower than the highest it has seen
   REDLOCK_LOCK_ID        Secret lock ID. It becomes invalid if the lease moves
-                         to another proxy
+                         to another proxy, or the connection is closed
   REDLOCK_LOCK_IDS       Lock IDs of this and all outer runs, one per line
   REDLOCK_PERIOD         The --once-per period, such as 2026-12-27
 
@@ -396,21 +398,25 @@ async fn run_under(
     let period = periodic.map(|job| job.period.label.as_str());
     let mut command = SupervisedCommand::start(args, &lease, period)?;
     let exit = command.supervise(&lease, termination, signals).await?;
-    let has_failed = exit.code != ExitCode::DONE && !args.also_after_failure;
+    let outcome = period_outcome::decide(args, period, exit);
 
     // The next holder of the lock must find the marker, so store it before the release.
-    if !has_failed && let Some(job) = periodic {
-        job.record(client, &lease, exit, signals).await;
+    if outcome == PeriodOutcome::Used
+        && let Some(job) = periodic
+    {
+        job.record(client, &lease, exit.code, signals).await;
     }
 
     // A lease that was lost while the marker was stored did cover the command.
     let was_valid = lease.is_valid();
-    // A command that a shutdown interrupts often exits with 0, although its work is unfinished.
-    let ends_period = has_failed || (exit.interrupted_by.is_some() && !args.also_after_failure);
 
     // Release only now, when no process of the command can still rely on the lock.
-    let release =
-        async { if ends_period { lease.release_at_once().await } else { lease.release().await } };
+    let release = async {
+        match outcome {
+            PeriodOutcome::Used => lease.release().await,
+            PeriodOutcome::Open => lease.release_at_once().await,
+        }
+    };
     let name = text::name(&args.name);
     match signals.clean_up(release).await {
         Some(Err(error)) => output::note(format_args!("{name}: {error}")),

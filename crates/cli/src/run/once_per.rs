@@ -18,7 +18,6 @@ use tokio::sync::OnceCell;
 
 use super::nested_invocation::{MAX_ENCLOSING_LOCKS, enclosing_lock_ids};
 use super::signals::Signals;
-use super::supervisor::CommandExit;
 use super::{RunArgs, failure};
 use crate::calendar::{Calendar, CalendarUnit, Period, now, parse_time_of_day, parse_time_zone};
 use crate::marker::{self, Marker, RunResult};
@@ -264,25 +263,19 @@ impl<'a> PeriodicJob<'a> {
         Ok(())
     }
 
-    /// Marks the period as done if the command's `exit` counts. Prints a message if the period
-    /// stays open although the exit code suggests otherwise.
+    /// Marks the period as done by a command that exited with `code`, or prints why that failed.
     pub(super) async fn record(
         &self,
         client: &Client,
         lease: &Lease,
-        exit: CommandExit,
+        code: ExitCode,
         signals: &mut Signals,
     ) {
         let name = text::name(&self.args.name);
         let label = &self.period.label;
-        if let Some(signal) = exit.interrupted_by {
-            return output::note(format_args!(
-                "{name}: {label} is not marked as done, because {signal} interrupted the command"
-            ));
-        }
 
-        let reason = RunResult::reason(exit.code);
-        let stored = signals.clean_up(self.mark_done(client, lease, exit.code, &reason)).await;
+        let reason = RunResult::reason(code);
+        let stored = signals.clean_up(self.mark_done(client, lease, code, &reason)).await;
         if let Err(why) = stored.unwrap_or_else(|| Err("interrupted by a signal".to_owned())) {
             output::note(format_args!(
                 "{name}: the command {reason}, but it may run again because {label} could not be \
