@@ -19,8 +19,8 @@ use redlockd_format::duration::{format_proto_duration, from_proto};
 use redlockd_format::holder::{hold_terms, other_holders, owner_label};
 
 /// Maximum time that one acquire request waits for the lock. Longer waits are split into several
-/// requests, because load balancers close a request that is idle for about a minute.
-const WAIT_SLICE: Duration = Duration::from_secs(20);
+/// requests, because load balancers end a long request: Envoy does after 15 s.
+const WAIT_SLICE: Duration = Duration::from_secs(10);
 
 /// Maximum time that the first acquire request waits if several proxies are configured.
 ///
@@ -38,7 +38,7 @@ pub struct AcquireArgs {
     /// limits.default_ttl]
     #[arg(long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     ttl: Option<Duration>,
-    /// Wait up to this long if the lock is held
+    /// Wait up to this long if the lock is held, or no proxy can grant it
     #[arg(short, long, value_parser = crate::duration_flag::parse, default_value = "0s", value_name = "DURATION")]
     wait: Duration,
     #[command(flatten)]
@@ -134,29 +134,23 @@ pub(crate) async fn send_acquire(
         wait,
         slice: if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE },
         attempts: 0,
+        continues_at: None,
     };
     let mut proxy = 0;
 
     loop {
-        let sent_at = clock::now();
-        let is_last = acquire.time_left() <= acquire.slice;
-        let outcome = client
+        let (index, response) = client
             .call_from(proxy, acquire.time_left(), WAIT_SLICE + REQUEST_TIMEOUT, async |calls| {
                 LockServiceClient::new(calls).acquire(acquire.next_attempt()).await
             })
-            .await;
+            .await?;
 
-        let has_time = !is_last && !acquire.time_left().is_zero();
-        // A proxy ends a wait early if it has become pointless.
-        let should_retry = has_time && clock::now() - sent_at >= acquire.slice / 2;
-        match outcome.map(|(index, response)| (index, response.outcome)) {
-            Ok((index, Some(Outcome::Contended(_)))) if should_retry => {
+        match response.outcome {
+            Some(Outcome::Contended(_)) if acquire.should_continue() => {
                 proxy = index;
                 acquire.slice = WAIT_SLICE;
             }
-            Ok((_, outcome)) => return outcome.ok_or_else(unexpected_response),
-            Err(error) if should_retry && error.code == ExitCode::UNAVAILABLE => {}
-            Err(error) => return Err(error),
+            outcome => return outcome.ok_or_else(unexpected_response),
         }
     }
 }
@@ -170,11 +164,18 @@ struct SlicedAcquire {
     /// The limit for the wait of the next attempt.
     slice: Duration,
     attempts: u32,
+    /// The time from which a refusal of the latest attempt leads to another one. `None` if that
+    /// attempt covers the rest of the wait.
+    continues_at: Option<Instant>,
 }
 
 impl SlicedAcquire {
     fn time_left(&self) -> Duration {
         self.wait.saturating_sub(clock::now() - self.started)
+    }
+
+    fn should_continue(&self) -> bool {
+        self.continues_at.is_some_and(|at| at <= clock::now()) && !self.time_left().is_zero()
     }
 
     fn next_attempt(&mut self) -> proto::AcquireRequest {
@@ -188,8 +189,11 @@ impl SlicedAcquire {
         request.wait = Some(proto_duration(wait));
 
         let further_wait = self.time_left().saturating_sub(self.slice).min(proto::UNLIMITED_WAIT);
+        self.continues_at = None;
         if !further_wait.is_zero() {
             request.further_wait = Some(proto_duration(further_wait));
+            // A proxy ends a wait early if it has become pointless.
+            self.continues_at = Some(clock::now() + self.slice / 2);
         }
         if self.attempts > 1 {
             request.waited = Some(proto_duration(clock::now() - self.started));
@@ -304,6 +308,23 @@ fn granted_text(name: &str, slot: Option<u32>, granted: &proto::Granted) -> Stri
 mod tests {
     use super::*;
     use crate::test_support::{assert_json, ms};
+
+    #[test]
+    fn a_long_wait_is_one_series_of_requests_below_15_seconds() {
+        let mut acquire = SlicedAcquire {
+            started: clock::now(),
+            request: proto::AcquireRequest::default(),
+            wait: Duration::from_secs(3_600),
+            slice: WAIT_SLICE,
+            attempts: 1,
+            continues_at: None,
+        };
+
+        let request = acquire.next_attempt();
+        assert!(proto::duration(request.wait) < Duration::from_secs(15));
+        assert!(request.waited.is_some(), "it keeps the place in the queue");
+        assert!(request.further_wait.is_some(), "its end is not a refusal");
+    }
 
     #[test]
     fn granted_json_is_stable() {

@@ -8,10 +8,10 @@ use redlock_proto::acquire_response::Outcome;
 use redlock_proto::hold_service_client::HoldServiceClient;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{self as proto, proto_duration};
-use redlock_types::text;
+use redlock_types::{clock, text};
 
 use super::acquire::{print_contended, send_acquire};
-use super::{CliError, ClientArgs, ExitCode};
+use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT};
 use crate::hold_lookup;
 use crate::json::JsonObject;
 use crate::lock_args::default_owner;
@@ -48,7 +48,7 @@ pub struct HoldArgs {
     /// keeps its owner. It also keeps its reason unless --reason is given
     #[arg(long)]
     replace: bool,
-    /// Wait up to this long if the lock is held
+    /// Wait up to this long if the lock is held, or no proxy can grant it
     #[arg(short, long, value_parser = crate::duration_flag::parse, default_value = "0s", value_name = "DURATION")]
     wait: Duration,
     /// Label that identifies the holder to other clients [default: user@host:pid]
@@ -61,6 +61,7 @@ pub struct HoldArgs {
 /// Makes the lock unavailable for the requested time, and prints when that time ends. Returns exit
 /// code 1 if another client holds the lock.
 pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
+    let started = clock::now();
     if args.replace && change(&args).await.map_err(with_upgrade_advice)? {
         return Ok(print_held(&args).await);
     }
@@ -75,7 +76,8 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
         token: proto::TokenRequirement::BestEffort.into(),
         ..Default::default()
     };
-    let outcome = send_acquire(&args.client, request, args.wait).await;
+    let wait = args.wait.saturating_sub(clock::now() - started);
+    let outcome = send_acquire(&args.client, request, wait).await;
     let granted = match outcome.map_err(with_upgrade_advice)? {
         Outcome::Granted(granted) => granted,
         Outcome::Contended(contended) => {
@@ -100,9 +102,11 @@ async fn change(args: &HoldArgs) -> Result<bool, CliError> {
         hold_for: Some(proto_duration(args.duration)),
         reason: args.reason.clone(),
     };
-    let response = args
+    let (_, response) = args
         .client
-        .call(async |calls| HoldServiceClient::new(calls).change_hold(request.clone()).await)
+        .call_from(0, args.wait, REQUEST_TIMEOUT, async |calls| {
+            HoldServiceClient::new(calls).change_hold(request.clone()).await
+        })
         .await?;
     Ok(response.changed)
 }

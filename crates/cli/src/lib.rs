@@ -162,7 +162,7 @@ fn describe_transport_failure(status: &Status) -> Option<String> {
 
     let mut causes = std::iter::successors(Some(source), |cause| cause.source());
     let is_timeout = causes.any(|cause| cause.is::<TimeoutExpired>());
-    if matches!(status.code(), Code::Unknown | Code::Cancelled) && !is_timeout {
+    if matches!(status.code(), Code::Unknown | Code::Cancelled | Code::Internal) && !is_timeout {
         return Some(format!("the connection closed without a response ({why}); {CLOSED_REMEDY}"));
     }
     None
@@ -282,6 +282,11 @@ enum OutputFormat {
 /// Delay between connection attempts while no proxy is reachable.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The number of refused rounds after which a waiting command prints the error.
+///
+/// A restart causes fewer, but a wrong TLS setting would otherwise go unreported for the whole wait.
+const REFUSALS_BEFORE_NOTE: u64 = 25;
+
 impl ClientArgs {
     fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
         let servers = self.servers.list();
@@ -335,7 +340,7 @@ impl ClientArgs {
 
     /// Sends a unary call like [`Self::call`], but starts at the proxy with index `first`.
     ///
-    /// Retries for up to `wait` while no proxy is reachable. Returns the index of the proxy that
+    /// Retries for up to `wait` while no proxy can serve it. Returns the index of the proxy that
     /// served the call, and its response.
     async fn call_from<T>(
         &self,
@@ -346,6 +351,7 @@ impl ClientArgs {
     ) -> Result<(usize, T), CliError> {
         let proxies = self.proxies()?;
         let ends = clock::now().checked_add(wait);
+        let mut refusals = 0;
 
         loop {
             let mut failures = Vec::new();
@@ -369,11 +375,16 @@ impl ClientArgs {
                 }
             }
 
-            if let Some(refusal) = first_refusal {
-                return Err(refusal);
-            }
             if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
-                return Err(connect_error(ConnectError::Unreachable(failures.join("; "))));
+                let unreachable = || connect_error(ConnectError::Unreachable(failures.join("; ")));
+                return Err(first_refusal.unwrap_or_else(unreachable));
+            }
+
+            if let Some(refusal) = first_refusal {
+                refusals += 1;
+                if refusals == REFUSALS_BEFORE_NOTE {
+                    output::note(format_args!("retrying until --wait ends: {refusal}"));
+                }
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }

@@ -1,4 +1,4 @@
-//! Retries unary calls during a short outage or under a rate limit, as the client library does.
+//! Retries calls during a short outage or under a rate limit, as the client library does.
 
 use std::time::Duration;
 

@@ -3,23 +3,31 @@
 use std::time::Duration;
 
 use clap::Args;
+use futures::stream::{self, BoxStream, StreamExt};
+use redlock_client::address::Calls;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::watch_request::Scope;
 use redlock_proto::{WatchEventKind, WatchRequest, WatchResponse};
-use redlock_types::text;
+use redlock_types::{clock, text};
+use tonic::{Response, Status};
 
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode, retry, unexpected_response};
 use crate::json::{JsonObject, millis};
 use crate::output::WriteOutcome;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::holder::owner_label;
 
+/// The minimum time between two streams, which limits the load if each one ends at once.
+const STREAM_INTERVAL: Duration = Duration::from_secs(1);
+
+type Events = BoxStream<'static, Result<WatchResponse, Status>>;
+
 /// Arguments of `redlockd watch`.
 #[derive(Args, Debug)]
 #[command(
     after_help = "The output starts with a `complete` line, which confirms that every lock event \
-        from then on is reported. The command runs until you press Ctrl-C or the proxy stops (exit \
-        code 69)."
+        from then on is reported. If the stream ends, the command prints a `gap` line and \
+        reconnects. It runs until you press Ctrl-C, or no proxy serves it for 10s (exit code 69)."
 )]
 pub struct WatchArgs {
     /// Lock name [default: all locks]
@@ -31,21 +39,53 @@ pub struct WatchArgs {
     client: ClientArgs,
 }
 
-/// Prints each lock event as it arrives, until the stream ends or stdout is closed.
+/// Prints each lock event as it arrives, until stdout is closed or a reconnect fails.
 pub async fn run(args: WatchArgs) -> Result<ExitCode, CliError> {
     let scope = args.name.map(Scope::Name).or(args.prefix.map(Scope::Prefix));
-    let mut client =
-        LockServiceClient::new(args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?);
-    let mut events = client.watch(WatchRequest { scope }).await?.into_inner();
+    let open = move |calls| open_stream(calls, WatchRequest { scope: scope.clone() });
+    let mut events = args.client.call(open.clone()).await?;
 
-    while let Some(event) = events.message().await? {
-        let fields = event_json(&event)?;
-        let text = sentence(&event)?;
-        if args.client.try_print(fields, || text)? == WriteOutcome::Unread {
-            break;
+    loop {
+        let next_stream_at = clock::now() + STREAM_INTERVAL;
+        if print_stream(&args.client, events).await? == WriteOutcome::Unread {
+            return Ok(ExitCode::DONE);
         }
+
+        clock::sleep_until(next_stream_at).await;
+        events = retry::call(&args.client.servers, open.clone()).await?;
     }
-    Ok(ExitCode::DONE)
+}
+
+/// Opens a stream and waits for its first event, because a proxy that is shutting down accepts the
+/// call before it fails.
+async fn open_stream(calls: Calls, request: WatchRequest) -> Result<Response<Events>, Status> {
+    let mut events = LockServiceClient::new(calls).watch(request).await?.into_inner();
+    let Some(first) = events.message().await? else {
+        return Err(Status::unavailable("the stream ended before its first event"));
+    };
+    Ok(Response::new(stream::iter([Ok(first)]).chain(events).boxed()))
+}
+
+/// Prints the events of one stream, and a gap when it ends. Returns early if stdout is closed.
+async fn print_stream(client: &ClientArgs, mut events: Events) -> Result<WriteOutcome, CliError> {
+    let detail = loop {
+        let event = match events.next().await {
+            Some(Ok(event)) => event,
+            Some(Err(status)) => break format!("the stream ended ({})", status.message()),
+            None => break "the stream ended".to_owned(),
+        };
+        if print_event(client, &event)? == WriteOutcome::Unread {
+            return Ok(WriteOutcome::Unread);
+        }
+    };
+
+    let gap = WatchResponse { kind: WatchEventKind::Gap.into(), detail, ..Default::default() };
+    print_event(client, &gap)
+}
+
+fn print_event(client: &ClientArgs, event: &WatchResponse) -> Result<WriteOutcome, CliError> {
+    let text = sentence(event)?;
+    client.try_print(event_json(event)?, || text)
 }
 
 /// Returns the protobuf name of the event kind, in lowercase and without the enum prefix.

@@ -12,6 +12,7 @@ mod freezes;
 mod hold;
 mod list;
 mod once_per;
+mod reconnects;
 mod run;
 mod terminal;
 mod top;
