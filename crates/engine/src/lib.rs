@@ -11,9 +11,9 @@
 //! | --- | --- |
 //! | Names, leases and time | [`lease`], [`validity`], [`renewal_schedule`], [`fencing`] |
 //! | Operations on a lease | [`lease_identity`], [`lease_machine`], [`migration`] |
-//! | Voting | [`quorum`], [`reply`], [`round`], [`node_incarnation`] |
+//! | Voting | [`quorum`], [`reply`], [`round`], [`node_incarnation`], `late_reply` |
 //! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`], `primary_selection` |
-//! | Recovery | [`resync_writes`], [`tombstone`], [`clock_step`], [`cluster_clocks`] |
+//! | Recovery | [`resync_writes`], [`tombstone`], [`clock_step`], [`cluster_clocks`], `foreign_value` |
 //! | Waiting | [`wait_queue`], `turn`, [`wait_report`], [`deadlock`], [`backoff`] |
 //! | Lock types | [`semaphore`], [`semaphore_slot_cache`], [`multi_key`], [`long_hold`] |
 //! | Admission and routing | [`permissions`], [`attempt_backlog`], [`rate_limit`], [`routing_table`] |
@@ -63,7 +63,11 @@ pub mod cluster_clocks;
 mod compat;
 pub mod deadlock;
 pub mod fencing;
+#[doc(hidden)]
+pub mod foreign_value;
 mod key_recovery_plan;
+#[doc(hidden)]
+pub mod late_reply;
 pub mod lease;
 pub mod lease_identity;
 pub mod lease_machine;

@@ -3,6 +3,7 @@
 //! `docs/design/protocol/wait-queues.md`).
 //!
 //! They cover validity, the order of requests, cleanup, wait queues and handovers.
+mod late_replies;
 mod limits;
 mod listing;
 mod metadata;
@@ -488,12 +489,12 @@ async fn cancelling_an_acquire_at_any_point_leaves_no_keys() {
 #[tokio::test(start_paused = true)]
 async fn a_grant_without_a_token_requires_best_effort() {
     let world = world(3).await;
-    world.fence.set_delay(20_000);
+    world.fence.set_delay(38_000);
     let failure = world.acquire(spec(300_000)).await.err().unwrap();
     let AcquireFailure::NoToken(word) = failure else { panic!("{failure:?}") };
     assert!(word.said.contains("timeout"), "{word:?}");
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
-    world.fence.set_delay(20_000);
+    world.fence.set_delay(38_000);
     let grant =
         world.acquire(AcquireSpec { token_required: false, ..spec(300_000) }).await.ok().unwrap();
     assert!(grant.token.is_err());

@@ -233,13 +233,19 @@ impl QueuedOp {
     }
 
     fn from_entry(entry: QueueEntry) -> Self {
-        let QueueEntry { op, reply_to, posted_at, _permit: permit } = entry;
+        let QueueEntry { op, reply_to, posted_at, _permit: permit, .. } = entry;
         Self { op: Arc::new(Op::from(&*op)), reply_to, posted_at, permit }
     }
 
     fn into_entry(self) -> QueueEntry {
         let Self { op, reply_to, posted_at, permit } = self;
-        QueueEntry { op: Arc::new(convert(op)), reply_to, posted_at, _permit: permit }
+        QueueEntry {
+            op: Arc::new(convert(op)),
+            reply_to,
+            posted_at,
+            has_failed: false,
+            _permit: permit,
+        }
     }
 }
 

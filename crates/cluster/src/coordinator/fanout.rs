@@ -27,8 +27,8 @@ use crate::trace::Trace;
 /// A server's reply and the metadata that arrived with it.
 pub(super) type ReplyWithMetadata = (Reply, Option<ReplyMetadata>);
 
-/// Sends `op` to one server and returns its reply. Completes within the connection's request
-/// timeout.
+/// Sends `op` to one server and returns its reply. Always completes, because the server
+/// either replies or times out.
 pub(super) async fn ask(link: &NodeLink, op: Operation, env: &dyn Env) -> ReplyWithMetadata {
     let (sender, answer) = oneshot::channel();
     link.submit(op, Arc::new(OneshotReplyHandler(Mutex::new(Some(sender)))), env.now());

@@ -216,6 +216,10 @@ impl Coordinator {
     ) -> Arc<Self> {
         assert_eq!(links.len(), settings.quorum.nodes(), "a link for each configured node");
         readiness::configure_write_probes(&links, &counter, &settings.key_prefix);
+        NodeLink::form_group(&links);
+        if let FencingCounter::Designated(counter) = &counter {
+            NodeLink::form_group(std::slice::from_ref(counter.link()));
+        }
 
         // Seed the try counter from the wall clock so that it also increases across proxy restarts.
         // A stored value then shows which attempt was the latest.

@@ -30,6 +30,7 @@ mod dns_watch;
 mod gateway_slot;
 #[doc(hidden)]
 pub mod identity;
+mod late_replies;
 pub mod link;
 pub mod lua_scripts;
 pub mod membership;

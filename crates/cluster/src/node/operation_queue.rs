@@ -1,11 +1,11 @@
 //! The bounded, ordered queue of operations for one node. Operations fail immediately while the
-//! node is unreachable.
+//! node is unreachable, unless they wait for a late reply.
 //!
 //! Every operation holds a permit, and every `SET` also reserves one for the release that it might
 //! need. A full queue can therefore reject a `SET`, but never loses its release.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -17,6 +17,7 @@ use rustc_hash::{FxBuildHasher, FxHashSet};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::late_replies::LateReplyPolicy;
 use super::pipeline::is_plain_set;
 use super::{Op, Operation, ReplyMetadata};
 
@@ -95,7 +96,8 @@ impl ReplyHandler for DiscardReplyHandler {
 pub enum Reachability {
     /// The node is connected and responding.
     Up,
-    /// A call has timed out. Other operations fail immediately until the node responds.
+    /// A call has timed out. Until the node responds, other operations fail immediately, unless
+    /// their quorum needs this node.
     Silent,
     /// The node is not connected. Contains the last connection error.
     Down(Arc<str>),
@@ -142,6 +144,8 @@ pub struct QueueEntry {
     /// The handler that receives the node's reply.
     pub reply_to: Arc<dyn ReplyHandler>,
     pub(crate) posted_at: Instant,
+    /// Whether the handler has received a failure. Only releases stay queued after that.
+    pub(crate) has_failed: bool,
     pub(crate) _permit: QueuePermit,
 }
 
@@ -180,6 +184,8 @@ pub struct OperationQueue {
     /// How long to keep a lock release queued while the node is unreachable. This is the maximum
     /// lease TTL, after which the key has expired anyway.
     release_ttl: Duration,
+    /// Unset until the node belongs to a coordinator. No operation then waits for a late reply.
+    pub(super) late_replies: OnceLock<LateReplyPolicy>,
 }
 
 struct OperationQueueState {
@@ -209,6 +215,7 @@ impl OperationQueue {
             permits_in_use: Arc::default(),
             capacity,
             release_ttl,
+            late_replies: OnceLock::new(),
         }
     }
 
@@ -304,9 +311,10 @@ impl OperationQueue {
         now: Instant,
         keep: usize,
     ) {
+        let entry = QueueEntry { op, reply_to, posted_at: now, has_failed: false, _permit: permit };
         let mut state = self.state();
         let Some(error_kind) = state.reach.error_kind() else {
-            state.queue.push_back(QueueEntry { op, reply_to, posted_at: now, _permit: permit });
+            state.queue.push_back(entry);
 
             // Wake the sender only at the length that it waits for, to avoid useless wake-ups.
             let here = state.queue.len();
@@ -318,19 +326,26 @@ impl OperationQueue {
             return;
         };
 
-        let keep = if state.reach == Reachability::Silent {
-            keep.max(MAX_RELEASES_WHILE_SILENT)
-        } else {
-            keep
-        };
+        let is_silent = state.reach == Reachability::Silent;
+        if is_silent && self.waits_for_late_reply(&entry, now) {
+            state.queue.push_back(entry);
+            return;
+        }
+
+        let reply_to = entry.reply_to.clone();
+        let keep = if is_silent { keep.max(MAX_RELEASES_WHILE_SILENT) } else { keep };
         if state.queue.len() < keep {
-            let entry =
-                QueueEntry { op, reply_to: reply_to.clone(), posted_at: now, _permit: permit };
-            state.queue.extend(entry.into_release());
+            state.queue.extend(QueueEntry { has_failed: true, ..entry }.into_release());
         }
 
         drop(state);
         self.refuse(&*reply_to, error_kind);
+    }
+
+    /// Returns whether `entry` keeps waiting, although a call to the node has timed out.
+    pub(super) fn waits_for_late_reply(&self, entry: &QueueEntry, now: Instant) -> bool {
+        let policy = self.late_replies.get();
+        policy.is_some_and(|policy| policy.waits(&entry.op, entry.posted_at, now))
     }
 
     fn refuse(&self, reply_to: &dyn ReplyHandler, kind: NodeErrorKind) {
@@ -341,35 +356,41 @@ impl OperationQueue {
         );
     }
 
-    /// Updates the node's reachability. If the node is not up, all queued operations fail, and only
-    /// releases stay queued.
+    /// Updates the node's reachability. If the node is not up, the queued operations fail, unless
+    /// they wait for a late reply. Releases stay queued after their failure.
     pub fn set_reach(&self, reach: Reachability, now: Instant) {
-        let error_kind = reach.error_kind();
         let mut state = self.state();
-        let before = std::mem::replace(&mut state.reach, reach);
-        let Some(kind) = error_kind else {
+        state.reach = reach;
+        let Some(kind) = state.reach.error_kind() else {
             drop(state);
             self.arrived.notify_one();
             return;
         };
 
-        let queue = std::mem::take(&mut state.queue);
+        // Handlers are called and dropped only after the mutex is unlocked.
         let mut unanswered = Vec::new();
-        // Entries that were queued while the node was unreachable already have their reply.
-        if before == Reachability::Up {
-            for entry in &queue {
-                if mutant!("queued-release-is-not-answered") && entry.op.is_release() {
-                    continue;
-                }
+        let mut dropped = Vec::new();
+        let is_silent = state.reach == Reachability::Silent;
+        for entry in std::mem::take(&mut state.queue) {
+            if is_silent && self.waits_for_late_reply(&entry, now) {
+                state.queue.push_back(entry);
+                continue;
+            }
+
+            let mut needs_reply = !entry.has_failed;
+            if mutant!("queued-release-is-not-answered") && entry.op.is_release() {
+                needs_reply = false;
+            }
+            if needs_reply {
                 unanswered.push(entry.reply_to.clone());
             }
-        }
 
-        // `_dropped` is dropped after the mutex is unlocked.
-        let (kept, _dropped): (VecDeque<QueueEntry>, _) = queue.into_iter().partition(|entry| {
-            entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl
-        });
-        state.queue = kept.into_iter().filter_map(QueueEntry::into_release).collect();
+            if entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl {
+                state.queue.extend(QueueEntry { has_failed: true, ..entry }.into_release());
+            } else {
+                dropped.push(entry);
+            }
+        }
         drop(state);
 
         for reply_to in &unanswered {
@@ -383,7 +404,7 @@ impl OperationQueue {
     pub(crate) fn requeue_entries(&self, releases: Vec<QueueEntry>) {
         let mut state = self.state();
         for entry in releases.into_iter().rev() {
-            state.queue.push_front(entry);
+            state.queue.push_front(QueueEntry { has_failed: true, ..entry });
         }
     }
 

@@ -12,6 +12,7 @@ use redlockd_engine::backoff::RETRY;
 use redlockd_engine::lease::LockName;
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
+use redlockd_engine::reply::NodeErrorKind;
 use redlockd_engine::round::{AcquireRound, QuorumFailure};
 use redlockd_engine::validity::vote_timeout;
 use tokio::sync::oneshot;
@@ -21,9 +22,12 @@ pub use super::grant::Grant;
 pub use super::request::{AcquireFailure, AcquireSpec, QueuePosition};
 use super::request::{Deadlock, KeyRequest};
 use super::vote_collector::{VoteCollector, VoteResult, prepare};
-use crate::coordinator::{Coordinator, NodeDiagnostic, operation_log};
+use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic, operation_log};
 use crate::metrics::AttemptOutcome;
 use crate::node::link::STALL_GRACE;
+
+/// The interval at which an attempt that has used half of its TTL checks the counter server.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The order in which an attempt contacts the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,10 +193,16 @@ async fn await_votes(
                 }
             }
             () = answer.closed() => return VoteWaitResult::Abandoned,
-            () = &mut votes_timer, if stage != VoteStage::Closed => {
+            () = &mut votes_timer => {
                 let now = coordinator.env.now();
                 let due = collector.started + collector.lock().round.timeout(spec.ttl);
-                if now < due {
+                if stage == VoteStage::Closed {
+                    if is_token_overdue(coordinator, collector) {
+                        let no_token = VoteResult::Quorum(Err(NodeErrorKind::Silent));
+                        return VoteWaitResult::Decided(no_token);
+                    }
+                    votes_timer = coordinator.env.sleep_until(now + TOKEN_CHECK_INTERVAL);
+                } else if now < due {
                     votes_end = due;
                     votes_timer = coordinator.env.sleep_until(due);
                 } else if stage == VoteStage::Open && now > votes_end + STALL_GRACE {
@@ -204,11 +214,20 @@ async fn await_votes(
                     stage = VoteStage::Closed;
                     let step = collector.lock().round.on_timeout();
                     collector.advance(step);
+
+                    let half_ttl = spec.ttl.as_duration() / 2;
+                    votes_timer = coordinator.env.sleep_until(collector.started + half_ttl);
                 }
             }
             () = &mut deadline => return VoteWaitResult::Deadline,
         }
     }
+}
+
+/// Returns whether the attempt only waits for a counter server that has timed out.
+fn is_token_overdue(coordinator: &Coordinator, collector: &VoteCollector) -> bool {
+    let FencingCounter::Designated(counter) = &coordinator.counter else { return false };
+    !counter.link().is_up() && collector.lock().round.has_quorum()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -219,8 +238,8 @@ enum VoteStage {
     ///
     /// This happens if the timeout fired late because the proxy stalled.
     Stalled,
-    /// Voting has ended. The attempt might still be waiting for its fencing token, which has its
-    /// own timeout.
+    /// Voting has ended. The attempt might still be waiting for its fencing token. After half of
+    /// the TTL, it no longer waits for a late reply of the counter server.
     Closed,
 }
 

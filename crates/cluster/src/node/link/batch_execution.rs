@@ -1,4 +1,4 @@
-//! Sends batches of operations to a Redis node, and handles timeouts and failures.
+//! Sends batches of operations to a Redis node, and handles their failures.
 //!
 //! Includes the node's circuit breaker and the retries of lock releases.
 
@@ -12,7 +12,7 @@ use redlockd_engine::reply::{NodeErrorKind, Reply, StoredLock};
 use redlockd_engine::validity::vote_timeout;
 use tokio::time::Instant;
 
-use super::{CallTimeoutState, NodeLink, STALL_GRACE};
+use super::{CallTimeoutState, NodeLink};
 use crate::node::operation_queue::{QueueEntry, Reachability};
 use crate::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Operation};
 
@@ -45,8 +45,8 @@ impl NodeLink {
         self.consecutive_timeouts.load(Ordering::Relaxed) >= BREAKER_THRESHOLD
     }
 
-    /// Sends only health checks to the node until it answers one without timing out. Fails if the
-    /// connection closes.
+    /// Sends only health checks to the node until it answers one in time, or answers while the
+    /// quorum needs it. Fails if the connection closes.
     pub(super) async fn probe_until_responsive(
         &self,
         connection: &dyn Connection,
@@ -57,8 +57,10 @@ impl NodeLink {
             let probed_at = self.env.now();
             match self.bounded_call(connection, closed, &[]).await {
                 Err(ConnectionError::Closed(why)) => return Err(why),
-                // Any timely response closes the breaker, even an error.
-                _ if self.env.now() - probed_at <= self.timing.call => {
+                // Even an error closes the breaker.
+                _ if self.env.now() - probed_at <= self.timing.call
+                    || self.is_needed(probed_at) =>
+                {
                     self.consecutive_timeouts.store(0, Ordering::Relaxed);
                     return Ok(());
                 }
@@ -93,7 +95,6 @@ impl NodeLink {
         if !rejected.is_empty() {
             self.handle_rejected_call(connection, closed, rejected).await?;
         }
-        // A late response does not close the breaker.
         if self.is_suspended() {
             self.probe_until_responsive(connection, closed).await?;
             self.set_reach(Reachability::Up);
@@ -212,7 +213,7 @@ impl NodeLink {
         let was_up = self.queue.reach() == Reachability::Up;
         self.apply_data_loss_policy(connection);
         let call = connection.execute(ops, BatchRoundTripLimit::OneRoundTrip);
-        let call = self.wait_for(call, self.env.now(), || {
+        let call = self.wait_for(call, &[], self.env.now(), || {
             if was_up {
                 self.set_reach(Reachability::Silent);
             }
@@ -234,8 +235,8 @@ impl NodeLink {
 
     /// Sends one batch and waits for its replies.
     ///
-    /// At the call timeout, the operations fail with an unknown result, but this keeps waiting for
-    /// the late replies.
+    /// After the call timeout, operations can fail with an unknown result, but this keeps waiting
+    /// for the late replies.
     pub(super) async fn call(
         &self,
         connection: &dyn Connection,
@@ -249,23 +250,14 @@ impl NodeLink {
         }
 
         let call = connection.execute_overlapping(&ops, self.round_trip_limit(&ops));
-        let (stage, outcome) = self.wait_for(call, sent_at, || self.on_call_timeout(&batch)).await;
+        let (stage, outcome) =
+            self.wait_for(call, &batch, sent_at, || self.on_call_timeout()).await;
 
         if !matches!(outcome, Err(ConnectionError::Closed(_))) {
-            self.record_response(stage);
+            self.record_response(stage, sent_at);
         }
         self.report_evictions(connection, sent_at);
         outcome
-    }
-
-    fn on_call_timeout(&self, batch: &[QueueEntry]) {
-        self.fail_batch(batch, &NodeErrorKind::Timeout(self.timing.call), true);
-
-        // One pause of the server delays all overlapping calls, but counts as one timeout.
-        if self.is_up() {
-            self.consecutive_timeouts.fetch_add(1, Ordering::Relaxed);
-        }
-        self.set_reach(Reachability::Silent);
     }
 
     /// Reports the evictions that the connection's `INFO` replies have revealed.
@@ -296,46 +288,6 @@ impl NodeLink {
             *last_check = Some(now);
         }
         is_due
-    }
-
-    /// Waits for a call to the node to finish. Returns whether it timed out, and its result.
-    ///
-    /// Runs `on_timeout` at the call timeout, and reports the connection as closed at the longer
-    /// `replace` timeout.
-    async fn wait_for(
-        &self,
-        mut call: BoxFuture<'_, Result<BatchReplies, ConnectionError>>,
-        sent_at: Instant,
-        on_timeout: impl Fn(),
-    ) -> (CallTimeoutState, Result<BatchReplies, ConnectionError>) {
-        let mut deadline = sent_at + self.timing.call;
-        let mut stage = CallTimeoutState::Fresh;
-
-        loop {
-            // Biased, so that a reply that has arrived wins over an expired timer.
-            tokio::select! {
-                biased;
-                outcome = &mut call => return (stage, outcome),
-                () = self.env.sleep_until(deadline) => {}
-            }
-
-            match stage {
-                CallTimeoutState::Fresh if self.env.now() > deadline + STALL_GRACE => {
-                    stage = CallTimeoutState::Stalled;
-                    deadline = self.env.now() + STALL_GRACE;
-                }
-                CallTimeoutState::Fresh | CallTimeoutState::Stalled => {
-                    on_timeout();
-                    stage = CallTimeoutState::Overdue;
-                    deadline = sent_at + self.timing.replace;
-                }
-                CallTimeoutState::Overdue => {
-                    let timeout = self.describe_timeout(self.timing.replace);
-                    let why = format!("the node did not respond for {timeout}; reconnecting");
-                    return (stage, Err(ConnectionError::Closed(why.into())));
-                }
-            }
-        }
     }
 
     /// Returns how many network round trips this batch may use, based on the node's latest response

@@ -32,6 +32,7 @@ mod failover_proof;
 mod identity_check;
 mod loss_history;
 mod opening;
+mod overdue_calls;
 mod reply_delivery;
 
 #[doc(hidden)]
@@ -60,7 +61,8 @@ const RECOVERY_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeouts and the queue capacity for the connection to one Redis node.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkConfig {
-    /// The timeout of one call, after which its operations have an unknown result.
+    /// The timeout of one call. Its operations then have an unknown result, unless their quorum
+    /// needs this node.
     pub call: Duration,
     /// The total timeout for connecting to the server and reading its identity and settings.
     pub connect: Duration,
@@ -499,6 +501,7 @@ impl NodeLink {
             }
         }
         self.queue.set_reach(reach, now);
+        self.publish_responsiveness();
     }
 
     /// Connects to the node and sends it the queued operations, reconnecting with backoff after a
@@ -568,6 +571,8 @@ impl NodeLink {
     /// ones are due.
     fn queue_probe(&self) -> BoxFuture<'static, ()> {
         let now = self.env.now();
+        self.publish_responsiveness();
+
         let is_periodic = self.membership.is_some() || self.writes.tests_acquires();
         if let Some(op) = self.writes.due_operation(now, is_periodic, || self.env.secret()) {
             self.queue.submit(op, self.writes.clone(), now);
@@ -612,6 +617,6 @@ enum CallTimeoutState {
     /// The timeout has passed, but the proxy process was stalled. The reply might already be
     /// waiting in the socket.
     Stalled,
-    /// The call has timed out. New operations for the node fail immediately until it responds.
+    /// The call has timed out. Only operations whose quorum needs the node keep waiting for it.
     Overdue,
 }

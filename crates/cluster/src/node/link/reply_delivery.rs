@@ -15,13 +15,16 @@ use crate::node::operation_queue::{QueueEntry, Reachability};
 use crate::node::{BatchReplies, Operation, ReplyMetadata};
 
 impl NodeLink {
-    pub(super) fn record_response(&self, stage: CallTimeoutState) {
+    pub(super) fn record_response(&self, stage: CallTimeoutState, sent_at: Instant) {
         if stage != CallTimeoutState::Overdue {
             // An overlapping call can close the breaker before its health checks have started.
             if self.is_suspended() {
                 self.set_reach(Reachability::Up);
             }
             self.consecutive_timeouts.store(0, Ordering::Relaxed);
+        } else if self.is_needed(sent_at) {
+            self.consecutive_timeouts.store(0, Ordering::Relaxed);
+            self.set_reach(Reachability::Up);
         } else if !self.is_suspended() {
             self.set_reach(Reachability::Up);
         }
@@ -118,9 +121,7 @@ impl NodeLink {
         let Some(membership) = &self.membership else { return };
         for entry in batch.extract_if(.., |entry| may_extend_lease(&entry.op)) {
             let kind = NodeErrorKind::NoVote(membership.vote_status(self.env.now()));
-            self.observer.on_error(kind.label());
-            let error = NodeError { kind, may_have_landed: false };
-            entry.reply_to.on_reply(self.index, Reply::Unknown(error), None);
+            self.fail_entry(&entry, &kind, false);
         }
     }
 
@@ -182,6 +183,7 @@ impl NodeLink {
 
         if changed {
             self.observer.on_vote_status(no_vote.unwrap_or(&VoteStatus::Votes));
+            self.publish_responsiveness();
         }
     }
 
@@ -193,10 +195,19 @@ impl NodeLink {
     ) {
         self.failed_calls.fetch_add(1, Ordering::Relaxed);
         for entry in batch {
-            self.observer.on_error(kind.label());
-            let why = NodeError { kind: kind.clone(), may_have_landed };
-            entry.reply_to.on_reply(self.index, Reply::Unknown(why), None);
+            self.fail_entry(entry, kind, may_have_landed);
         }
+    }
+
+    pub(super) fn fail_entry(
+        &self,
+        entry: &QueueEntry,
+        kind: &NodeErrorKind,
+        may_have_landed: bool,
+    ) {
+        self.observer.on_error(kind.label());
+        let why = NodeError { kind: kind.clone(), may_have_landed };
+        entry.reply_to.on_reply(self.index, Reply::Unknown(why), None);
     }
 }
 
