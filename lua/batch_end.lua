@@ -8,6 +8,12 @@ end
 function run_operations(letter, at, count)
   local operation = operation_for(letter)
   local width = arity[letter]
+  -- These operations renew, adopt, downgrade, repair or end a lease that is already held.
+  if string.find('NPDZHOhqUreog', letter, 1, true) then
+    local on_held_lease = operation
+    operation = function(...) return even_if_full(on_held_lease, ...) end
+  end
+
   for i = key + 1, key + count do
     local ok, entry = pcall(operation, keys[i], args[at], args[at + 1], args[at + 2], args[at + 3])
     reply[i + 2] = ok and entry or error_text(entry)

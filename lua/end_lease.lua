@@ -21,7 +21,7 @@ operations.r = function(key, value, keeper, ms)
   if ms ~= '0' and stored == keeper then return 1 end
   if ms ~= '0' and stored == value then
     if left >= 0 then ms = math.min(left, tonumber(ms)) end
-    even_if_full(call, 'SET', key, keeper, 'PX', ms)
+    call('SET', key, keeper, 'PX', ms)
     publish_event('handed_over', key, keeper, ms)
     return 1
   end

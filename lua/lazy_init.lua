@@ -21,6 +21,16 @@ function error_text(error)
   return type(error) == 'table' and error.err or tostring(error)
 end
 
+-- Calls `write`, which must be safe to repeat, also on a server that is out of memory. Such a server
+-- accepts DEL, and then all further writes of the script. The deleted key is always unused.
+local function even_if_full(write, ...)
+  local ok, result = pcall(write, ...)
+  if ok then return result end
+  if not string.find(error_text(result), 'OOM ', 1, true) then error(result, 0) end
+  call('DEL', 'redlockd:trial')
+  return write(...)
+end
+
 -- Returns the named operation. Most batches need none of those that shared_lock.lua and the later
 -- files define.
 local function operation_for(letter)

@@ -65,16 +65,6 @@ local function describe_copy(key, stored, copy, left)
   return copy and {copy, left, 1} or guard_or_absent(key, stored)
 end
 
--- Calls `write`, which must be safe to repeat, also on a server that is out of memory. Such a server
--- accepts DEL, and then all further writes of the script. The deleted key is always unused.
-local function even_if_full(write, ...)
-  local ok, result = pcall(write, ...)
-  if ok then return result end
-  if not string.find(error_text(result), 'OOM ', 1, true) then error(result, 0) end
-  call('DEL', 'redlockd:trial')
-  return write(...)
-end
-
 arity.c = 1
 operations.c = function(key, value)
   local stored = read(key)

@@ -12,7 +12,8 @@
 -- This is a script because another holder could take the key between a GET and a SET. Safe to
 -- repeat.
 
-local function revoke(key, value, old)
+arity.U = 2
+operations.U = function(key, value, old)
   local stored = read(key)
   local copy, left = find_copy(key, stored, old)
   if not copy then return describe_copy(key, stored) end
@@ -28,10 +29,5 @@ local function revoke(key, value, old)
     publish_event('joined', key, value, left)
   end
   return {left}
-end
-
-arity.U = 2
-operations.U = function(key, value, old)
-  return even_if_full(revoke, key, value, old)
 end
 

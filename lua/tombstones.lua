@@ -91,7 +91,7 @@ end
 
 arity.e = 3
 operations.e = function(key, members, ms, lock_keys)
-  local ok, problem = pcall(even_if_full, add_tombstones, key, members, ms, lock_keys)
+  local ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
   if not ok and not is_denied(problem) then error(problem, 0) end
   return 1
 end

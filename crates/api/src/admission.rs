@@ -39,6 +39,8 @@ pub const MAX_OTHERS: usize = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitedResource {
     /// Requests in flight, except acquire requests with a non-zero wait time.
+    ///
+    /// Renewals, adoptions and releases are counted separately, with the same limit.
     Requests,
     /// Acquire requests with a non-zero wait time, which may queue for a held lock.
     Waiters,
@@ -56,7 +58,12 @@ pub enum LimitedResource {
     Calls,
 }
 
-const POOLS: usize = 8;
+/// The index of the pool for renewals, adoptions and releases, which new acquires cannot fill.
+///
+/// It follows the pools of [`LimitedResource`], and is reported as [`LimitedResource::Requests`].
+const HELD_LEASE_POOL: usize = 8;
+
+const POOLS: usize = HELD_LEASE_POOL + 1;
 
 /// Number of file descriptors reserved for node connections, probes and logs.
 const RESERVED_FILE_DESCRIPTORS: u64 = 120;
@@ -222,15 +229,16 @@ fn is_low_volume(own: usize, all: usize, callers: usize) -> bool {
 pub struct Permit {
     admission: Arc<AdmissionControl>,
     caller: CallerResourceUsage,
-    pool: LimitedResource,
+    /// The index of the pool in [`PoolCounters`].
+    pool: usize,
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let pool = self.pool as usize;
+        let pool = self.pool;
         self.admission.in_use[pool].fetch_sub(1, Ordering::Relaxed);
         let was_last = self.caller.in_use[pool].fetch_sub(1, Ordering::Relaxed) == 1;
-        if was_last && self.pool == LimitedResource::Requests {
+        if was_last && pool == LimitedResource::Requests as usize {
             self.admission.active_callers.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -250,10 +258,14 @@ pub struct RequestGuard {
 }
 
 impl RequestGuard {
+    fn is_for_held_lease(&self) -> bool {
+        matches!(self.rpc, Rpc::Release | Rpc::Renew | Rpc::Adopt)
+    }
+
     /// Counts the request against the caller's rate limit, and fails if the limit is exceeded.
-    /// Releases and renewals are exempt.
+    /// Renewals, adoptions and releases are exempt.
     pub fn check_rate_limit(&self, caller: &CallerResourceUsage) -> Result<(), LimitExceeded> {
-        if matches!(self.rpc, Rpc::Release | Rpc::Renew) {
+        if self.is_for_held_lease() {
             return Ok(());
         }
         let since_start =
@@ -270,9 +282,10 @@ impl RequestGuard {
         pool: LimitedResource,
         caller: &CallerResourceUsage,
     ) -> Result<(), LimitExceeded> {
+        let index = if self.is_for_held_lease() { HELD_LEASE_POOL } else { pool as usize };
         match self
             .check_rate_limit(caller)
-            .and_then(|()| self.admission.acquire_permit(pool, caller))
+            .and_then(|()| self.admission.acquire_permit_at(index, pool, caller))
         {
             Ok(permit) => {
                 self.admission.metrics.request_begins();
@@ -291,11 +304,11 @@ impl RequestGuard {
     /// caller.
     pub fn is_low_volume(&self) -> bool {
         let Some(permit) = &self.permit else { return false };
-        if permit.pool != LimitedResource::Requests {
+        let requests = LimitedResource::Requests as usize;
+        if permit.pool != requests {
             return false;
         }
 
-        let requests = LimitedResource::Requests as usize;
         let own = permit.caller.in_use[requests].load(Ordering::Relaxed);
         let all = self.admission.in_use[requests].load(Ordering::Relaxed);
         let callers = self.admission.active_callers.load(Ordering::Relaxed);
@@ -343,7 +356,7 @@ impl AdmissionControl {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        // In the order of `LimitedResource`.
+        // In the order of `LimitedResource`, and then `HELD_LEASE_POOL`.
         let bounds = [
             requests,
             waiters,
@@ -353,6 +366,7 @@ impl AdmissionControl {
             MAX_OTHERS,
             max_connections(),
             0,
+            requests,
         ];
 
         Arc::new(Self {
@@ -392,16 +406,25 @@ impl AdmissionControl {
         pool: LimitedResource,
         caller: &CallerResourceUsage,
     ) -> Result<Permit, LimitExceeded> {
-        let index = pool as usize;
+        self.acquire_permit_at(pool as usize, pool, caller)
+    }
+
+    /// Takes a permit from the pool at `index`. An error names `pool`.
+    fn acquire_permit_at(
+        self: &Arc<Self>,
+        index: usize,
+        pool: LimitedResource,
+        caller: &CallerResourceUsage,
+    ) -> Result<Permit, LimitExceeded> {
         let bound = self.bounds[index];
         let in_use = self.in_use[index].fetch_add(1, Ordering::Relaxed);
         let own = caller.in_use[index].fetch_add(1, Ordering::Relaxed);
-        if own == 0 && pool == LimitedResource::Requests {
+        if own == 0 && index == LimitedResource::Requests as usize {
             self.active_callers.fetch_add(1, Ordering::Relaxed);
         }
 
         // If a check fails, dropping the permit restores the counters.
-        let permit = Permit { admission: self.clone(), caller: caller.clone(), pool };
+        let permit = Permit { admission: self.clone(), caller: caller.clone(), pool: index };
         caller.check_limit(pool, own)?;
         if has_capacity(bound, in_use, own) {
             Ok(permit)
@@ -441,12 +464,33 @@ mod tests {
         (first, take(first))
     }
 
+    fn with_limit(bound: usize) -> Arc<AdmissionControl> {
+        let env = Arc::new(crate::test_env::TokioClockEnv);
+        let metrics = redlockd_cluster::metrics::Registry::new().unwrap().metrics(&[], None);
+        AdmissionControl::new(bound, bound, env, Arc::new(metrics))
+    }
+
+    #[test]
+    fn held_leases_have_a_pool_of_their_own() {
+        let admission = with_limit(1);
+        let caller = CallerResourceUsage::default();
+        let admit = |rpc| {
+            let mut guard = admission.begin_request(rpc, admission.env.now());
+            guard.admit(LimitedResource::Requests, &caller).map(|()| guard)
+        };
+
+        let _acquire = admit(Rpc::Acquire).unwrap();
+        assert!(admit(Rpc::Acquire).is_err());
+
+        for rpc in [Rpc::Renew, Rpc::Adopt, Rpc::Release] {
+            let _first = admit(rpc).unwrap();
+            assert!(admit(Rpc::Renew).is_err(), "the pool is limited too");
+        }
+    }
+
     #[test]
     fn identity_limits_apply_and_usage_survives_a_limit_change() {
-        let env: Arc<dyn Env> = Arc::new(crate::test_env::TokioClockEnv);
-        let metrics =
-            Arc::new(redlockd_cluster::metrics::Registry::new().unwrap().metrics(&[], None));
-        let admission = AdmissionControl::new(100, 100, env.clone(), metrics);
+        let admission = with_limit(100);
         let allowed = |waiters, rate| IdentityLimits {
             identity: "ci".to_owned(),
             waiters,
@@ -476,14 +520,14 @@ mod tests {
         assert!(admission.acquire_permit(LimitedResource::Waiters, &caller).is_ok());
 
         let caller = caller.with_limits(allowed(None, Some(2)));
-        let received = env.now();
+        let received = admission.env.now();
         let admitted = |rpc| {
             admission.begin_request(rpc, received).admit(LimitedResource::Requests, &caller).is_ok()
         };
         assert_eq!([0; 3].map(|_| admitted(Rpc::Acquire)), [true, true, false]);
         assert!(
-            admitted(Rpc::Release) && admitted(Rpc::Renew),
-            "releases and renewals are not rate-limited"
+            admitted(Rpc::Release) && admitted(Rpc::Renew) && admitted(Rpc::Adopt),
+            "operations on held leases are not rate-limited"
         );
     }
 

@@ -128,11 +128,7 @@ mod chosen {
                 "call('SET', key, value, 'PX', 10)",
             ),
             ("revoked-lease-goes-on", "call('SET', key, value, 'KEEPTTL')", ""),
-            (
-                "kept-lock-is-free",
-                "even_if_full(call, 'SET', key, keeper, 'PX', ms)",
-                "call('DEL', key)",
-            ),
+            ("kept-lock-is-free", "call('SET', key, keeper, 'PX', ms)", "call('DEL', key)"),
             (
                 "shared-lease-outlives-its-key",
                 "call('PEXPIREAT', key, ends)",

@@ -76,15 +76,13 @@ impl Api {
         };
 
         let mut guard = self.admission.begin_request(Rpc::Session, received);
-        let rate_check = guard.check_rate_limit(&authorizer.caller(&self.caller));
-        let opened = rate_check.and_then(|()| {
-            self.sessions.open_with_options(
-                input.map(move |input| decoder.decode(input)).boxed(),
-                self.caller.clone(),
-                authorizer,
-                self.ttls.longest,
-            )
-        });
+        // The rate limit does not apply, because a client may need the session to keep its leases.
+        let opened = self.sessions.open_with_options(
+            input.map(move |input| decoder.decode(input)).boxed(),
+            self.caller.clone(),
+            authorizer,
+            self.ttls.longest,
+        );
 
         match opened {
             Ok(outbox) => {
