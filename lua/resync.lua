@@ -9,7 +9,7 @@
 --        l: {next cursor (0 at the end), {}}
 --        both: 0 if the node is not recovering under this ID
 --
--- t overwrites and deletes only values that redlockd wrote, and never shortens an equal value.
+-- Both change only values that redlockd wrote, and t never shortens an equal value.
 --
 -- This is a script because a voting node must never be resynced: a delayed proxy finds a different
 -- record and changes nothing. Safe to repeat, although locks then last longer.
@@ -36,9 +36,11 @@ operations.l = function(prefix, recovery_id, ms, cursor)
   if not is_joining(recovery_id) then return 0 end
   local scanned = scan(prefix, cursor)
   for _, key in ipairs(scanned[2]) do
-    local left, is_shared = call('PTTL', key), read(key) == false and last_holder(key)
-    for _, value in ipairs(is_shared and call('ZRANGE', key, 0, -1) or {}) do call('ZINCRBY', key, ms, value) end
-    if left >= 0 then call('PEXPIRE', key, left + ms) end
+    local left, stored = call('PTTL', key), read(key)
+    if is_replaceable(key, stored) or (stored and is_bare_lease(stored, left)) then
+      for _, value in ipairs(stored == false and call('ZRANGE', key, 0, -1) or {}) do call('ZINCRBY', key, ms, value) end
+      if left >= 0 then call('PEXPIRE', key, left + ms) end
+    end
   end
   return {scanned[1], {}}
 end

@@ -4,7 +4,7 @@
 -- ARGV   none of its own
 -- Reply  none of its own
 --
--- Part of the batch script. Safe to repeat. `resync_guard.rs` has the same guard formats.
+-- Part of the batch script. Safe to repeat. `foreign_value.rs` has the same rules.
 
 local shared_guard = '00000000000000000000000000000000.blocked'
 
@@ -20,6 +20,13 @@ local function is_lease(value)
   return string.find(rest, '^;.') or #(string.match(rest, '^%.%d+%.%d+%.(%x+)') or '') == 32
 end
 
+-- Returns whether a value with this TTL may be a lease of the first versions, which wrote 32 bare hex
+-- digits.
+local function is_bare_lease(value, left)
+  if #value ~= 32 or string.find(value, '%X') or left < 0 then return false end
+  return left <= tonumber(string.match(record, ' max_ttl_ms=(%d+)') or left)
+end
+
 -- Returns the shared holder whose lease ends last, and that time. Returns nothing for other keys,
 -- including the sorted sets of other programs.
 function last_holder(key)
@@ -27,11 +34,10 @@ function last_holder(key)
   local member, ends = last[1], last[2]
   if not member then return end
   if member == shared_guard or is_lease(member) then return member, ends end
-  if #member ~= 32 or string.find(member, '%X') then return end
-  -- Earlier proxies wrote bare hex digits. Their sets expire with the last member. The tolerance
-  -- of an hour allows for a server that was suspended during this script.
+  -- A set of bare leases expires with its last member. The tolerance of an hour allows for a server
+  -- that was suspended during this script.
   local left = call('PTTL', key)
-  if left >= 0 and math.abs(ends - now_ms() - left) < 3600000 then return member, ends end
+  if is_bare_lease(member, left) and math.abs(ends - now_ms() - left) < 3600000 then return member, ends end
 end
 
 -- Returns the reply for a key that holds `value` (false: no string) instead of the caller's lease.

@@ -5,11 +5,13 @@
 //! The source nodes are the healthy nodes from which the locks are copied. A valid lease is on at
 //! least a threshold number of them, but not always as the same value: an adoption, revocation or
 //! minimum hold might have reached only some. Therefore a key stays empty only if fewer sources
-//! than the threshold store *anything* under it.
+//! than the threshold store *any lock* under it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::foreign_value::is_foreign;
 use super::lease::LockValue;
 use super::lease_identity::{LeaseForm, LeaseIdentity, LeaseSecret};
 use super::node_incarnation::NodeSet;
@@ -64,6 +66,8 @@ pub(super) struct ObservedLockValue {
     ///
     /// A value is not copied if it is binary, truncated or a [guard](crate::resync_guard).
     value: Option<Arc<str>>,
+    /// The stored bytes, if another program wrote them.
+    foreign: Option<Arc<[u8]>>,
     is_shared: bool,
     /// The lease that the value belongs to. `None` for another library's lock or other data.
     ///
@@ -82,18 +86,21 @@ impl ObservedLockValue {
     /// cannot be a lock.
     ///
     /// `endless_ms` is the time to assume for a redlockd value whose expiry has been removed.
+    /// `longest_lease` is `max_ttl` plus drift.
     pub(crate) fn from_source(
         source: NodeIndex,
         stored: &StoredLock,
         endless_ms: u64,
+        longest_lease: Duration,
     ) -> Option<Self> {
-        stored.value.as_ref()?;
+        let bytes = stored.value.as_ref()?;
+        let foreign = is_foreign(stored, longest_lease).then(|| bytes.clone());
         let text = complete_text(stored).filter(|text| !is_guard(text.as_bytes()));
-        let lease = text.and_then(LockValue::parse);
+        let lease = text.filter(|_| foreign.is_none()).and_then(LockValue::parse);
 
         let left_ms = match stored.left_ms {
             Some(left_ms) => left_ms,
-            None if lease.as_ref().is_some_and(|lease| !lease.is_bare()) => endless_ms,
+            None if lease.is_some() => endless_ms,
             // A foreign key that never expires is application data.
             None => return None,
         };
@@ -101,6 +108,7 @@ impl ObservedLockValue {
         Some(Self {
             left_ms,
             value: text.map(Arc::from),
+            foreign,
             is_shared: stored.sharers > 0,
             identity: lease.as_ref().map(LockValue::identity),
             is_in_doubt: false,
@@ -122,16 +130,20 @@ impl ObservedLockValue {
 
     /// Returns the grouping key that identifies copies of the same lock.
     ///
-    /// This is the lease secret for a redlockd value, and the whole text for any other value.
-    fn group(&self) -> (Option<LeaseSecret>, Option<&str>) {
+    /// This is the lease secret for a lease, and the bytes of a foreign value. All guards form one
+    /// group.
+    fn group(&self) -> (Option<LeaseSecret>, Option<&[u8]>) {
         if mutant!("resync-compares-whole-values") {
-            return (None, self.value.as_deref());
+            return (None, self.value.as_deref().map(str::as_bytes));
         }
 
-        match self.identity {
-            Some(identity) => (Some(identity.key), None),
-            None => (None, self.value.as_deref()),
-        }
+        (self.identity.map(|identity| identity.key), self.foreign.as_deref())
+    }
+
+    /// Returns whether the value may be a lock. A foreign value on a single server is more likely
+    /// application data, which must neither spread nor be replaced by a guard.
+    fn may_be_lock(&self) -> bool {
+        self.foreign.is_none() || self.sources.count() > 1
     }
 
     /// Returns the lock value to write to the recovering node.
@@ -153,15 +165,9 @@ impl ObservedLockValue {
     }
 
     fn is_copied(&self, thresholds: RecoveryThresholds) -> bool {
-        let sources = self.sources.count();
-        // A foreign value on a single server may be application data, which must not spread.
-        if self.value.is_none() || (self.identity.is_none() && sources < 2) {
-            return false;
-        }
-
         // A copy must not give an ended lease a quorum.
         let needed = if self.is_in_doubt { thresholds.quorum } else { thresholds.block };
-        sources >= needed
+        self.value.is_some() && self.sources.count() >= needed
     }
 
     fn merge(&mut self, other: &Self) {
@@ -222,7 +228,9 @@ impl ObservedLockValues {
         // There can be millions of keys, and nearly all have one value.
         match self.0.first_mut() {
             None => self.0 = vec![copies],
-            Some(first) if first.value == copies.value => first.merge(&copies),
+            Some(first) if first.value == copies.value && first.foreign == copies.foreign => {
+                first.merge(&copies)
+            }
             Some(_) => self.0.push(copies),
         }
     }
@@ -268,8 +276,9 @@ impl ObservedLockValues {
     }
 
     pub(crate) fn plan(&self, thresholds: RecoveryThresholds) -> KeyRecoveryPlan {
+        let locks = self.merged().filter(ObservedLockValue::may_be_lock);
         let (leases, uncopied): (Vec<_>, Vec<_>) =
-            self.merged().partition(|copies| copies.is_copied(thresholds));
+            locks.partition(|copies| copies.is_copied(thresholds));
         let guard = Self::guard_for(uncopied, thresholds);
 
         let needed = leases.iter().chain(&guard);
@@ -314,15 +323,16 @@ impl ObservedLockValues {
 mod tests {
     use super::*;
 
-    /// Plans a key from one word per source. `a` to `f` are leases, `g` is a guard, `x` is another
-    /// program's string, and upper case is a set member. Source number i has 10 + i ms left.
+    /// Plans a key from one word per source. `a` to `f` are leases, `g` is a guard, `x` to `z`
+    /// are foreign, `z` is truncated, and upper case is a set member. Source i has 10 + i ms left.
     fn plan(nodes: usize, sources: &str) -> String {
         let mut key = ObservedLockValues::default();
         for (source, word) in sources.split(' ').enumerate() {
             for letter in word.chars().filter(|letter| *letter != '-') {
                 let value = match letter {
-                    'g' => format!("blocked:{source}"),
+                    'g' => format!("blocked:{source:032x}"),
                     'G' => crate::resync_guard::SHARED.to_owned(),
+                    'z' => "z".repeat(MAX_VALUE_BYTES + 1),
                     _ => letter.to_ascii_lowercase().to_string().repeat(32),
                 };
                 let (left_ms, sharers) = (Some(10 + source as u64), letter.is_uppercase().into());
@@ -331,6 +341,7 @@ mod tests {
                         source,
                         &StoredLock { value: Some(value.as_bytes().into()), left_ms, sharers },
                         0,
+                        Duration::MAX,
                     )
                     .unwrap(),
                 );
@@ -414,7 +425,11 @@ mod tests {
 
     #[test]
     fn data_of_other_programs_does_not_spread() {
-        assert_plans(3, &[("x -", "g10"), ("x x", "x11")]);
+        assert_plans(3, &[("x -", "-"), ("x y", "-"), ("x a", "a11"), ("x x", "x11")]);
+        assert_plans(
+            3,
+            &[("z -", "-"), ("z x", "-"), ("z g", "g11"), ("g z", "g10"), ("z z", "g11")],
+        );
         assert_plans(5, &[("x - - -", "-")]);
         let is_lock = |value: Option<&str>, left_ms| {
             ObservedLockValue::from_source(
@@ -425,6 +440,7 @@ mod tests {
                     sharers: 0,
                 },
                 9,
+                Duration::MAX,
             )
             .is_some()
         };

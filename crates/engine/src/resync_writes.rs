@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, DefaultHasher, Hasher as _};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::key_recovery_plan::{
     self, KeyRecoveryPlan, ObservedLockValue, ObservedLockValues, RecoveryThresholds, complete_text,
@@ -41,6 +42,7 @@ pub struct SourceNodeLocks {
     names: LockKeyMap<ObservedLockValues>,
     thresholds: RecoveryThresholds,
     tombstones: Arc<Tombstones>,
+    longest_lease: Duration,
 }
 
 impl SourceNodeLocks {
@@ -64,14 +66,22 @@ impl SourceNodeLocks {
             names: HashMap::with_hasher(seed),
             thresholds: RecoveryThresholds { block, quorum: quorum.size() },
             tombstones,
+            longest_lease: Duration::MAX,
         }
+    }
+
+    /// Sets `max_ttl` plus drift, by which the values of other programs are recognized.
+    #[doc(hidden)]
+    pub fn with_longest_lease(self, longest_lease: Duration) -> Self {
+        Self { longest_lease, ..self }
     }
 
     /// Records what the healthy node `source` stores under `key`. Duplicates are harmless.
     ///
     /// `endless_ms` is the remaining time to assume for a lease that has no expiry.
     pub fn add(&mut self, source: NodeIndex, key: Arc<str>, stored: &StoredLock, endless_ms: u64) {
-        if let Some(copies) = ObservedLockValue::from_source(source, stored, endless_ms)
+        if let Some(copies) =
+            ObservedLockValue::from_source(source, stored, endless_ms, self.longest_lease)
             && let Some(copies) = copies.unless_ended(&key, &self.tombstones)
         {
             self.names.entry(key).or_default().add(copies);
@@ -94,7 +104,7 @@ impl SourceNodeLocks {
 
     /// Splits the collection into chunks of at most `size` keys.
     pub fn into_chunks(self, size: usize) -> impl Iterator<Item = Self> {
-        let Self { names, thresholds, tombstones } = self;
+        let Self { names, thresholds, tombstones, longest_lease } = self;
         let seed = *names.hasher();
         let mut names = names.into_iter();
 
@@ -103,6 +113,7 @@ impl SourceNodeLocks {
                 names: HashMap::with_capacity_and_hasher(size, seed),
                 thresholds,
                 tombstones: tombstones.clone(),
+                longest_lease,
             };
             chunk.names.extend(names.by_ref().take(size));
             if chunk.is_empty() { None } else { Some(chunk) }

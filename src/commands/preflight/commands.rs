@@ -111,7 +111,7 @@ impl TestLease {
         let nonce = SystemEnv.secret();
         Self {
             key: format!("{key_prefix}redlockd:check:{nonce:032x}").into(),
-            value: LockValue::new(nonce, None, None),
+            value: LockValue::with_head(nonce, None, None),
         }
     }
 

@@ -19,7 +19,7 @@ use super::correction::Correction;
 use super::inspection::{INSPECT_TIMEOUT, ObservedServerState, inspect_server};
 use super::membership::StoredMembership;
 use super::topology::{self, InspectedNode};
-use super::{maintenance, services};
+use super::{foreign_keys, maintenance, services};
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};
 use crate::config::{Config, ProxyConfig};
 
@@ -182,6 +182,13 @@ impl GroupReport {
                 is_only_protection,
             ));
             self.findings.extend(services::blocking_findings(node, &address, server, members));
+
+            // A deployment can share its keys with a lock library on purpose.
+            if server.foreign_keys > 0 {
+                let finding = foreign_keys::finding(&address, server.foreign_keys, config);
+                self.accepted.push(finding.clone());
+                self.findings.push(finding);
+            }
 
             if accepts_lost_locks && services::is_service(server) {
                 self.accept_lost_locks(&address);

@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::commands::{call, check_commands, overwrites_shared_locks};
+use super::foreign_keys;
 use crate::config::Config;
 
 /// Timeout for each step of one server's inspection.
@@ -48,6 +49,8 @@ pub(super) struct ObservedServerState {
     /// Whether `min-replicas-to-write` is in effect.
     pub requires_replicas: bool,
     pub overwrites_shared_locks: bool,
+    /// The number of other programs' keys that a sample found under the key prefix.
+    pub foreign_keys: usize,
 }
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
@@ -82,7 +85,7 @@ pub(super) async fn inspect_server(
     }
 
     let inspection = inspect_connection(&*connection, label, config, votes, probe, refused);
-    let (mut server, observed) = within_timeout(inspection.map(Ok)).await?;
+    let (mut server, mut observed) = within_timeout(inspection.map(Ok)).await?;
     // Use the faster of two samples, so that one pause of this host causes no finding.
     server.round_trip = server.round_trip.min(probe_duration);
 
@@ -96,6 +99,10 @@ pub(super) async fn inspect_server(
                 .refused
                 .push(format!("cannot use Redis pub/sub to notify waiters and watchers: {why}")),
         }
+    }
+
+    if votes && let Some(observed) = &mut observed {
+        observed.foreign_keys = foreign_keys::count(&*connection, config).await;
     }
     Ok((server, observed))
 }
@@ -154,6 +161,7 @@ async fn inspect_connection(
             overwrites_shared_locks: votes
                 && refused.is_empty()
                 && overwrites_shared_locks(connection, config).await,
+            foreign_keys: 0,
             has_memory_limit: connection.info_field("maxmemory") != Some("0"),
             reports_evictions: connection.info_field("evicted_keys").is_some(),
             requires_replicas: connection.info_field("min_slaves_good_slaves").is_some(),

@@ -13,6 +13,7 @@ use crate::config::{Config, Layers, ProxyConfig};
 
 mod commands;
 mod correction;
+mod foreign_keys;
 mod group;
 mod inspection;
 mod maintenance;

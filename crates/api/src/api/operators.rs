@@ -177,7 +177,7 @@ fn revoke_response(
         }
         RevokeOutcome::Foreign => {
             let message = "the lock's key was not written by redlockd and cannot be revoked; \
-                delete it on each Redis node with DEL; nothing was done";
+                if no other program needs it, delete it on each Redis node with DEL; nothing was done";
             return Err(ApiError::new(ErrorCode::FailedPrecondition, message));
         }
     };

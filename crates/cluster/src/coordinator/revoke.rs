@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::try_join_all;
+use redlockd_engine::foreign_value::parse_lease;
 use redlockd_engine::lease::{LeaseId, LockName, LockValue, OwnerLabel};
 use redlockd_engine::multi_key::implied_keys;
 
@@ -63,6 +64,9 @@ pub(crate) trait LeaseStore {
     /// Returns the leases on `name`, latest expiry first.
     async fn read_leases(&self, name: &LockName) -> Result<Vec<StoredLease>, NoQuorum>;
 
+    /// Returns the longest time for which a lease on `name` can be valid.
+    fn longest_lease_on(&self, name: &LockName) -> Result<Duration, NoQuorum>;
+
     /// Runs a request that ends a lease. Returns whether a quorum stored the lease.
     async fn end_lease(&self, id: &LockId, request: LeaseRequest<'_>) -> Result<bool, NoQuorum>;
 }
@@ -70,6 +74,10 @@ pub(crate) trait LeaseStore {
 impl LeaseStore for Arc<Coordinator> {
     async fn read_leases(&self, name: &LockName) -> Result<Vec<StoredLease>, NoQuorum> {
         self.leases_with_values(name).await
+    }
+
+    fn longest_lease_on(&self, _: &LockName) -> Result<Duration, NoQuorum> {
+        Ok(self.longest_lease())
     }
 
     async fn end_lease(&self, id: &LockId, request: LeaseRequest<'_>) -> Result<bool, NoQuorum> {
@@ -136,7 +144,8 @@ async fn find_and_revoke(
                 None => RevokeOutcome::Free,
             });
         };
-        let Some(value) = std::str::from_utf8(&value).ok().and_then(LockValue::parse) else {
+        let outlasts_leases = held.left > store.longest_lease_on(name)?;
+        let Some(value) = parse_lease(&value, outlasts_leases) else {
             return Ok(RevokeOutcome::Foreign);
         };
 

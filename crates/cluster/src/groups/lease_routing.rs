@@ -310,6 +310,10 @@ impl LeaseStore for NodeGroupRouter {
         self.read(name, |group| group.leases_with_values(name)).await
     }
 
+    fn longest_lease_on(&self, name: &LockName) -> Result<Duration, NoQuorum> {
+        Ok(self.coordinator_for(name)?.longest_lease())
+    }
+
     async fn end_lease(&self, id: &LockId, request: LeaseRequest<'_>) -> Result<bool, NoQuorum> {
         let (run, verdict) = self.run(id, request).await?;
         run.is_held(verdict)

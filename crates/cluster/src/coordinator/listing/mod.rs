@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use redlockd_engine::fencing::Token;
+use redlockd_engine::foreign_value::is_application_data;
 use redlockd_engine::lease::{LeaseId, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::lock_listing::{LockListingEntry, LockPage, LockPageQuery, NodeLockPage};
 use redlockd_engine::mutant;
@@ -182,7 +183,7 @@ impl NodeLockScan<'_> {
         } else {
             Operation::Scan { key: self.key.clone(), from, all: false }
         };
-        let step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
+        let mut step = self.coordinator.scan_step(self.node, op, self.retry_timeout).await?;
 
         // A cursor is not valid across a server restart.
         if self.coordinator.node_run_id(self.node) != self.run_id {
@@ -190,6 +191,10 @@ impl NodeLockScan<'_> {
                 "the node restarted while its locks were being scanned".into(),
             ));
         }
+
+        // The key names of other programs can be secrets.
+        let longest_lease = self.coordinator.longest_lease();
+        step.locks.retain(|(_, stored)| !is_application_data(stored, longest_lease));
 
         if &*step.next != "0" {
             self.cursor = Some(step.next.clone());

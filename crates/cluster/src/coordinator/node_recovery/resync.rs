@@ -298,6 +298,7 @@ impl<'a> Resync<'a> {
             seed,
             self.tombstones.clone(),
         )
+        .with_longest_lease(self.recovery.membership.longest_lease())
     }
 
     async fn copy_locks(&self, prefix: &str) -> Result<usize, RecoveryError> {
