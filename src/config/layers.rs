@@ -94,7 +94,7 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 const ENV_PREFIX: &str = "REDLOCKD_";
 
 /// Valid `REDLOCKD_` variables that do not correspond to a configuration key.
-const NON_KEY_VARIABLES: [&str; 7] = [
+const NON_KEY_VARIABLES: [&str; 9] = [
     "REDLOCKD_CONFIG",
     "REDLOCKD_SERVER",
     "REDLOCKD_CA_FILE",
@@ -102,6 +102,8 @@ const NON_KEY_VARIABLES: [&str; 7] = [
     "REDLOCKD_KEY_FILE",
     "REDLOCKD_SERVER_NAME",
     "REDLOCKD_TOKEN_FILE",
+    "REDLOCKD_STAGE",
+    "REDLOCKD_NAMESPACE",
 ];
 
 /// Unvalidated configuration values merged from the file, the environment and the flags.
