@@ -72,7 +72,7 @@ Test one part
 Develop
   lint-tools       Lint and type-check the Python code in tools/ and tests/external/parity
   lint-lua         Lint the Lua files that .luacheckrc does not exclude
-  record-api       Record the public Rust API of COMMIT=.. in tests/compatibility/api
+  record-api       Record the public API of COMMIT=.. in all five languages
   mutants          Check that the simulation detects each deliberate protocol bug
   mutants-renew    Also store the run that detects each bug, which is then tried first
   micro            Compare the acquire path's instruction counts with the stored ones
@@ -236,10 +236,17 @@ PARITY = $(PARITY_PYTHON) -m parity $(or $(BINARY),$(BUILT)/redlockd)
 .PHONY: parity-programs prove-parity test-parity
 parity-programs: $(VENV)/ready
 	@PATH="$$PATH:/usr/sbin" tools/need cc=gcc haproxy=haproxy redis-server=redis-server
-	$(if $(BINARY),,$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd)
+	$(if $(BINARY),,$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench)
 
+# PREVIOUS=COMMIT adds that release's proxy and clients as a third side.
+prove-parity: PREVIOUS_BUILD = $(if $(PREVIOUS),target/previous/$(PREVIOUS)-$(PROFILE))
 prove-parity: parity-programs
-	$(PARITY) $(ARGS)
+	$(if $(PREVIOUS),$(MAKE) --no-print-directory $(PREVIOUS_BUILD)/redlockd)
+	$(PARITY) $(addprefix --previous ,$(PREVIOUS_BUILD)) $(ARGS)
+
+target/previous/%/redlockd:
+	CARGO="$(CARGO)" tools/cargo-at $(PREVIOUS) $(@D) build --locked --workspace --profile $(PROFILE) --bin redlockd --bin redlockd-bench
+	cp $(@D)/output/$(notdir $(BUILT))/redlockd{-bench,} $(@D)
 
 test-parity: parity-programs
 	$(PARITY_PYTHON) -m unittest discover --start-directory tests/external/parity --top-level-directory tests/external
