@@ -30,7 +30,7 @@ pub fn setup_request(name: &str) -> AcquireRequest {
 pub async fn proxy_behind_gates(cluster: &Cluster) -> (Proxy, Arc<Vec<FaultGate>>) {
     let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
     wait_for_voting(&proxy, 3).await;
     proxy.ready().await;
     (proxy, gates)

@@ -11,6 +11,7 @@ pub mod certificates;
 pub mod clock;
 mod commands;
 pub mod fault_gate;
+pub mod foreign_keys;
 pub mod old_version;
 mod ports;
 mod preload;

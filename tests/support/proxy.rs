@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use super::commands::{PROGRAM, command};
 use super::ports::MAX_START_ATTEMPTS;
-use super::{Cluster, Process, TEST_TIMEOUT, free_port, node_names, until};
+use super::{Cluster, Process, Redis, TEST_TIMEOUT, free_port, node_names, until};
 
 /// A running `redlockd serve` process.
 pub struct Proxy {
@@ -68,9 +68,7 @@ const NODES_TIMEOUT: &str = "1s";
 impl Proxy {
     /// Starts a proxy for `cluster` and waits until it can grant locks.
     pub async fn start(cluster: &Cluster, flags: &[&str]) -> Self {
-        let proxy = Self::start_unready(&cluster.urls(), &cluster.fence.url(), flags).await;
-        proxy.ready().await;
-        proxy
+        Self::start_measured(None, cluster, flags).await
     }
 
     /// Starts a proxy and waits until every node can vote.
@@ -88,16 +86,15 @@ impl Proxy {
         Self::launch(Path::new(PROGRAM), urls, &[&["--fencing-url", fence], flags].concat()).await
     }
 
-    /// Starts a proxy without a default `--fencing-url`. `flags` must configure the fencing
-    /// counter.
+    /// Starts a proxy for these node URLs, without waiting for it to become ready.
     pub async fn start_without_counter_server(urls: &[String], flags: &[&str]) -> Self {
         Self::launch(Path::new(PROGRAM), urls, flags).await
     }
 
     /// Starts a proxy from another binary. A restart switches it to the binary under test.
     pub async fn start_version(program: &Path, cluster: &Cluster) -> Self {
-        Self::start_version_with(program, &cluster.urls(), &["--fencing-url", &cluster.fence.url()])
-            .await
+        // The first versions have no default counter.
+        Self::start_version_with(program, &cluster.urls(), &["--fencing-counter", "quorum"]).await
     }
 
     /// Starts another version like [`Self::start_version`], with these node URLs and flags.
@@ -109,8 +106,12 @@ impl Proxy {
     /// Starts a proxy for a benchmark from `program`, or from the binary under test if `None`, and
     /// waits until it is ready.
     pub async fn start_measured(program: Option<&Path>, cluster: &Cluster, flags: &[&str]) -> Self {
-        let fence = cluster.fence.url();
-        let flags = [&["--fencing-url", &fence], flags].concat();
+        let counter = cluster.counter_server.as_ref().map(Redis::url);
+        let mut flags = flags.to_vec();
+        if let Some(url) = &counter {
+            flags.extend(["--fencing-url", url]);
+        }
+
         let proxy =
             Self::launch(program.unwrap_or(Path::new(PROGRAM)), &cluster.urls(), &flags).await;
         proxy.ready().await;

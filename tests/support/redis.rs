@@ -135,7 +135,7 @@ impl Redis {
     /// Writes a membership record for a cluster of `nodes` nodes with the given `max_ttl_ms`.
     pub fn seed_membership_with_max_ttl(&self, nodes: usize, max_ttl_ms: u64) {
         let record = format!(
-            "redlockd/1 run_id={} max_ttl_ms={max_ttl_ms} counter=designated listed_ms=0 id=0 seats={} replid={} \
+            "redlockd/1 run_id={} max_ttl_ms={max_ttl_ms} counter=quorum listed_ms=0 id=0 seats={} replid={} \
              prefixes=lock:@{} nodes={}",
             self.info("run_id"),
             vec!["0"; nodes].join(","),
@@ -144,6 +144,15 @@ impl Redis {
             node_names(nodes)
         );
         assert_eq!(self.cli(&["SET", "redlockd:member", &record]), "OK");
+        self.cli(&["HSET", "redlockd:fence:buckets", "base", "1700000000000000"]);
+    }
+
+    /// Changes a seeded membership record to that of a cluster with a counter server.
+    pub fn seed_counter_server(&self) {
+        let record = self.cli(&["GET", "redlockd:member"]);
+        let record = record.replace("counter=quorum", "counter=designated");
+        self.cli(&["SET", "redlockd:member", &record, "XX"]);
+        self.cli(&["DEL", "redlockd:fence:buckets"]);
     }
 
     /// Returns the value of a field of the server's `INFO` reply.
@@ -281,11 +290,10 @@ fn launch(
     Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
 }
 
-/// A set of Redis lock nodes and the server of the designated fencing counter.
+/// A set of Redis lock nodes. They issue the fencing tokens, unless a counter server is added.
 pub struct Cluster {
     pub nodes: Vec<Redis>,
-    /// The server that stores the designated counter.
-    pub fence: Redis,
+    pub counter_server: Option<Redis>,
 }
 
 /// Redis options that fsync every write before replying, as used for the designated counter.
@@ -301,6 +309,24 @@ pub fn node_names(count: usize) -> String {
 }
 
 impl Cluster {
+    pub fn of(nodes: Vec<Redis>) -> Self {
+        Self { nodes, counter_server: None }
+    }
+
+    /// Adds a persistent counter server. Call this before the first proxy starts.
+    pub fn with_counter_server(self) -> Self {
+        self.nodes.iter().for_each(Redis::seed_counter_server);
+        Self { counter_server: Some(Redis::start(&DURABLE)), ..self }
+    }
+
+    pub fn counter(&self) -> &Redis {
+        self.counter_server.as_ref().expect("the cluster has a counter server")
+    }
+
+    pub fn counter_mut(&mut self) -> &mut Redis {
+        self.counter_server.as_mut().expect("the cluster has a counter server")
+    }
+
     /// Waits until all nodes store one cluster ID, and returns it.
     pub async fn wait_for_id(&self) -> String {
         let id = |node: &Redis| {
@@ -327,10 +353,7 @@ impl Cluster {
     }
 
     fn start_with_max_ttl(nodes: usize, max_ttl_ms: u64) -> Self {
-        let cluster = Self {
-            nodes: (0..nodes).map(|_| Redis::start(&[])).collect(),
-            fence: Redis::start(&DURABLE),
-        };
+        let cluster = Self::of((0..nodes).map(|_| Redis::start(&[])).collect());
         cluster.nodes.iter().for_each(|node| node.seed_membership_with_max_ttl(nodes, max_ttl_ms));
         cluster
     }

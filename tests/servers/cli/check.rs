@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// Starts a healthy three-node cluster.
 fn healthy_cluster() -> Cluster {
-    Cluster::start(3)
+    Cluster::start(3).with_counter_server()
 }
 
 /// Runs `redlockd check -o json` on these servers, with additional flags.
@@ -61,7 +61,7 @@ fn assert_only_finding(ran: &CommandOutput, name: &str, severity: &str, node: &s
 fn check_with_setting(setting: &[&str]) -> (Cluster, CommandOutput) {
     let cluster = healthy_cluster();
     assert_eq!(cluster.nodes[1].cli(setting), "OK");
-    let ran = check(&cluster.urls(), &cluster.fence.url(), &[]);
+    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
     (cluster, ran)
 }
 
@@ -73,13 +73,13 @@ fn check_with_eviction(policy: &str) -> (Cluster, CommandOutput) {
 #[test]
 fn healthy_cluster_has_no_findings() {
     let cluster = healthy_cluster();
-    let ran = check(&cluster.urls(), &cluster.fence.url(), &[]);
+    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
     assert_eq!((ran.code, findings(&ran)), (0, vec![]), "{} {}", ran.stdout, ran.stderr);
     assert_eq!(ran.stdout.lines().count(), 4, "a line for each server: {}", ran.stdout);
     // Servers that have never been used pass too.
     let nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&DURABLE)).collect();
     let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
-    let ran = check(&urls, &cluster.fence.url(), &[]);
+    let ran = check(&urls, &cluster.counter().url(), &[]);
     assert_eq!((ran.code, findings(&ran)), (0, vec![]), "{}", ran.stdout);
     let keys = |redis: &Redis| redis.cli(&["KEYS", "*"]);
     until_blocking(|| nodes.iter().all(|node| keys(node).is_empty()));
@@ -98,8 +98,13 @@ fn until_blocking(condition: impl Fn() -> bool) {
 #[test]
 fn text_output_has_a_table_and_advice() {
     let (cluster, _) = check_with_eviction("allkeys-lru");
-    let args =
-        ["check", "--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()];
+    let args = [
+        "check",
+        "--nodes-urls",
+        &cluster.urls().join(","),
+        "--fencing-url",
+        &cluster.counter().url(),
+    ];
     let ran: CommandOutput = redlockd()
         .args(args)
         .args(["--nodes-names", "n1,n2,n3", "--nodes-timeout", "1s"])
@@ -140,7 +145,7 @@ fn one_server_listed_twice_is_found_through_different_addresses() {
     let cluster = healthy_cluster();
     let mut urls = cluster.urls();
     urls[2] = format!("redis://localhost:{}", cluster.nodes[0].port);
-    let ran = check(&urls, &cluster.fence.url(), &[]);
+    let ran = check(&urls, &cluster.counter().url(), &[]);
     assert_only_finding(
         &ran,
         "same-server",
@@ -157,7 +162,7 @@ fn a_replica_is_found() {
         &[&DURABLE[..], &["--replicaof", "127.0.0.1", &master.port.to_string()]].concat(),
     );
     let urls = [&cluster.urls()[..2], &[replica.url()]].concat();
-    let ran = check(&urls, &cluster.fence.url(), &[]);
+    let ran = check(&urls, &cluster.counter().url(), &[]);
     let found = findings(&ran);
     assert!(
         found.contains(&("replica".to_owned(), "unsafe".to_owned(), replica.address())),
@@ -174,7 +179,7 @@ fn cluster_mode_is_found() {
         &[&DURABLE[..], &["--cluster-enabled", "yes", "--cluster-port", &port]].concat(),
     );
     let urls = [&cluster.urls()[..2], &[odd.url()]].concat();
-    let found = findings(&check(&urls, &cluster.fence.url(), &[]));
+    let found = findings(&check(&urls, &cluster.counter().url(), &[]));
     assert!(
         found.contains(&("cluster-mode".to_owned(), "unsafe".to_owned(), odd.address())),
         "{found:?}"
@@ -202,7 +207,7 @@ async fn replicas_are_found() {
     // The first replica changes the replication ID. No proxy saw that happen, so it looks like a
     // failover and the node has to recover.
     let warning = |name: &str| (name.to_owned(), "warning".to_owned(), cluster.nodes[1].address());
-    let ran = check(&cluster.urls(), &cluster.fence.url(), &[]);
+    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
     assert_eq!(
         (ran.code, findings(&ran)),
         (1, vec![warning("replicas"), warning("quarantined")]),
@@ -216,14 +221,19 @@ async fn replicas_are_found() {
 async fn the_empty_key_prefix_of_another_proxy_is_found() {
     let cluster = healthy_cluster();
     let _stray = Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", ""]).await;
-    let found = findings(&check(&cluster.urls(), &cluster.fence.url(), &[]));
+    let found = findings(&check(&cluster.urls(), &cluster.counter().url(), &[]));
     assert!(found.iter().any(|(name, ..)| name == "empty-prefix"), "{found:?}");
 }
 
 #[test]
 fn an_even_number_of_nodes_is_found() {
-    let cluster = Cluster::start(4);
-    assert_only_finding(&check(&cluster.urls(), &cluster.fence.url(), &[]), "even", "warning", "");
+    let cluster = Cluster::start(4).with_counter_server();
+    assert_only_finding(
+        &check(&cluster.urls(), &cluster.counter().url(), &[]),
+        "even",
+        "warning",
+        "",
+    );
 }
 
 #[test]
@@ -232,10 +242,11 @@ fn clock_offset_is_found() {
     let clock = FakeWallClock::new();
     let off = Redis::start_with_env(&DURABLE, &[], clock.environment());
     off.seed_membership(3);
+    off.seed_counter_server();
     clock.set_offset(40_000_000);
     let urls = [&cluster.urls()[..2], &[off.url()]].concat();
     assert_only_finding(
-        &check(&urls, &cluster.fence.url(), &[]),
+        &check(&urls, &cluster.counter().url(), &[]),
         "clock-offset",
         "warning",
         &off.address(),
@@ -248,7 +259,7 @@ async fn slow_round_trip_is_found() {
     let gates = fault_gate::in_front_of_all([cluster.nodes[2].port].into_iter()).await;
     gates[0].set(GateFaults { delay: Duration::from_millis(100), ..GateFaults::default() });
     let urls = [&cluster.urls()[..2], &[gates[0].url()]].concat();
-    let fence = cluster.fence.url();
+    let fence = cluster.counter().url();
     // The others are far below their time-out also on a busy machine.
     let ran =
         tokio::task::spawn_blocking(move || check(&urls, &fence, &["--nodes-timeout", "150ms"]))
@@ -266,7 +277,7 @@ async fn slow_round_trip_is_found() {
 #[test]
 fn a_missing_permission_is_found() {
     let cluster = healthy_cluster();
-    let (node, fence) = (&cluster.nodes[1], &cluster.fence);
+    let (node, fence) = (&cluster.nodes[1], cluster.counter());
     node.cli(&["ACL", "SETUSER", "default", "-pexpire"]);
     assert_only_finding(
         &check(&cluster.urls(), &fence.url(), &[]),
@@ -310,7 +321,7 @@ fn a_missing_permission_is_found() {
 fn unreachable_server_is_reported() {
     let mut cluster = healthy_cluster();
     cluster.nodes[1].kill();
-    let ran = check(&cluster.urls(), &cluster.fence.url(), &[]);
+    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
     assert_eq!(ran.code, 69);
     assert_eq!(
         findings(&ran),
@@ -321,11 +332,12 @@ fn unreachable_server_is_reported() {
 #[test]
 fn nodes_of_another_cluster_are_found() {
     let cluster = healthy_cluster();
-    let found = || findings(&check(&cluster.urls(), &cluster.fence.url(), &[]));
+    let found = || findings(&check(&cluster.urls(), &cluster.counter().url(), &[]));
     let foreign = |severity: &str, node: usize| {
         ("foreign".to_owned(), severity.to_owned(), cluster.nodes[node].address())
     };
     cluster.nodes[1].seed_membership(9);
+    cluster.nodes[1].seed_counter_server();
     assert_eq!(found(), [foreign("warning", 1)], "one that was left behind");
     cluster.nodes[2].cli(&["SET", "redlockd:member", "redlockd/7 what comes after us"]);
     assert_eq!(found(), [foreign("unsafe", 1), foreign("unsafe", 2)]);
@@ -333,9 +345,9 @@ fn nodes_of_another_cluster_are_found() {
 
 #[test]
 fn nodes_that_do_not_vote_are_found() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     let found = |cluster: &Cluster| -> Vec<(String, String)> {
-        let found = findings(&check(&cluster.urls(), &cluster.fence.url(), &[]));
+        let found = findings(&check(&cluster.urls(), &cluster.counter().url(), &[]));
         found.into_iter().map(|(name, _, node)| (name, node)).collect()
     };
     cluster.nodes[1].restart();
@@ -364,7 +376,7 @@ async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
                 "--nodes-urls",
                 &cluster.urls().join(","),
                 "--fencing-url",
-                &cluster.fence.url(),
+                &cluster.counter().url(),
             ])
             .args(flags);
         command.stdin(Stdio::null()).output().unwrap().into()
@@ -427,18 +439,21 @@ async fn allow_unsafe_is_advised_only_if_locks_are_granted_with_it() {
         &refusal("serve", &[empty[0].url(), empty[1].url(), sharded.url()]),
         &["--allow-unsafe cluster-mode"],
     );
-    let proxy =
-        Proxy::start_unready(&minority, &cluster.fence.url(), &["--allow-unsafe", "cluster-mode"])
-            .await;
+    let proxy = Proxy::start_unready(
+        &minority,
+        &cluster.counter().url(),
+        &["--allow-unsafe", "cluster-mode"],
+    )
+    .await;
     proxy.ready().await;
     granted(&mut proxy.client().await, request_for("a")).await;
 }
 
 #[test]
 fn watchers_need_no_pubsub_command() {
-    let cluster = Cluster::start(5);
+    let cluster = Cluster::start(5).with_counter_server();
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", "-pubsub"])));
-    assert_eq!(findings(&check(&cluster.urls(), &cluster.fence.url(), &[])), []);
+    assert_eq!(findings(&check(&cluster.urls(), &cluster.counter().url(), &[])), []);
 }
 
 /// Denies each command of the documented ACL rule in turn.
@@ -484,5 +499,5 @@ fn every_required_command_is_checked() {
 fn the_designated_counter_needs_no_hash_commands() {
     let cluster = healthy_cluster();
     cluster.nodes[0].cli(&["ACL", "SETUSER", "default", "-@hash"]);
-    assert_eq!(findings(&check(&cluster.urls(), &cluster.fence.url(), &[])), []);
+    assert_eq!(findings(&check(&cluster.urls(), &cluster.counter().url(), &[])), []);
 }

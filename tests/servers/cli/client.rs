@@ -27,7 +27,7 @@ fn text(value: &Value) -> &str {
 
 #[tokio::test]
 async fn every_outcome_has_its_json_fields_and_exit_code() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let acquire = ["acquire", "orders/42", "--ttl", "2m", "--owner", "ann"];
 
@@ -93,7 +93,7 @@ async fn every_outcome_has_its_json_fields_and_exit_code() {
     assert_eq!(fields(&free), ["outcome", "name", "waiters", "line", "votes"]);
     assert_eq!((&free["outcome"], &free["votes"][0]["state"]), (&json!("free"), &json!("free")));
 
-    cluster.fence.kill();
+    cluster.counter_mut().kill();
     let without = answer(&proxy, &["acquire", "orders/43", "--best-effort-token"], DONE);
     assert_eq!(
         fields(&without),
@@ -310,7 +310,7 @@ async fn acquire_waits_for_the_lock() {
 
 #[tokio::test]
 async fn nodes_has_a_line_for_each_server() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     cluster.nodes[1].kill();
     until("a dead node", || async {
@@ -321,7 +321,7 @@ async fn nodes_has_a_line_for_each_server() {
     let ran = run(&proxy, &["nodes", "-o", "json"]);
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
     let lines = objects(&ran);
-    let servers: Vec<&Redis> = cluster.nodes.iter().chain([&cluster.fence]).collect();
+    let servers: Vec<&Redis> = cluster.nodes.iter().chain([cluster.counter()]).collect();
     assert_eq!(lines.len(), servers.len());
     for (line, server) in lines.iter().zip(&servers) {
         let names = [

@@ -57,12 +57,7 @@ async fn proxy_starts_with_unwritable_output() {
         "--metrics-listen",
         "127.0.0.1:0",
     ]);
-    command.args([
-        "--nodes-urls",
-        &cluster.urls().join(","),
-        "--fencing-url",
-        &cluster.fence.url(),
-    ]);
+    command.args(["--nodes-urls", &cluster.urls().join(",")]);
     command.args(["--nodes-names", &node_names(cluster.nodes.len())]);
     let mut process = Process::spawn(command.stdout(dev_full()).stderr(dev_full()));
     until("it to grant", || async {

@@ -1,5 +1,6 @@
 //! Tests how a proxy connects to its nodes, which of them may vote, and how it handles failures.
 
+mod foreign_keys;
 pub mod groups;
 mod membership;
 pub mod node_connections;

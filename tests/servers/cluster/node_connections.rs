@@ -118,14 +118,16 @@ async fn exercise_all_operations(proxy: &Proxy) {
 
 #[tokio::test]
 async fn the_documented_acl_permissions_are_sufficient() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(3).with_counter_server();
     for node in &cluster.nodes {
         node.cli(&[&["ACL", "SETUSER", "proxy"], LOCK_ACL.as_slice(), &["+time"]].concat());
     }
-    cluster.fence.cli(&[&["ACL", "SETUSER", "proxy"], FENCE_ACL.as_slice(), &["+time"]].concat());
+    cluster
+        .counter()
+        .cli(&[&["ACL", "SETUSER", "proxy"], FENCE_ACL.as_slice(), &["+time"]].concat());
     let urls: Vec<String> =
         cluster.nodes.iter().map(|node| format!("redis://proxy:hush@{}", node.address())).collect();
-    let fence = format!("redis://proxy:hush@{}", cluster.fence.address());
+    let fence = format!("redis://proxy:hush@{}", cluster.counter().address());
     let proxy = Proxy::start_unready(&urls, &fence, &[]).await;
     proxy.ready().await;
     exercise_all_operations(&proxy).await;
@@ -146,7 +148,7 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
     for node in &cluster.nodes[..2] {
         node.cli(&["ACL", "SETUSER", "default", "-set"]);
     }
-    let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &[]).await;
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
     let status = until("both nodes to refuse the command", || async {
         let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
         (status.message().matches("'set' command").count() == 2).then_some(status)
@@ -217,11 +219,12 @@ async fn readiness_needs_the_lock_prefix_and_the_commands_of_the_quorum_counter(
 
 #[tokio::test]
 async fn readiness_needs_the_commands_of_the_designated_counter() {
-    let (cluster, rules) = (Cluster::start(1), [FENCE_ACL.as_slice(), &["+time"]].concat());
-    cluster.fence.cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
-    let fence = format!("redis://proxy:hush@{}", cluster.fence.address());
+    let (cluster, rules) =
+        (Cluster::start(1).with_counter_server(), [FENCE_ACL.as_slice(), &["+time"]].concat());
+    cluster.counter().cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
+    let fence = format!("redis://proxy:hush@{}", cluster.counter().address());
     let proxy = Proxy::start_unready(&cluster.urls(), &fence, &FREQUENT_PROBES).await;
-    readiness_follows_permissions(&proxy, &cluster.fence, &rules, &[&["-set"], &["-get"]]).await;
+    readiness_follows_permissions(&proxy, cluster.counter(), &rules, &[&["-set"], &["-get"]]).await;
 }
 
 #[tokio::test]
@@ -257,8 +260,8 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
 /// Follows "Rotating a password" in `docs/operations.md`.
 #[tokio::test]
 async fn a_password_rotation_loses_no_lease() {
-    let cluster = Cluster::start(3);
-    let servers = || cluster.nodes.iter().chain([&cluster.fence]);
+    let cluster = Cluster::start(3).with_counter_server();
+    let servers = || cluster.nodes.iter().chain([cluster.counter()]);
     let on_all = |command: &str| {
         let words: Vec<&str> = command.split(' ').collect();
         servers().map(|server| server.cli(&words)).collect::<Vec<_>>()

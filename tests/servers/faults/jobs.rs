@@ -110,7 +110,7 @@ impl Regions {
                 fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
             let urls = Vec::from_iter(to_nodes.iter().map(FaultGate::url));
             let flags = ["--access-file", access_file.to_str().unwrap()];
-            let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &flags).await;
+            let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
             let network =
                 Network { to_nodes, to_proxy: FaultGate::in_front_of(proxy.grpc.port()).await };
             network.restore(region);

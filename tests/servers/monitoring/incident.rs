@@ -43,7 +43,7 @@ impl Transcripts {
         let proxies_names = proxies.iter().enumerate().map(|(at, proxy)| {
             (format!("{host}:{}", port(proxy.url())), format!("lock-{}:50051", at + 1))
         });
-        let fence = (cluster.fence.address(), "redis-f:6379".to_owned());
+        let fence = (cluster.counter().address(), "redis-f:6379".to_owned());
         let servers = proxies.iter().map(|proxy| proxy.url()).collect::<Vec<_>>().join(",");
         Self {
             path,
@@ -160,7 +160,7 @@ async fn queue_waiters(proxies: [&Proxy; 2], worker: Pid) -> Vec<tokio::task::Jo
 
 #[tokio::test]
 async fn stuck_lock_transcripts_match_the_command_output() {
-    let cluster = Cluster::start(5);
+    let cluster = Cluster::start(5).with_counter_server();
     let [proxy, other] = [
         Proxy::start_all_voting(&cluster, &[]).await,
         Proxy::start_all_voting(&cluster, &[]).await,

@@ -113,7 +113,7 @@ async fn lock_names_do_not_create_metric_series() {
 
 #[tokio::test]
 async fn readiness_reflects_whether_locks_can_be_granted() {
-    let mut cluster = Cluster::start_short(3);
+    let mut cluster = Cluster::start_short(3).with_counter_server();
     let proxy = Proxy::start(&cluster, &SHORT_TTL_FLAGS).await;
     assert_eq!(proxy.http_get("/livez").await.0, 200);
     let (status, text) = proxy.http_get("/readyz?verbose").await;
@@ -134,13 +134,13 @@ async fn readiness_reflects_whether_locks_can_be_granted() {
     assert_eq!(proxy.metric("redlock_quorum_margin").await, -1.0);
     cluster.nodes[0].restart();
     proxy.ready().await;
-    cluster.fence.kill();
+    cluster.counter_mut().kill();
     let text = until("the lost counter to show", || async {
         let (status, text) = proxy.http_get("/readyz").await;
         (status == 503).then_some(text)
     })
     .await;
-    assert!(text.contains(&cluster.fence.address()) && text.contains("fencing"), "{text}");
+    assert!(text.contains(&cluster.counter().address()) && text.contains("fencing"), "{text}");
 }
 
 #[tokio::test]

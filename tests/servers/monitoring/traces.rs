@@ -286,9 +286,10 @@ async fn every_rpc_has_a_span_per_node_reply() {
 /// Deployment platforms set the standard `OTEL_*` variables for every program that they run.
 #[tokio::test]
 async fn otel_variables_are_applied_and_their_secrets_are_not_logged() {
-    let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
+    let (cluster, collector) =
+        (Cluster::start(3).with_counter_server(), TraceCollector::start().await);
     let (listen, urls, fence) =
-        (format!("127.0.0.1:{}", free_port()), cluster.urls().join(","), cluster.fence.url());
+        (format!("127.0.0.1:{}", free_port()), cluster.urls().join(","), cluster.counter().url());
     let (log, server) = (tempfile::NamedTempFile::new().unwrap(), format!("http://{listen}"));
     let mut proxy = redlockd();
     proxy.args([
@@ -363,14 +364,7 @@ async fn samplers_that_are_not_parent_based_ignore_the_caller() {
             "--drain-delay",
             "0s",
         ]);
-        proxy.args([
-            "--nodes-urls",
-            &cluster.nodes[0].url(),
-            "--nodes-names",
-            &node_names(1),
-            "--fencing-url",
-            &cluster.fence.url(),
-        ]);
+        proxy.args(["--nodes-urls", &cluster.nodes[0].url(), "--nodes-names", &node_names(1)]);
         proxy
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.url)
             .env("OTEL_TRACES_SAMPLER", sampler);

@@ -210,8 +210,10 @@ async fn an_attached_lease_is_reentered_unless_that_would_weaken_the_request() {
 
 #[tokio::test]
 async fn lease_without_a_token_requires_best_effort() {
-    let (mut cluster, proxy, client) = start_one_proxy().await;
-    cluster.fence.kill();
+    let mut cluster = Cluster::start(3).with_counter_server();
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let client = Client::builder([proxy.url()]).connect().await.unwrap();
+    cluster.counter_mut().kill();
     let impatient = Client::builder([proxy.url()]).patience(Duration::from_secs(2));
     let impatient = impatient.connect().await.unwrap();
     let error = impatient.lock("orders/42").acquire().await.unwrap_err();

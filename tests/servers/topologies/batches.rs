@@ -19,18 +19,12 @@ async fn single_group_batch(
 
 #[tokio::test]
 async fn a_batch_of_several_groups_is_rejected_only_on_request() {
-    let [home, eu] = [(); 2].map(|()| Cluster {
-        nodes: (0..3).map(|_| Redis::start(&[])).collect(),
-        fence: Redis::start(&DURABLE),
-    });
+    let [home, eu] = [(); 2].map(|()| Cluster::of((0..3).map(|_| Redis::start(&[])).collect()));
     let access = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&access, "[anybody]\nlock = ['orders/*', 'eu/*', 'de/*']").unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    let config = format!(
-        "[groups.eu]\nprefixes = ['eu/', 'de/', 'fr/']\nnodes.urls = {:?}\nfencing.url = {:?}",
-        eu.urls(),
-        eu.fence.url()
-    );
+    let config =
+        format!("[groups.eu]\nprefixes = ['eu/', 'de/', 'fr/']\nnodes.urls = {:?}", eu.urls(),);
     std::fs::write(&file, config).unwrap();
     let proxy = Proxy::start(&home, &["--config", file.path().to_str().unwrap()]).await;
     until("both groups to grant", || async {

@@ -141,7 +141,7 @@ async fn audit_log_records_events_without_secrets() {
 /// requests still succeed.
 #[tokio::test]
 async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let (cluster, access) = (Cluster::start(3).with_counter_server(), AccessFixture::new());
     let proxy =
         access.proxy(&cluster, &["--audit-file", "/dev/full", "--audit-leases", "true"]).await;
     let ran = access.run_as(&proxy, "worker", &["acquire", "orders/1", "-q", "--ttl", "1m"]);
@@ -165,7 +165,7 @@ async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
         ])
         .args([
             "--fencing-url",
-            &cluster.fence.url(),
+            &cluster.counter().url(),
             "--audit-file",
             "/nowhere/audit.log",
             "--nodes-names",

@@ -273,9 +273,7 @@ async fn unix_socket_serves_local_clients() {
         let any =
             ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--socket", socket];
         let names = ["--nodes-names", "n1,n2,n3"];
-        let servers =
-            ["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()]
-                .map(str::to_owned);
+        let servers = ["--nodes-urls", &cluster.urls().join(",")].map(str::to_owned);
         redlockd().arg("serve").args(any).args(names).args(servers).output().unwrap().into()
     };
     let file = folder.path().join("no socket");
@@ -309,7 +307,7 @@ async fn a_live_unix_socket_is_kept_if_connecting_to_it_fails() {
 async fn metrics_and_probes_use_tls_when_configured() {
     let (cluster, files) = (Cluster::start(3), Certificates::new());
     let flags = [&tls_flags(&files)[..], &["--tls-metrics", "true"]].concat();
-    let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &flags).await;
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &flags).await;
     let script = "import ssl, sys, urllib.request as r; page = r.Request(sys.argv[1], headers={'Host': 'locks.example.com'}); print(r.urlopen(page, context=ssl.create_default_context(cafile=sys.argv[2])).read().decode())";
     let get = |path: &str| {
         let url = format!("https://{}{path}", proxy.http);

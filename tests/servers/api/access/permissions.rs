@@ -691,9 +691,7 @@ async fn commands_report_the_identity_and_the_missing_permission() {
 async fn invalid_access_file_is_rejected_at_startup() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
     let serve = |args: &[&str]| -> CommandOutput {
-        let servers =
-            ["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()]
-                .map(str::to_owned);
+        let servers = ["--nodes-urls", &cluster.urls().join(",")].map(str::to_owned);
         redlockd()
             .arg("serve")
             .args(["--metrics-listen", "127.0.0.1:0"])

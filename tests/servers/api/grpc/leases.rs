@@ -322,8 +322,7 @@ async fn a_release_does_not_overtake_a_renewal_of_its_lease_on_a_slow_node() {
     let cluster = Cluster::start(3);
     let slow = FaultGate::in_front_of(cluster.nodes[2].port).await;
     let urls = [cluster.nodes[0].url(), cluster.nodes[1].url(), slow.url()];
-    let proxy =
-        Proxy::start_unready(&urls, &cluster.fence.url(), &["--nodes-timeout", "60s"]).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &["--nodes-timeout", "60s"]).await;
     proxy.ready().await;
     until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
     let mut client = proxy.client().await;

@@ -153,13 +153,13 @@ async fn shutdown_does_not_wait_past_the_drain_timeout() {
 
 #[tokio::test]
 async fn shutdown_waits_for_pending_releases() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     for round in 0..5 {
         let flags = ["--threads", "4", "--drain-timeout", "60s"];
         let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
         // Without a token there is no grant: every key that an acquire sets has to be deleted
         // again.
-        cluster.fence.kill();
+        cluster.counter_mut().kill();
         until("the proxy to notice", || async {
             (proxy.http_get("/readyz").await.0 == 503).then_some(())
         })
@@ -190,7 +190,7 @@ async fn shutdown_waits_for_pending_releases() {
         assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
         assert!(calls.join_all().await.iter().sum::<u32>() > 0);
         cluster.wait_for_no_keys().await;
-        cluster.fence.restart();
+        cluster.counter_mut().restart();
     }
 }
 

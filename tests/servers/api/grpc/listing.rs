@@ -130,11 +130,12 @@ async fn minority_keys_and_non_lock_keys_are_omitted() {
     let [one, two, three] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     seed_locks(&cluster.nodes[..2], "two", 1);
     seed_locks(&cluster.nodes[1..], "leftover", 1);
-    one.cli(&["SET", "lock:leftover1", "somebody else's", "PX", "600000"]);
+    one.cli(&["SET", "lock:leftover1", "somebody else's", "PX", "290000"]);
     two.cli(&["DEL", "lock:leftover1"]);
-    // Another program's key, without an expiry.
-    cluster.nodes.iter().for_each(|node| drop(node.cli(&["SET", "lock:foreign", "pass;word"])));
+    // Another library's lock, and an application's key without an expiry.
     for node in &cluster.nodes {
+        node.cli(&["SET", "lock:foreign", "pass;word", "PX", "290000"]);
+        node.cli(&["SET", "lock:settings", "x"]);
         node.cli(&["LPUSH", "lock:list", "x"]);
         node.cli(&["SET", "lock:", "x"]);
         node.cli(&["SET", "lock:two\nlines", "x"]);
@@ -143,7 +144,7 @@ async fn minority_keys_and_non_lock_keys_are_omitted() {
     let locks = page(&mut client, "", 0, "").await.locks;
     assert_eq!(names(&locks), ["foreign", "two1"]);
     assert_eq!((locks[0].owner.as_str(), locks[0].nodes), ("", 3));
-    assert!(std_duration(locks[0].time_left) > Duration::from_secs(3_000), "{:?}", locks[0]);
+    assert!(std_duration(locks[0].time_left) > Duration::from_secs(60), "{:?}", locks[0]);
     assert_eq!(locks[1].nodes, 2);
 
     // An unresponsive node may hold any lock, so a single other copy is enough to list it.

@@ -31,11 +31,10 @@ async fn one_server_under_two_addresses_votes_once() {
         let mut nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&[])).collect();
         nodes.push(Redis::start(options));
         nodes.iter().for_each(|node| node.seed_membership(5));
-        let fence = Redis::start(&DURABLE);
         let mut urls: Vec<String> = nodes.iter().map(Redis::url).collect();
         let twins = [nodes[3].address(), format!("{alias}:{}", nodes[3].port)];
         urls.push(format!("redis://{}", twins[1]));
-        let proxy = Proxy::start_unready(&urls, &fence.url(), &[]).await;
+        let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
         proxy.ready().await;
         wait_for_voting(&proxy, 4).await;
 
@@ -80,7 +79,7 @@ async fn one_server_under_two_addresses_votes_once() {
 async fn assert_grants_without(odd: &Redis, url: &str, state: NodeState, fragments: &[&str]) {
     let good = Cluster::start(2);
     let urls = [good.urls(), vec![url.to_owned()]].concat();
-    let proxy = Proxy::start_unready(&urls, &good.fence.url(), &[]).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
     proxy.ready().await;
     wait_for_node_state(&proxy, &odd.address(), state, fragments).await;
     wait_for_voting(&proxy, 2).await;
@@ -120,9 +119,8 @@ async fn server_that_rejects_the_password_is_left_out() {
 #[tokio::test]
 async fn the_right_password_lets_a_node_vote() {
     let nodes = [(); 3].map(|()| Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]));
-    let fence = Redis::start(&DURABLE);
     let urls = nodes.iter().map(|node| format!("redis://:open-sesame@{}", node.address()));
-    let proxy = Proxy::start_unready(&urls.collect::<Vec<_>>(), &fence.url(), &[]).await;
+    let proxy = Proxy::start_without_counter_server(&urls.collect::<Vec<_>>(), &[]).await;
     proxy.ready().await;
     wait_for_voting(&proxy, 3).await;
     granted(&mut proxy.client().await, request_for("orders/42")).await;
@@ -164,13 +162,12 @@ async fn no_quorum_error_lists_every_nodes_reply() {
     let replica = Redis::start(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
     let clustered = in_cluster_mode();
     let locked = Redis::start_with_client(&PASSWORD, &["-a", "open-sesame"]);
-    let fence = Redis::start(&DURABLE);
     let nodes = [&good, &better, &typed, &hung, &replica, &clustered, &locked];
     let mut urls: Vec<String> = nodes.map(Redis::url).into();
     urls[6] = format!("redis://:hush-hush@{}", locked.address());
     let addresses = nodes.map(Redis::address);
     nodes[..4].iter().for_each(|node| node.seed_membership(7));
-    let proxy = Proxy::start_unready(&urls, &fence.url(), &["--nodes-timeout", "3s"]).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &["--nodes-timeout", "3s"]).await;
     wait_for_voting(&proxy, 4).await;
     typed.cli(&["LPUSH", "lock:orders/42", "not a lock"]);
     for unfit in [&addresses[4], &addresses[5]] {
@@ -243,7 +240,7 @@ async fn a_proxy_starts_without_a_quorum_and_serves_when_there_is_one() {
         node.kill();
     }
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
-    let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &SHORT_TTL_FLAGS).await;
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &SHORT_TTL_FLAGS).await;
     wait_for_voting(&proxy, 2).await;
     for dead in &addresses[2..] {
         wait_for_node_state(&proxy, dead, NodeState::Down, &["refused"]).await;

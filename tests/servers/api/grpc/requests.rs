@@ -239,32 +239,29 @@ async fn too_many_requests_are_refused_and_served_again_later() {
         (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(())
     })
     .await;
-    let acquired = client.acquire(request_for("orders/43")).await.map(drop);
-    let released = client
-        .release(proto::ReleaseRequest { lock_id: held.lock_id.clone(), ..Default::default() })
-        .await
-        .map(drop);
-    for status in [acquired, released].map(Result::unwrap_err) {
-        assert_exhausted(&status, &["1", "max_inflight"]);
-    }
+    let refused = acquire_error(&mut client, request_for("orders/43")).await;
+    assert_exhausted(&refused, &["1", "max_inflight"]);
+
+    let mut holder = client.clone();
+    let released = tokio::spawn(async move { release(&mut holder, &held.lock_id).await });
+    until("the release to be admitted", || async {
+        (proxy.metric("redlock_inflight_requests").await == 2.0).then_some(())
+    })
+    .await;
+
     cluster.nodes[..2].iter().for_each(Redis::resume);
     let proto::acquire_response::Outcome::Granted(taken) = slow.await.unwrap().unwrap() else {
         panic!("contended")
     };
-    until("the other proxy to see the nodes", || async {
-        (other.nodes().await.voting == 3).then_some(())
-    })
-    .await;
-    assert!(
-        is_held(&mut other.client().await, &held.lock_id).await,
-        "a refused release does nothing"
-    );
+    assert_eq!(released.await.unwrap(), ReleaseOutcome::Released);
+
     // The slot is free again as soon as its request is over.
     until("a free slot", || async {
         (proxy.metric("redlock_inflight_requests").await == 0.0).then_some(())
     })
     .await;
-    for lease in [taken, held] {
+    let next = granted(&mut client, request_for("orders/43")).await;
+    for lease in [taken, next] {
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
     cluster.wait_for_no_keys().await;

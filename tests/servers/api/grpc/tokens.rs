@@ -23,12 +23,12 @@ fn no_token_reason(granted: &proto::Granted) -> &str {
 
 #[tokio::test]
 async fn counter_dies_before_an_acquire() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     let first = granted(&mut client, request_for("first")).await;
-    cluster.fence.kill();
-    let fence = cluster.fence.address();
+    cluster.counter_mut().kill();
+    let fence = cluster.counter().address();
     until("the proxy to notice", || async {
         let (code, text) = proxy.http_get("/readyz?verbose").await;
         (code == 503 && text.contains(&fence) && text.contains("refused")).then_some(())
@@ -54,7 +54,7 @@ async fn counter_dies_before_an_acquire() {
     assert_eq!(release(&mut client, &without.lock_id).await, ReleaseOutcome::Released);
 
     // After restarting with its data, the counter continues above the earlier tokens.
-    cluster.fence.restart();
+    cluster.counter_mut().restart();
     proxy.ready().await;
     let second = granted(&mut client, request_for("orders/42")).await;
     assert!(token(&second) > token(&first));
@@ -64,13 +64,13 @@ async fn counter_dies_before_an_acquire() {
 
 #[tokio::test]
 async fn counter_hangs_during_an_acquire() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start(3).with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     let first = granted(&mut client, request_for("first")).await;
     assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::Released);
 
-    cluster.fence.pause();
+    cluster.counter().pause();
     // The first call times out, and the second fails fast.
     for _ in 0..2 {
         let status = acquire_error(
@@ -78,7 +78,7 @@ async fn counter_hangs_during_an_acquire() {
             AcquireRequest { ttl: seconds(60), ..request_for("orders/42") },
         )
         .await;
-        assert_unavailable(&status, &[&cluster.fence.address(), "timeout"]);
+        assert_unavailable(&status, &[&cluster.counter().address(), "timeout"]);
     }
     cluster.wait_for_no_keys().await;
     let without =
@@ -86,7 +86,7 @@ async fn counter_hangs_during_an_acquire() {
     assert_contains(no_token_reason(&without), &["timeout"]);
     assert_eq!(release(&mut client, &without.lock_id).await, ReleaseOutcome::Released);
 
-    cluster.fence.resume();
+    cluster.counter().resume();
     let second =
         granted(&mut client, AcquireRequest { wait: seconds(60), ..request_for("orders/42") })
             .await;
@@ -95,12 +95,12 @@ async fn counter_hangs_during_an_acquire() {
 
 #[tokio::test]
 async fn counter_dies_after_an_acquire() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     let held =
         granted(&mut client, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
-    cluster.fence.kill();
+    cluster.counter_mut().kill();
 
     match check(&mut client, &held.lock_id).await {
         Checked::Held(checked) => {
@@ -120,11 +120,11 @@ async fn counter_dies_after_an_acquire() {
 
 #[tokio::test]
 async fn a_wait_outlasts_the_loss_of_the_counter() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(3).with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     let first = granted(&mut client, request_for("first")).await;
-    cluster.fence.kill();
+    cluster.counter_mut().kill();
     let mut waiting = client.clone();
     let call = tokio::spawn(async move {
         granted(&mut waiting, AcquireRequest { wait: seconds(600), ..request_for("orders/42") })
@@ -135,6 +135,6 @@ async fn a_wait_outlasts_the_loss_of_the_counter() {
     })
     .await;
     assert!(!call.is_finished());
-    cluster.fence.restart();
+    cluster.counter_mut().restart();
     assert!(token(&call.await.unwrap()) > token(&first));
 }

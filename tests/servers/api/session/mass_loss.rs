@@ -111,7 +111,7 @@ async fn a_thousand_lost_leases_are_all_reported_before_expiry() {
         let cluster = Cluster::start(5);
         let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
         let urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
-        let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+        let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
         proxy.ready().await;
         let leases =
             hold_until_lost(&proxy, 333, || gates[..3].iter().for_each(FaultGate::hold_requests));

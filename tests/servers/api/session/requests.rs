@@ -37,6 +37,8 @@ async fn lease_is_renewed_automatically_beyond_its_ttl() {
 #[tokio::test]
 async fn one_stream_carries_many_acquires_and_releases() {
     let cluster = Cluster::start(5);
+    // Only a counter server gives different locks different tokens.
+    let cluster = cluster.with_counter_server();
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut session = RawSession::open(&proxy).await;
     let acquires: Vec<u64> =

@@ -19,7 +19,10 @@ struct ProxyPair {
 
 impl ProxyPair {
     async fn start() -> Self {
-        let cluster = Cluster::start(5);
+        Self::on(Cluster::start(5)).await
+    }
+
+    async fn on(cluster: Cluster) -> Self {
         let (holds, waits) = (
             Proxy::start_all_voting(&cluster, &[]).await,
             Proxy::start_all_voting(&cluster, &[]).await,
@@ -184,8 +187,8 @@ async fn expired_lock_goes_to_the_first_waiter() {
 /// keep waking each other in a tight loop.
 #[tokio::test]
 async fn waiters_back_off_while_the_counter_is_down() {
-    let mut pair = ProxyPair::start().await;
-    pair.cluster.fence.kill();
+    let mut pair = ProxyPair::on(Cluster::start(5).with_counter_server()).await;
+    pair.cluster.counter_mut().kill();
     let mut waiters = Vec::new();
     for proxy in [&pair.holder_proxy, &pair.waiter_proxy] {
         let mut client = proxy.client().await;

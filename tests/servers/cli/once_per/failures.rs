@@ -21,7 +21,7 @@ fn read_to_end(job: &mut Process) -> String {
 async fn a_job_runs_once_after_an_outage_at_its_firing() {
     let cluster = Cluster::start(1);
     let gate = FaultGate::in_front_of(cluster.nodes[0].port).await;
-    let proxy = Proxy::start_unready(&[gate.url()], &cluster.fence.url(), &[]).await;
+    let proxy = Proxy::start_without_counter_server(&[gate.url()], &[]).await;
     proxy.ready().await;
     let machine = Machine::new(&proxy);
     gate.refuse();

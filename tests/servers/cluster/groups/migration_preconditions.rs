@@ -50,10 +50,14 @@ async fn a_move_to_quarantined_nodes_is_refused() {
 
 #[tokio::test]
 async fn a_move_is_refused_while_either_counter_issues_no_token() {
-    let world = TwoGroups::with_default_group(Cluster::start(3), "");
+    let world = TwoGroups::of(
+        Cluster::start(3).with_counter_server(),
+        new_cluster().with_counter_server(),
+        "",
+    );
     let proxy = world.proxy(&[]).await;
     let lease = take_lease(&proxy).await;
-    for counter in [&world.eu.fence, &world.home.fence] {
+    for counter in [world.eu.counter(), world.home.counter()] {
         counter.cli(&["ACL", "SETUSER", "default", "-set"]);
         assert_move_is_refused(
             &proxy,

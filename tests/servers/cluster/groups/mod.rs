@@ -20,9 +20,9 @@ struct TwoGroups {
     file: tempfile::NamedTempFile,
 }
 
-/// Starts three empty nodes without membership records, and a counter server.
+/// Starts three empty nodes without membership records.
 fn new_cluster() -> Cluster {
-    Cluster { nodes: (0..3).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&DURABLE) }
+    Cluster::of((0..3).map(|_| Redis::start(&[])).collect())
 }
 
 /// Writes a temporary configuration file that defines the group `eu`.
@@ -42,8 +42,12 @@ impl TwoGroups {
     }
 
     fn with_default_group(home: Cluster, prefixes: &str) -> Self {
-        let eu = new_cluster();
-        let file = group_file(prefixes, &eu.urls(), &format!("fencing.url = {:?}", eu.fence.url()));
+        Self::of(home, new_cluster(), prefixes)
+    }
+
+    fn of(home: Cluster, eu: Cluster, prefixes: &str) -> Self {
+        let counter = eu.counter_server.as_ref().map(|it| format!("fencing.url = {:?}", it.url()));
+        let file = group_file(prefixes, &eu.urls(), &counter.unwrap_or_default());
         Self { home, eu, file }
     }
 
@@ -198,7 +202,7 @@ async fn misconfigured_proxies_cannot_grant_another_groups_locks() {
     // This proxy starts only with `--allow-unsafe`.
     let names = world.eu.urls().join(",").replace("redis://", "");
     let flags = ["--nodes-names", &names, "--allow-unsafe", "same-server,foreign"];
-    let other = Proxy::start_unready(&world.eu.urls(), &world.eu.fence.url(), &flags).await;
+    let other = Proxy::start_without_counter_server(&world.eu.urls(), &flags).await;
     let refused = until("it to look at the nodes", || async {
         let refused = other.client().await.acquire(request_for("eu/1")).await.unwrap_err();
         refused.message().contains("belongs to the group eu").then_some(refused)

@@ -33,10 +33,10 @@ impl RegionalProxy {
     async fn start(layout: &str, here: char, counter: &str) -> Self {
         let cluster = Cluster {
             nodes: layout.chars().map(|_| Redis::start(&[])).collect(),
-            fence: Redis::start(&[]),
+            counter_server: Some(Redis::start(&[])),
         };
         let gates = fault_gate::in_front_of_all(
-            cluster.nodes.iter().chain([&cluster.fence]).map(|server| server.port),
+            cluster.nodes.iter().chain([cluster.counter()]).map(|server| server.port),
         )
         .await;
         let mut urls: Vec<String> = gates.iter().map(FaultGate::url).collect();

@@ -30,7 +30,7 @@ async fn shards_have_separate_connections_but_share_lock_state() {
             .count(),
         20
     );
-    assert_eq!(proxy.nodes().await.nodes.len(), 4);
+    assert_eq!(proxy.nodes().await.nodes.len(), 3);
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     let clocks: Vec<FakeWallClock> = (0..5).map(|_| FakeWallClock::new()).collect();
     let nodes =
         clocks.iter().map(|clock| Redis::start_with_env(&[], &[], clock.environment())).collect();
-    let cluster = Cluster { nodes, fence: Redis::start(&[]) };
+    let cluster = Cluster::of(nodes);
     let flags = max_ttl_flags("30s");
     let (holder, rival) =
         (Proxy::start(&cluster, &flags).await, Proxy::start(&cluster, &flags).await);
@@ -36,7 +36,7 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
         let up = |nodes: proto::ListNodesResponse| {
             nodes.nodes.iter().filter(|node| node.state() == proto::NodeState::Up).count()
         };
-        (up(holder.nodes().await) == 6 && up(rival.nodes().await) == 6).then_some(())
+        (up(holder.nodes().await) == 5 && up(rival.nodes().await) == 5).then_some(())
     })
     .await;
     holder.idle().await;
@@ -56,6 +56,7 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     let mut client = rival.client().await;
     while Instant::now() + std::time::Duration::from_secs(2) < ends && tries < 25 {
         let answer = client.acquire(request()).await.map(|answer| answer.into_inner().outcome);
+        assert!(Instant::now() < ends, "the lease expired during attempt {tries}");
         assert!(
             !matches!(answer, Ok(Some(proto::acquire_response::Outcome::Granted(_)))),
             "two hold it, after {tries} tries"

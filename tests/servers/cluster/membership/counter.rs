@@ -68,10 +68,15 @@ async fn work(
     }
 }
 
+/// Starts empty nodes, and a counter server without persistence.
+fn with_volatile_counter(nodes: usize) -> Cluster {
+    Cluster { counter_server: Some(Redis::start(&[])), ..fresh_cluster(nodes) }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
     let wanted = wanted_tokens();
-    let mut cluster = fresh_cluster(5);
+    let mut cluster = with_volatile_counter(5);
     let proxies = [Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await];
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
     let (issued, stop) =
@@ -94,31 +99,31 @@ async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
     };
     let step = wanted / 20;
     more(step).await;
-    let dump = cluster.fence.directory().join("dump.rdb");
-    let old = cluster.fence.directory().join("old.rdb");
+    let dump = cluster.counter().directory().join("dump.rdb");
+    let old = cluster.counter().directory().join("old.rdb");
     let mut losses = 0;
     let mut rng = rand::rng();
     while count() < wanted {
         // A snapshot, which is old by the time that it is used.
-        assert_eq!(cluster.fence.cli(&["SAVE"]), "OK");
+        assert_eq!(cluster.counter().cli(&["SAVE"]), "OK");
         std::fs::rename(&dump, &old).unwrap();
-        cluster.fence.cli(&["FLUSHALL"]);
+        cluster.counter().cli(&["FLUSHALL"]);
         more(step).await;
         if wanted >= 100_000 {
             sleep(Duration::from_secs(10)).await;
         }
-        cluster.fence.kill();
+        cluster.counter_mut().kill();
         std::fs::copy(&old, &dump).unwrap();
-        cluster.fence.restart();
+        cluster.counter_mut().restart();
         more(step).await;
-        cluster.fence.restart_empty();
+        cluster.counter_mut().restart_empty();
         more(step).await;
         // Both proxies recover the counter, and one of them is suspended partway through.
-        cluster.fence.cli(&["FLUSHALL"]);
+        cluster.counter().cli(&["FLUSHALL"]);
         sleep(Duration::from_micros(rng.random_range(0..5_000))).await;
         proxies[losses % 2].process.signal(Signal::SIGSTOP);
         sleep(Duration::from_millis(300)).await;
-        cluster.fence.cli(&["FLUSHALL"]);
+        cluster.counter().cli(&["FLUSHALL"]);
         sleep(Duration::from_millis(100)).await;
         proxies[losses % 2].process.signal(Signal::SIGCONT);
         more(step).await;
@@ -139,10 +144,10 @@ async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
 
 /// Advances the counter to the end of its token block, issues the last token and returns it.
 async fn exhaust_block(cluster: &Cluster, proxy: &Proxy) -> u64 {
-    let stored = cluster.fence.cli(&["GET", "redlockd:fence:counter"]);
+    let stored = cluster.counter().cli(&["GET", "redlockd:fence:counter"]);
     let words: Vec<&str> = stored.split(' ').collect();
     let end: u64 = words[3].parse().unwrap();
-    cluster.fence.cli(&[
+    cluster.counter().cli(&[
         "SET",
         "redlockd:fence:counter",
         &format!("run {} {} {end}", words[1], end - 1),
@@ -155,7 +160,7 @@ async fn exhaust_block(cluster: &Cluster, proxy: &Proxy) -> u64 {
 /// Otherwise the node could not be part of a quorum for as long as the counter runs.
 #[tokio::test]
 async fn a_node_that_missed_a_block_learns_the_next() {
-    let mut cluster = fresh_cluster(3);
+    let mut cluster = with_volatile_counter(3);
     let proxy = Proxy::start(&cluster, &[]).await;
     granted(&mut proxy.client().await, request_for("a")).await;
     assert_eq!(cluster.nodes[2].cli(&["SET", "redlockd:fence:ceiling", "5 another"]), "OK");
@@ -175,19 +180,19 @@ async fn a_node_that_missed_a_block_learns_the_next() {
 /// An aborted migration can leave such a block behind.
 #[tokio::test]
 async fn a_later_block_on_only_the_slowest_node_does_not_stop_the_tokens() {
-    let cluster = fresh_cluster(3);
+    let cluster = with_volatile_counter(3);
     let slow = fault_gate::FaultGate::in_front_of(cluster.nodes[2].port).await;
     let urls = [&cluster.urls()[..2], &[slow.url()]].concat();
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    let proxy = Proxy::start_unready(&urls, &cluster.counter().url(), &[]).await;
     wait_for_voting(&proxy, 3).await;
     proxy.ready().await;
     let first = token(&granted(&mut proxy.client().await, request_for("a")).await);
     slow.set(fault_gate::GateFaults { delay: Duration::from_millis(50), ..Default::default() });
     let later = first.next_multiple_of(BLOCK_SIZE) + 1_000 * BLOCK_SIZE;
-    let block = format!("{later} {}", cluster.fence.info("run_id"));
+    let block = format!("{later} {}", cluster.counter().info("run_id"));
     assert_eq!(cluster.nodes[2].cli(&["SET", "redlockd:fence:ceiling", &block]), "OK");
     until("a block above that of the slow node", || async {
-        let counter = cluster.fence.cli(&["GET", "redlockd:fence:counter"]);
+        let counter = cluster.counter().cli(&["GET", "redlockd:fence:counter"]);
         counter.split(' ').nth(3)?.parse().ok().filter(|end: &u64| *end > later)
     })
     .await;
@@ -198,10 +203,10 @@ async fn a_later_block_on_only_the_slowest_node_does_not_stop_the_tokens() {
 /// increasing, but each switch uses up a token block.
 #[tokio::test]
 async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
-    let cluster = fresh_cluster(3);
+    let cluster = with_volatile_counter(3);
     let other = Redis::start(&[]);
     // One address leads to two servers, so the proxies cannot detect the conflict by their URLs.
-    let address = fault_gate::FaultGate::in_front_of(cluster.fence.port).await;
+    let address = fault_gate::FaultGate::in_front_of(cluster.counter().port).await;
     let first = Proxy::start_unready(&cluster.urls(), &address.url(), &[]).await;
     first.ready().await;
     address.redirect_new_connections_to(other.port);
@@ -210,7 +215,7 @@ async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
     let (mut last, mut changes) = (0, 0);
     let refusal = loop {
         assert!(changes < 1_000, "the conflict was not reported");
-        let (proxy, counter) = [(&first, &cluster.fence), (&second, &other)][changes % 2];
+        let (proxy, counter) = [(&first, cluster.counter()), (&second, &other)][changes % 2];
         // A proxy reconnects when it sees the other server's token block.
         address.redirect_new_connections_to(counter.port);
         match proxy.client().await.acquire(request_for(&format!("a/{changes}"))).await {
@@ -229,6 +234,11 @@ async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
     assert!(changes >= 10, "{changes} changes: {refusal}");
     assert_unavailable(
         &refusal,
-        &["no fencing token", "two servers", &cluster.fence.info("run_id"), &other.info("run_id")],
+        &[
+            "no fencing token",
+            "two servers",
+            &cluster.counter().info("run_id"),
+            &other.info("run_id"),
+        ],
     );
 }

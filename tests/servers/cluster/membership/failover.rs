@@ -78,8 +78,8 @@ async fn a_first_replica_causes_no_recovery() {
 
 #[tokio::test]
 async fn tokens_rise_after_a_failback_of_the_counter() {
-    let (cluster, replica) = (Cluster::start(3), Redis::start(&[]));
-    replicate(&replica, &cluster.fence).await;
+    let (cluster, replica) = (Cluster::start(3).with_counter_server(), Redis::start(&[]));
+    replicate(&replica, cluster.counter()).await;
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     next_token(&proxy).await;
     until("the block to be replicated", || async {
@@ -91,18 +91,18 @@ async fn tokens_rise_after_a_failback_of_the_counter() {
     for _ in 0..20 {
         last = next_token(&proxy).await;
     }
-    fail_back(&proxy, &cluster.fence, &replica).await;
+    fail_back(&proxy, cluster.counter(), &replica).await;
     assert!(next_token(&proxy).await > last);
 }
 
 #[tokio::test]
 async fn the_proxy_leaves_a_demoted_counter() {
-    let (cluster, successor) = (Cluster::start(3), Redis::start(&[]));
-    let name = FaultGate::in_front_of(cluster.fence.port).await;
+    let (cluster, successor) = (Cluster::start(3).with_counter_server(), Redis::start(&[]));
+    let name = FaultGate::in_front_of(cluster.counter().port).await;
     let proxy = Proxy::start_unready(&cluster.urls(), &name.url(), &[]).await;
     let before = next_token(&proxy).await;
     name.redirect_new_connections_to(successor.port);
-    replicate(&cluster.fence, &successor).await;
+    replicate(cluster.counter(), &successor).await;
     assert!(next_token(&proxy).await > before);
 }
 
@@ -117,8 +117,7 @@ async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, Fault
         .for_each(|node| node.seed_membership_with_max_ttl(cluster.nodes.len(), 1_000));
     let urls = [&[gate.url()], &cluster.urls()[1..]].concat();
     let proxy =
-        Proxy::start_unready(&urls, &cluster.fence.url(), &[&max_ttl_flags("1s"), flags].concat())
-            .await;
+        Proxy::start_without_counter_server(&urls, &[&max_ttl_flags("1s"), flags].concat()).await;
     wait_for_voting(&proxy, u32::try_from(urls.len()).unwrap()).await;
     until("the record to be replicated", || async {
         (record(&replica) == record(&cluster.nodes[0])).then_some(())

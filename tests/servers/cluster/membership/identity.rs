@@ -169,12 +169,12 @@ async fn a_paused_proxy_follows_two_replacements() {
 
 #[tokio::test]
 async fn a_proxy_with_another_counter_server_waits_until_the_first_is_unused() {
-    let (mut cluster, other) = (Cluster::start(3), Redis::start(&[]));
+    let (mut cluster, other) = (Cluster::start(3).with_counter_server(), Redis::start(&[]));
     // The in-use entry lasts three probe intervals, which must outlast a stall of the machine.
     let proxy = Proxy::start(&cluster, &["--nodes-probe-interval", "2s"]).await;
     until("the counter server to be in use", || async {
         let lists = |node: &Redis| {
-            node.cli(&["GET", "redlockd:in-use:servers"]).contains(&cluster.fence.address())
+            node.cli(&["GET", "redlockd:in-use:servers"]).contains(&cluster.counter().address())
         };
         cluster.nodes.iter().all(lists).then_some(())
     })
@@ -187,7 +187,7 @@ async fn a_proxy_with_another_counter_server_waits_until_the_first_is_unused() {
     );
     assert_eq!(stray.http_get("/readyz").await.0, 503);
     let earlier = granted(&mut proxy.client().await, request_for("a")).await;
-    cluster.fence.kill();
+    cluster.counter_mut().kill();
     stray.ready().await;
     let request = proto::AcquireRequest { wait: seconds(30), ..request_for("c") };
     assert!(token(&granted(&mut stray.client().await, request).await) > token(&earlier));

@@ -45,9 +45,8 @@ async fn a_rolling_restart_keeps_the_locks_of_a_stopped_proxy_with_another_prefi
     assert!(cluster.nodes.iter().all(|node| left_ms(node) > 0));
     assert_not_granted(&Proxy::start_all_voting(&cluster, &BILLING).await, "job").await;
 
-    let (urls, fence) = (cluster.urls().join(","), cluster.fence.url());
-    let check =
-        ["check", "--nodes-urls", &urls, "--nodes-names", &node_names(3), "--fencing-url", &fence];
+    let urls = cluster.urls().join(",");
+    let check = ["check", "--nodes-urls", &urls, "--nodes-names", &node_names(3)];
     let output = |format| {
         CommandOutput::from(redlockd().args(check).args(["-o", format]).output().unwrap()).stdout
     };
@@ -98,7 +97,7 @@ async fn a_user_without_access_to_the_other_prefix_waits_for_its_leases() {
     let flags = max_ttl_flags("4s");
     hold_and_stop(&cluster, &flags, long_hold()).await;
     let urls = Vec::from_iter(cluster.urls().iter().map(|url| url.replace("//", "//shop:secret@")));
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &flags).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
     wait_for_voting(&proxy, 3).await;
     let emptied = std::time::Instant::now();
     cluster.nodes[0].cli(&["FLUSHALL"]);

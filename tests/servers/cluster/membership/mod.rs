@@ -29,7 +29,7 @@ const RESUME: [&str; 4] = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap"
 
 /// Starts empty servers without persistence or membership records.
 fn fresh_cluster(nodes: usize) -> Cluster {
-    Cluster { nodes: (0..nodes).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&[]) }
+    Cluster::of((0..nodes).map(|_| Redis::start(&[])).collect())
 }
 
 /// Returns proxy flags that set the maximum and default TTL. The maximum TTL is also the length of

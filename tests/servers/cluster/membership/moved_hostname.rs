@@ -25,7 +25,7 @@ async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
     let (port, mut urls) = (cluster.nodes[0].port, cluster.urls());
     let _relay = forward("127.0.0.2", port, &new).await;
     urls[0] = format!("redis://localhost:{port}");
-    let mut proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    let mut proxy = Proxy::start_without_counter_server(&urls, &[]).await;
     proxy.process.kill();
     resolver.set_address("127.0.0.1");
     proxy.environment = resolver.environment();

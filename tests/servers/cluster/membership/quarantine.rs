@@ -17,7 +17,7 @@ async fn empty_replacement_server_is_resynced_and_votes() {
     clock.set_offset(0);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls: Vec<String> = gates.iter().map(fault_gate::FaultGate::url).collect();
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
     wait_for_voting(&proxy, 3).await;
     let mut client = proxy.client().await;
     let lasting = |name: &str| proto::AcquireRequest { ttl: seconds(240), ..request_for(name) };
@@ -76,7 +76,7 @@ async fn new_cluster_is_quarantined_without_bootstrap() {
     let cluster = fresh_cluster(3);
     let flags = [&max_ttl_flags("10s")[..], &["--nodes-bootstrap", "wait"]].concat();
     let began = Instant::now();
-    let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &flags).await;
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &flags).await;
     let status = until("a refusal that includes the reason", || async {
         let refused = proxy
             .client()
@@ -99,7 +99,7 @@ async fn new_cluster_is_quarantined_without_bootstrap() {
 
 #[tokio::test]
 async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
-    let mut cluster = fresh_cluster(3);
+    let mut cluster = fresh_cluster(3).with_counter_server();
     let proxy = Proxy::start(&cluster, &[]).await;
     wait_for_voting(&proxy, 3).await;
     granted(&mut proxy.client().await, request_for("a")).await;
@@ -109,8 +109,7 @@ async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
     }
     // The counter still has its data, so the cluster must not be treated as new.
     let proxy =
-        Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &["--nodes-bootstrap", "now"])
-            .await;
+        Proxy::start_without_counter_server(&cluster.urls(), &["--nodes-bootstrap", "now"]).await;
     for node in 0..3 {
         wait_for_quarantine(&proxy, node).await;
     }
@@ -128,7 +127,7 @@ async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
     let args = ["check", "--nodes-names", "n1,n2,n3", "--nodes-urls", &cluster.urls().join(",")];
     let checked: CommandOutput = redlockd()
         .args(args)
-        .args(["--fencing-url", &cluster.fence.url()])
+        .args(["--fencing-url", &cluster.counter().url()])
         .output()
         .unwrap()
         .into();

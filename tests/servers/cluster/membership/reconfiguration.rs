@@ -23,20 +23,12 @@ fn lease_for(name: &str, ttl_seconds: u64) -> proto::AcquireRequest {
 }
 
 /// Starts a proxy for the first `nodes` servers of `cluster`, and waits until it can grant locks.
-async fn proxy_for(
-    cluster: &Cluster,
-    nodes: usize,
-    has_quorum_counter: bool,
-    max_ttl: &'static str,
-) -> Proxy {
-    let (urls, fence) = (&cluster.urls()[..nodes], cluster.fence.url());
-    let counter = if has_quorum_counter {
-        ["--fencing-counter", "quorum"]
-    } else {
-        ["--fencing-url", &fence]
-    };
-    let flags =
-        [&["--limits-max-ttl", max_ttl, "--limits-default-ttl", "1s"], &counter[..]].concat();
+async fn proxy_for(cluster: &Cluster, nodes: usize, max_ttl: &'static str) -> Proxy {
+    let urls = &cluster.urls()[..nodes];
+    let counter = cluster.counter_server.as_ref().map(Redis::url);
+    let mut flags = vec!["--limits-max-ttl", max_ttl, "--limits-default-ttl", "1s"];
+    flags.extend(counter.iter().flat_map(|url| ["--fencing-url", url]));
+
     let proxy = Proxy::start_without_counter_server(urls, &flags).await;
     proxy.ready().await;
     proxy
@@ -44,11 +36,10 @@ async fn proxy_for(
 
 /// Returns what `redlockd check` prints for all servers of `cluster` and the default limits.
 fn check_output(cluster: &Cluster) -> String {
-    let (urls, fence, names) =
-        (cluster.urls().join(","), cluster.fence.url(), node_names(cluster.nodes.len()));
-    let checked = redlockd()
-        .args(["check", "--nodes-urls", &urls, "--nodes-names", &names, "--fencing-url", &fence])
-        .output();
+    let urls = cluster.urls().join(",");
+    let names = node_names(cluster.nodes.len());
+    let checked =
+        redlockd().args(["check", "--nodes-urls", &urls, "--nodes-names", &names]).output();
     CommandOutput::from(checked.unwrap()).stdout
 }
 
@@ -62,8 +53,8 @@ async fn run_in_background(proxy: &Proxy, args: &[&str]) -> CommandOutput {
 #[tokio::test]
 async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     let cluster = fresh_cluster(4);
-    let mut old = proxy_for(&cluster, 3, false, MAX_TTL).await;
-    let new = proxy_for(&cluster, 4, false, MAX_TTL).await;
+    let mut old = proxy_for(&cluster, 3, MAX_TTL).await;
+    let new = proxy_for(&cluster, 4, MAX_TTL).await;
     granted(&mut new.client().await, lease_for("early", 5)).await;
     assert_contains(
         &run(&new, &["nodes"]).stdout,
@@ -79,7 +70,7 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     assert!(cluster.nodes.iter().all(|node| stored_nodes(node) == "n1,n2,n3,n4"));
 
     // A proxy that is rolled back counts over the stored list, and so needs all three of its nodes.
-    let rolled_back = proxy_for(&cluster, 3, false, MAX_TTL).await;
+    let rolled_back = proxy_for(&cluster, 3, MAX_TTL).await;
     until("the previous list to retire", || async {
         (rolled_back.nodes().await.quorum == 3).then_some(())
     })
@@ -90,8 +81,8 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
 #[tokio::test]
 async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
     let mut cluster = fresh_cluster(5);
-    drop(proxy_for(&cluster, 3, false, MAX_TTL).await);
-    let proxy = proxy_for(&cluster, 5, false, MAX_TTL).await;
+    drop(proxy_for(&cluster, 3, MAX_TTL).await);
+    let proxy = proxy_for(&cluster, 5, MAX_TTL).await;
     until("two nodes on standby", || async {
         proxy.nodes().await.nodes[3..5]
             .iter()
@@ -123,8 +114,8 @@ async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
 #[tokio::test]
 async fn a_watch_is_complete_while_a_standby_node_is_down() {
     let mut cluster = fresh_cluster(5);
-    drop(proxy_for(&cluster, 3, false, MAX_TTL).await);
-    let proxy = proxy_for(&cluster, 5, false, MAX_TTL).await;
+    drop(proxy_for(&cluster, 3, MAX_TTL).await);
+    let proxy = proxy_for(&cluster, 5, MAX_TTL).await;
     cluster.nodes[4].kill();
 
     let mut client = proxy.client().await;
@@ -203,12 +194,11 @@ async fn compete(proxy: &Proxy, grants: &Grants, is_over: &AtomicBool) {
 }
 
 /// Goes from one node to three, five and three under load, beside a proxy that lacks one address.
-async fn resize_under_load(has_quorum_counter: bool) {
-    let mut cluster = fresh_cluster(5);
-    drop(proxy_for(&cluster, 1, has_quorum_counter, MAX_TTL).await);
-    let first = proxy_for(&cluster, 5, has_quorum_counter, MAX_TTL).await;
-    let second = proxy_for(&cluster, 5, has_quorum_counter, MAX_TTL).await;
-    let stray = proxy_for(&cluster, 4, has_quorum_counter, MAX_TTL).await;
+async fn resize_under_load(mut cluster: Cluster) {
+    drop(proxy_for(&cluster, 1, MAX_TTL).await);
+    let first = proxy_for(&cluster, 5, MAX_TTL).await;
+    let second = proxy_for(&cluster, 5, MAX_TTL).await;
+    let stray = proxy_for(&cluster, 4, MAX_TTL).await;
     let (grants, is_over) = (Grants::default(), AtomicBool::new(false));
     let operate = async {
         for list in ["n1,n2,n3", "n1,n2,n3,n4,n5", "n2,n3,n4"] {
@@ -243,19 +233,19 @@ async fn resize_under_load(has_quorum_counter: bool) {
 
 #[tokio::test]
 async fn resizing_with_the_designated_counter_loses_no_lease() {
-    resize_under_load(false).await;
+    resize_under_load(fresh_cluster(5).with_counter_server()).await;
 }
 
 #[tokio::test]
 async fn resizing_with_the_quorum_counter_loses_no_lease() {
-    resize_under_load(true).await;
+    resize_under_load(fresh_cluster(5)).await;
 }
 
 #[tokio::test]
 async fn an_invalid_change_or_a_dry_run_changes_nothing() {
     let mut cluster = fresh_cluster(4);
-    drop(proxy_for(&cluster, 1, false, MAX_TTL).await);
-    let proxy = proxy_for(&cluster, 4, false, MAX_TTL).await;
+    drop(proxy_for(&cluster, 1, MAX_TTL).await);
+    let proxy = proxy_for(&cluster, 4, MAX_TTL).await;
     cluster.nodes[3].kill();
     until("one node to be down and two on standby", || async {
         let nodes = proxy.nodes().await.nodes;
@@ -304,7 +294,7 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
 #[tokio::test]
 async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
     let cluster = fresh_cluster(3);
-    let proxy = proxy_for(&cluster, 3, false, "10s").await;
+    let proxy = proxy_for(&cluster, 3, "10s").await;
     let mut client = proxy.client().await;
     let held = granted(&mut client, lease_for("held", 10)).await;
     assert_eq!(run(&proxy, &["limits", "set", "--max-ttl", "4s", "--no-wait"]).code, 0);

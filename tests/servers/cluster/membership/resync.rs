@@ -20,12 +20,9 @@ async fn a_partly_adopted_lease_still_excludes_others_after_a_restart() {
 async fn a_lease_from_the_previous_node_list_survives_a_restart() {
     let (mut cluster, added) = (Cluster::start(3), Redis::start(&[]));
     let old = Proxy::start_all_voting(&cluster, &[]).await;
-    let new = Proxy::start_unready(
-        &[cluster.urls(), vec![added.url()]].concat(),
-        &cluster.fence.url(),
-        &[],
-    )
-    .await;
+    let new =
+        Proxy::start_without_counter_server(&[cluster.urls(), vec![added.url()]].concat(), &[])
+            .await;
     until("the change to start", || async {
         (run(&new, &["nodes", "set", "n1,n2,n3,n4", "--no-wait"]).code == 0).then_some(())
     })

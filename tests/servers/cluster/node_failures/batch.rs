@@ -20,7 +20,7 @@ impl BatchFixture {
     async fn set_up() -> Self {
         let cluster = Cluster::start(5);
         let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-        let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+        let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
         Self { cluster, gates, proxy }
     }
 

@@ -19,10 +19,12 @@ struct GatedCluster {
 
 impl GatedCluster {
     async fn set_up() -> Self {
-        let cluster = Cluster::start(5);
+        let cluster = Cluster::start(5).with_counter_server();
         let nodes = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-        let fence = FaultGate::in_front_of(cluster.fence.port).await;
-        let proxy = proxy_behind(&nodes, &fence.url(), &NO_TIMEOUTS).await;
+        let fence = FaultGate::in_front_of(cluster.counter().port).await;
+        let counter_url = fence.url();
+        let flags = [&NO_TIMEOUTS[..], &["--fencing-url", &counter_url]].concat();
+        let proxy = proxy_behind(&nodes, &flags).await;
         Self { cluster, nodes, fence, proxy }
     }
 

@@ -42,7 +42,7 @@ async fn assert_clean_and_healthy(cluster: &Cluster, proxy: &Proxy) {
 async fn keys_are_cleaned_up_when_replies_time_out() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &["--nodes-timeout", "2s"]).await;
+    let proxy = proxy_behind(&gates, &["--nodes-timeout", "2s"]).await;
     let client = proxy.client().await;
     let late = [0, 1, 2];
     for round in 0..3 {
@@ -66,7 +66,7 @@ async fn keys_are_cleaned_up_when_replies_time_out() {
 async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &["--nodes-timeout", "200ms"]).await;
+    let proxy = proxy_behind(&gates, &["--nodes-timeout", "200ms"]).await;
     let mut client = proxy.client().await;
     let late = [0, 1, 2];
     // First hold back the replies, then the SETs themselves, which arrive after their attempt has
@@ -107,7 +107,7 @@ async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
 async fn cleanup_continues_after_a_connection_breaks() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
     let cut = [0, 1, 2];
     let mut cuts = 0;
     for round in 0..MAX_ROUNDS {
@@ -157,7 +157,7 @@ async fn cleanup_continues_after_a_connection_breaks() {
 async fn set_lost_with_its_connection_is_not_resent() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let sets = cluster.nodes[0].lock_set_count();
     // The SET to node 0 is lost. The other nodes grant the lock, so no cleanup runs.
@@ -263,7 +263,7 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
 async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &["--nodes-timeout", "500ms"]).await;
+    let proxy = proxy_behind(&gates, &["--nodes-timeout", "500ms"]).await;
     let late = [2, 3, 4];
     for (round, cut) in [(0, false), (1, true)] {
         let name = format!("orders/{round}");

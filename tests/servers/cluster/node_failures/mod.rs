@@ -4,6 +4,7 @@
 //! Leases last longer than any test waits, so that no test can pass merely because a key expired.
 mod batch;
 mod cancel;
+mod full_servers;
 mod late_replies;
 mod node_outages;
 mod renewal;
@@ -48,14 +49,14 @@ fn gate_urls(gates: &[FaultGate]) -> Vec<String> {
 }
 
 /// Starts and warms up a proxy that connects to the nodes through `gates`.
-async fn proxy_behind(gates: &[FaultGate], fence: &str, flags: &[&str]) -> Proxy {
+async fn proxy_behind(gates: &[FaultGate], flags: &[&str]) -> Proxy {
     // Disable probes, so that the gates hold back only the test's own operations.
     let flags = if flags.contains(&"--nodes-probe-interval") {
         flags.to_vec()
     } else {
         [flags, &["--nodes-probe-interval", "1h"]].concat()
     };
-    let proxy = Proxy::start_unready(&gate_urls(gates), fence, &flags).await;
+    let proxy = Proxy::start_without_counter_server(&gate_urls(gates), &flags).await;
     proxy.ready().await;
     warm_up(&proxy).await;
     proxy
@@ -67,7 +68,9 @@ async fn warm_up(proxy: &Proxy) {
     // Readiness needs only a quorum, but these tests need every node.
     until("every node to be up", || async {
         let nodes = proxy.nodes().await;
-        (nodes.voting as usize == nodes.nodes.len() - 1).then_some(())
+        (nodes.voting as usize
+            == nodes.nodes.iter().filter(|node| node.role() != proto::NodeRole::Fence).count())
+        .then_some(())
     })
     .await;
     let mut client = proxy.client().await;

@@ -11,7 +11,7 @@ use super::*;
 async fn renew_and_release_on_slow_node(together: bool, lost: bool) {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let (node, gate) = (&cluster.nodes[0], &gates[0]);
     let lease = granted(&mut client, long_lease_request("orders/42")).await;
@@ -73,7 +73,7 @@ async fn a_renewal_that_outlasts_its_ttl_is_unavailable_and_keeps_the_lease() {
 
     let cluster = Cluster::start(1);
     let gates = fault_gate::in_front_of_all([cluster.nodes[0].port]).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let lock_id = granted(&mut client, long_lease_request("a")).await.lock_id;
     let mut session = crate::api::session::client::RawSession::open(&proxy).await;
@@ -112,7 +112,7 @@ async fn a_check_that_outlasts_the_remaining_time_does_not_deny_the_lease() {
     cluster.nodes[0].seed_membership_with_max_ttl(1, 100);
     let gates = fault_gate::in_front_of_all([cluster.nodes[0].port]).await;
     let flags = [&NO_TIMEOUTS[..4], &["--limits-max-ttl", "100ms"]].concat();
-    let proxy = Proxy::start_unready(&[gates[0].url()], &cluster.fence.url(), &flags).await;
+    let proxy = Proxy::start_without_counter_server(&[gates[0].url()], &flags).await;
     proxy.ready().await;
     let client = proxy.client().await;
     let lock_id = until("a lease that the test has extended", || async {

@@ -20,10 +20,10 @@ async fn start_load(proxy: &Proxy) -> BackgroundLoad {
 #[tokio::test]
 async fn script_cache_flush_fails_no_request() {
     let mut rng = seeded_rng();
-    let cluster = Cluster::start(5);
+    let cluster = Cluster::start(5).with_counter_server();
     let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
     warm_up(&proxy).await;
-    let servers: Vec<&Redis> = cluster.nodes.iter().chain([&cluster.fence]).collect();
+    let servers: Vec<&Redis> = cluster.nodes.iter().chain([cluster.counter()]).collect();
     let texts_before: u64 = servers.iter().map(|server| server.command_count("eval")).sum();
     let load = start_load(&proxy).await;
     for _ in 0..60 {
@@ -128,7 +128,7 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
 async fn only_releases_are_resent_after_a_reconnect() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let node = &cluster.nodes[0];
     for round in 0..3 {

@@ -45,7 +45,7 @@ impl RetryFixture {
     async fn set_up() -> Self {
         let cluster = Cluster::start(5);
         let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-        let first = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+        let first = proxy_behind(&gates, &NO_TIMEOUTS).await;
         let second = Proxy::start(&cluster, &NO_TIMEOUTS).await;
         warm_up(&second).await;
         Self { cluster, gates, first, second }

@@ -153,10 +153,10 @@ async fn replace_proxy(
 
 /// Kills the counter's server and restarts it with its data after up to 400 ms.
 async fn restart_counter(rng: &mut StdRng, cluster: &mut Cluster) {
-    cluster.fence.kill();
+    cluster.counter_mut().kill();
     sleep(Duration::from_millis(rng.random_range(0..400))).await;
     // Blocks this thread; the callers have their own.
-    cluster.fence.restart();
+    cluster.counter_mut().restart();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,7 +164,7 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
     let wanted: usize =
         std::env::var("GRANTS").ok().map_or(2_000, |grants| grants.parse().unwrap());
     let mut rng = seeded_rng();
-    let mut cluster = Cluster::start(5);
+    let mut cluster = Cluster::start(5).with_counter_server();
     let mut proxies = Vec::new();
     for _ in 0..PROXIES {
         proxies.push(Proxy::start(&cluster, &[]).await);
@@ -223,7 +223,7 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
     assert!(history.unavailable > 0, "the counter was missed");
     assert!(history.newest.len() > NAMES / 2);
     // Compare with the value that the counter has stored.
-    let stored = cluster.fence.cli(&["GET", "redlockd:fence:counter"]);
+    let stored = cluster.counter().cli(&["GET", "redlockd:fence:counter"]);
     let counter: u64 = stored
         .split(' ')
         .nth(2)

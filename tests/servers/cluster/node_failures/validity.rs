@@ -158,7 +158,7 @@ async fn validity_ends_before_the_keys_expire() {
     let mut rng = seeded_rng();
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
+    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let clocks = ClockAnchor::read();
 

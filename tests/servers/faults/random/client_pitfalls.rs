@@ -50,7 +50,7 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
         assert_eq!(node.cli(&all), "OK");
     }
     let flags = ["--nodes-timeout", "30s", "--nodes-probe-interval", "1h"];
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &flags).await;
+    let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
     wait_for_voting(&proxy, 5).await;
     let client = proxy.client().await;
     // Load the script on every node, so that each later call has exactly one reply.

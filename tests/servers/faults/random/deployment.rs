@@ -1,5 +1,5 @@
-//! Runs two groups of nodes, their counters and three proxies, connected through TCP relays, and
-//! injects faults into them.
+//! Runs two groups of nodes and three proxies, connected through TCP relays, and injects faults
+//! into them. The default group has the quorum counter, and the other one a counter server.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use super::plan::{FaultAction, GROUPS, NODES, PROXIES, PlannedFault, Target};
 use crate::cluster::groups::group_file;
 use crate::support::clock::FakeWallClock;
 use crate::support::fault_gate::{self, FaultGate, GateFaults};
+use crate::support::foreign_keys::{self, ForeignKeys};
 use crate::support::{DURABLE, Proxy, Redis, until};
 
 /// The proxy flags. Timeouts are short, so that a proxy detects a fault while it lasts.
@@ -35,8 +36,10 @@ const METADATA_TTL_MS: i64 = 120_000 + LONGEST_TTL_MS as i64;
 pub type ProxyChannels = Arc<Mutex<Vec<Channel>>>;
 
 pub struct Deployment {
-    /// The nodes of all groups, followed by the counter of each group.
+    /// The nodes of all groups, followed by the counter server.
     servers: Vec<Redis>,
+    /// The keys that another program has stored on each server.
+    foreign_keys: Vec<ForeignKeys>,
     clocks: Vec<FakeWallClock>,
     /// The TCP relays of each proxy, one for each server.
     gates: Vec<Arc<Vec<FaultGate>>>,
@@ -49,8 +52,8 @@ impl Deployment {
         let clocks: Vec<FakeWallClock> = (0..NODES).map(|_| FakeWallClock::new()).collect();
         let nodes =
             clocks.iter().map(|clock| Redis::start_with_env(&DURABLE, &[], clock.environment()));
-        let servers: Vec<Redis> =
-            nodes.chain(GROUPS.iter().map(|_| Redis::start(&DURABLE))).collect();
+        let servers: Vec<Redis> = nodes.chain([Redis::start(&DURABLE)]).collect();
+        let foreign_keys = servers.iter().map(ForeignKeys::write).collect();
         let (mut gates, mut proxies) = (Vec::new(), Vec::new());
         for _ in 0..PROXIES {
             let before =
@@ -59,7 +62,7 @@ impl Deployment {
             gates.push(before);
         }
         let channels = Arc::new(Mutex::new(proxies.iter().map(channel).collect()));
-        let world = Self { servers, clocks, gates, proxies, channels };
+        let world = Self { servers, foreign_keys, clocks, gates, proxies, channels };
         for proxy in &world.proxies {
             until("every node to vote", || async {
                 proxy
@@ -94,6 +97,12 @@ impl Deployment {
             .collect()
     }
 
+    pub fn assert_foreign_keys_unchanged(&self) {
+        for (keys, server) in self.foreign_keys.iter().zip(&self.servers) {
+            keys.assert_unchanged(server);
+        }
+    }
+
     pub fn begin(&mut self, fault: &PlannedFault) {
         for target in &fault.targets {
             match (fault.kind.what, *target) {
@@ -102,7 +111,12 @@ impl Deployment {
                     self.signal(index, Signal::SIGSTOP)
                 }
                 (_, Target::Proxy(_)) => unreachable!("{fault:?}"),
-                (FaultAction::Killed | FaultAction::Emptied, server) => self.server(server).kill(),
+                (FaultAction::Killed, server) => self.server(server).kill(),
+                (FaultAction::Emptied, server) => {
+                    let lost = std::mem::take(&mut self.foreign_keys[server_index(server)]);
+                    lost.assert_unchanged(self.server(server));
+                    self.server(server).kill();
+                }
                 (FaultAction::Paused | FaultAction::StoppedLong, server) => {
                     self.server(server).pause()
                 }
@@ -167,7 +181,7 @@ impl Deployment {
 fn server_index(target: Target) -> usize {
     match target {
         Target::Node(index) => index,
-        Target::Counter(group) => NODES + group,
+        Target::Counter => NODES,
         Target::Proxy(_) => unreachable!("a proxy is no Redis server"),
     }
 }
@@ -190,7 +204,7 @@ fn leftovers(node: &Redis) -> Vec<String> {
             }
             // Lease metadata outlives its lease.
             Some(own) if own.starts_with("about:") => !(0..=METADATA_TTL_MS).contains(&left),
-            _ => true,
+            _ => !key.contains(foreign_keys::MARK),
         }
     };
     keys.filter(is_left).map(|(_, key)| key.to_owned()).collect()
@@ -216,14 +230,10 @@ async fn start_proxy(gates: &[FaultGate]) -> Proxy {
     let [default, eu] = GROUPS.clone().map(|group| &urls[group]);
     // Each proxy reaches the nodes at other addresses, so the nodes need names.
     let names: Vec<String> = (1..=eu.len()).map(|number| format!("eu{number}")).collect();
-    let file = group_file(
-        "",
-        eu,
-        &format!("nodes.names = {names:?}\nfencing.url = {:?}", urls[NODES + 1]),
-    );
-    Proxy::start_unready(
+    let file =
+        group_file("", eu, &format!("nodes.names = {names:?}\nfencing.url = {:?}", urls[NODES]));
+    Proxy::start_without_counter_server(
         default,
-        &urls[NODES],
         &[&FLAGS[..], &["--config", file.path().to_str().unwrap()]].concat(),
     )
     .await

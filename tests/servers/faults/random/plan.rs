@@ -87,7 +87,7 @@ pub enum FaultScope {
     Majority,
     /// The connections between one proxy and some nodes of one group.
     Partition,
-    /// The server of one group's designated counter.
+    /// The counter server.
     Counter,
     /// One proxy.
     Proxy,
@@ -177,17 +177,14 @@ impl FaultKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Node(usize),
-    /// The counter of the group with this index.
-    Counter(usize),
+    /// The counter server of the second group.
+    Counter,
     Proxy(usize),
 }
 
 impl Target {
     pub fn all() -> impl Iterator<Item = Self> {
-        (0..NODES)
-            .map(Self::Node)
-            .chain((0..GROUPS.len()).map(Self::Counter))
-            .chain((0..PROXIES).map(Self::Proxy))
+        (0..NODES).map(Self::Node).chain([Self::Counter]).chain((0..PROXIES).map(Self::Proxy))
     }
 }
 
@@ -195,7 +192,7 @@ impl std::fmt::Display for Target {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Node(index) => write!(f, "node {}", index + 1),
-            Self::Counter(index) => write!(f, "counter {}", index + 1),
+            Self::Counter => write!(f, "counter"),
             Self::Proxy(index) => write!(f, "proxy {}", index + 1),
         }
     }
@@ -398,7 +395,7 @@ fn targets(rng: &mut StdRng, whom: FaultScope, active: &[&PlannedFault]) -> Opti
         FaultScope::Node if free_nodes.len() > majority(group) => (1, free_nodes),
         FaultScope::Majority => (majority(group), free_nodes),
         FaultScope::Partition => (rng.random_range(1..=majority(group)), free_nodes),
-        FaultScope::Counter => (1, free_of(&mut [Target::Counter(index)].into_iter())),
+        FaultScope::Counter => (1, free_of(&mut [Target::Counter].into_iter())),
         FaultScope::Proxy if free_proxies.len() > 1 => (1, free_proxies),
         _ => return None,
     };

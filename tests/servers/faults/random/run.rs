@@ -154,6 +154,7 @@ impl FaultRun {
         };
         tokio::join!(migrate, run.wait_for_expiry(&world));
         run.find_leftovers(&world);
+        world.assert_foreign_keys_unchanged();
         run.conclude()
     }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::oracle::history::{HeldInterval, History, Lease};
 use crate::oracle::overlaps;
 use crate::support::recorder::Recorder;
-use crate::support::{Cluster, DURABLE, Proxy, Redis, millis, std_duration, token, until};
+use crate::support::{Cluster, Proxy, Redis, millis, std_duration, token, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -192,10 +192,7 @@ async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
         if quarantine_off { "vote at once" } else { "wait" }
     );
     let mut rng = StdRng::seed_from_u64(seed);
-    let cluster = Cluster {
-        nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
-        fence: Redis::start(&DURABLE),
-    };
+    let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
     let proxies = [Proxy::start(&cluster, &FLAGS).await, Proxy::start(&cluster, &FLAGS).await];
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
     let nodes: Vec<Arc<Mutex<Redis>>> =

@@ -80,10 +80,7 @@ async fn time_cycles(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_is_resynced_and_votes_again() {
     let (wanted, locks) = (number("RESTARTS", 5), number("LOCKS", 2_000));
-    let cluster = Cluster {
-        nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
-        fence: Redis::start(&[]),
-    };
+    let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
     // The default `max_ttl` keeps a quarantine from ending before a slow resync.
     let flags = ["--limits-default-ttl", "2s"];
     let proxies = [

@@ -50,10 +50,7 @@ impl RollingDeployment {
 async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
     let duration = std::env::var("DURATION")
         .map_or(Duration::ZERO, |text| humantime::parse_duration(&text).unwrap());
-    let cluster = Cluster {
-        nodes: (0..2 * NODES).map(|_| Redis::start(&[])).collect(),
-        fence: Redis::start(&[]),
-    };
+    let cluster = Cluster::of((0..2 * NODES).map(|_| Redis::start(&[])).collect());
     let names = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls: Vec<String> = names.iter().map(FaultGate::url).collect();
     let file = group_file("", &urls[NODES..], "fencing.counter = \"quorum\"");
@@ -64,7 +61,7 @@ async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
             &["--config", file.path().to_str().unwrap(), "--threads", threads],
         ]
         .concat();
-        proxies.push(Proxy::start_unready(&urls[..NODES], &cluster.fence.url(), &flags).await);
+        proxies.push(Proxy::start_without_counter_server(&urls[..NODES], &flags).await);
     }
     let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
     world.wait_until_healthy().await;

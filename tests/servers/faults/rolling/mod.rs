@@ -55,7 +55,7 @@ struct RollingDeployment {
 impl RollingDeployment {
     async fn start(counter: CounterType) -> Self {
         let nodes = (0..NODES).map(|_| Redis::start(&ALWAYS_FSYNC)).collect();
-        let cluster = Cluster { nodes, fence: Redis::start(&ALWAYS_FSYNC) };
+        let cluster = Cluster { nodes, counter_server: Some(Redis::start(&ALWAYS_FSYNC)) };
         let mut proxies = Vec::new();
         for _ in 0..PROXIES {
             proxies.push(match counter {

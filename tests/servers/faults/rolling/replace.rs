@@ -36,14 +36,11 @@ impl SimulatedDns {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacing_nodes_at_the_same_address_fails_no_call() {
     let (rolls, pace) = rolls_and_pace();
-    let cluster = Cluster {
-        nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
-        fence: Redis::start(&[]),
-    };
+    let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
     let names = SimulatedDns::of(&cluster.nodes).await;
     let mut proxies = Vec::new();
     for number in 0..PROXIES {
-        proxies.push(Proxy::start_unready(&names.urls(number), &cluster.fence.url(), &[]).await);
+        proxies.push(Proxy::start_without_counter_server(&names.urls(number), &[]).await);
     }
     let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
     world.wait_until_healthy().await;

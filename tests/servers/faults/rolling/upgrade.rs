@@ -28,10 +28,10 @@ impl RollingDeployment {
     async fn start_old(counter: CounterType, [node_rules, counter_rules]: [&str; 2]) -> Self {
         let cluster = Cluster {
             nodes: (0..NODES).map(|_| start_server(node_rules)).collect(),
-            fence: start_server(counter_rules),
+            counter_server: Some(start_server(counter_rules)),
         };
         let (urls, counter_url): (Vec<String>, _) =
-            (cluster.nodes.iter().map(proxy_url).collect(), proxy_url(&cluster.fence));
+            (cluster.nodes.iter().map(proxy_url).collect(), proxy_url(cluster.counter()));
         let flags = match counter {
             CounterType::Designated => ["--fencing-url", &counter_url],
             CounterType::Quorum => ["--fencing-counter", "quorum"],

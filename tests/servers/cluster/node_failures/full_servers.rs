@@ -1,0 +1,67 @@
+//! Tests that held leases outlast servers that are out of memory under `noeviction`.
+
+use super::*;
+
+fn requests_of_every_type() -> [proto::AcquireRequest; 7] {
+    let with_mode = |name, mode: proto::LockMode| proto::AcquireRequest {
+        mode: mode.into(),
+        ..long_lease_request(name)
+    };
+    [
+        long_lease_request("exclusive"),
+        long_lease_request("//path/a"),
+        with_mode("shared", proto::LockMode::Shared),
+        proto::AcquireRequest { slots: 3, ..long_lease_request("semaphore") },
+        proto::AcquireRequest { subtree: true, ..with_mode("//tree/a", proto::LockMode::All) },
+        proto::AcquireRequest {
+            more_names: vec!["second".to_owned()],
+            ..with_mode("first", proto::LockMode::All)
+        },
+        proto::AcquireRequest {
+            hold_for: seconds(3_600),
+            ..with_mode("hold", proto::LockMode::Hold)
+        },
+    ]
+}
+
+/// Adopts a lease in a new session, drops the session, and returns the new lock ID.
+async fn adopt(client: &mut LockServiceClient<Channel>, lock_id: String) -> String {
+    use futures::stream::{self, StreamExt as _};
+
+    let adopt = proto::SessionAdopt { lock_id, ttl: seconds(300), attempt: 1, max_hold: None };
+    let message = Some(proto::session_request::Message::Adopt(adopt));
+    let requests = stream::iter([proto::SessionRequest { seq: 1, message }]);
+
+    let mut responses = client.session(requests.chain(stream::pending())).await.unwrap();
+    match responses.get_mut().message().await.unwrap().unwrap().message {
+        Some(proto::session_response::Message::Granted(lease)) => lease.lock_id,
+        other => panic!("the adoption failed: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn every_type_of_lease_is_renewed_adopted_and_released() {
+    for nodes in [1, 3, 5] {
+        let cluster = Cluster::start(nodes);
+        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let mut client = proxy.client().await;
+        let mut leases = Vec::new();
+        for request in requests_of_every_type() {
+            leases.push(granted(&mut client, request).await.lock_id);
+        }
+
+        proxy.idle().await;
+        for node in &cluster.nodes {
+            node.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+        }
+        assert_unavailable(&acquire_error(&mut client, request_for("new")).await, &["OOM"]);
+
+        for lock_id in leases {
+            let renewed = renew(&mut client, &lock_id, seconds(290)).await;
+            assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+
+            let lock_id = adopt(&mut client, lock_id).await;
+            assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released);
+        }
+    }
+}
