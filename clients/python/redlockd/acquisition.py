@@ -19,8 +19,8 @@ from .options import LockRequest
 from .proxy import CALL_TIMEOUT, MAX_WAITERS, Proxy
 from .state import LeaseState
 
-# Longest wait of one request in seconds. Load balancers commonly time out after 30 s or more.
-_MAX_WAIT_SLICE = 20.0
+# Longest wait of one request in seconds. Envoy ends a request after 15 s by default.
+_MAX_WAIT_SLICE = 10.0
 
 # Seconds that a request waits if it also tests the proxy's quorum. It ends before a health check.
 _TRIAL_WAIT = 1.5

@@ -254,7 +254,7 @@ class Proxy:
                     raise self._fail("the proxy is not serving: it has no quorum or is shutting down")
             if not is_known_healthy and self._last_response < started:
                 break
-        self._discard_idle()
+        self._on_broken(connection)
         raise self._fail("the request timed out")
 
     @property

@@ -100,7 +100,7 @@ class LeaderElection(TaskTest):
 
         self.assertEqual(await self.locks.lead("a", work, ttl=1), "done")
         self.assertEqual(len(terms), 2)
-        self.assertEqual(self.server.messages("Acquire")[0]["wait"], "20.000000s")
+        self.assertEqual(self.server.messages("Acquire")[0]["wait"], "10.000000s")
 
     async def test_exception_from_the_work_propagates(self):
         async def work(lease):

@@ -2,8 +2,9 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
-from mock_case import MockTestCase, override
+from mock_case import UNAVAILABLE, MockTestCase, override
 from mock_proxy import granted
 
 FREE = 200, {"free": {}}
@@ -34,6 +35,21 @@ class OneAddressTest(MockTestCase):
         self.assertIsNone(client.leader("a"))
         self.assertLessEqual(len(unanswered), 1)
 
+    def test_a_working_connection_is_kept_if_its_replacement_times_out(self) -> None:
+        connections: list[threading.Thread] = []
+
+        def respond_on_the_first_connection(_: object) -> object:
+            connections.append(threading.current_thread())
+            if len(connections) == 1:
+                return UNAVAILABLE
+            return FREE if connections[-1] is connections[0] else None
+
+        client = self.client(self.start(override(get=respond_on_the_first_connection)))
+        self.set_call_timeout(1)
+        with patch("redlockd.proxy._RECONNECT_INTERVAL", 0):
+            self.assertIsNone(client.leader("a"))
+        self.assertEqual(len(set(connections)), 2)
+
     def test_wait_on_a_reused_connection_is_short_until_the_lock_is_contended(self) -> None:
         replies = [(503, {"code": "unavailable", "message": "no quorum"}), (200, {"contended": {}})]
         proxy = self.start(override(get=lambda _: FREE, acquire=lambda _: replies.pop(0) if replies else granted()))
@@ -42,4 +58,4 @@ class OneAddressTest(MockTestCase):
 
         with client.lock("a", wait=600):
             waits = [request["wait"] for request in proxy.messages("Acquire")]
-        self.assertEqual(waits, ["1.500000s", "1.500000s", "20.000000s"])
+        self.assertEqual(waits, ["1.500000s", "1.500000s", "10.000000s"])

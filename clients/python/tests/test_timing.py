@@ -240,33 +240,33 @@ class ExpiryDuringRelease(TimingTestCase):
 
 class LongWaits(TimingTestCase):
     def test_wait_is_sliced_without_pauses_at_one_proxy(self) -> None:
-        self.first["Acquire"] = [(20, CONTENDED), (20, CONTENDED), (5, CONTENDED)]
+        self.first["Acquire"] = [(10, CONTENDED), (10, CONTENDED), (5, CONTENDED)]
         with self.assertRaises(Contended):
-            self.acquire(wait=45)
-        self.assertEqual(self.times("first", "Acquire"), [0, 20, 40])
+            self.acquire(wait=25)
+        self.assertEqual(self.times("first", "Acquire"), [0, 10, 20])
         requests = self.messages("Acquire")
         slices = [
             (each["attempt"], parse_duration(each["wait"]), parse_duration(each.get("waited"))) for each in requests
         ]
-        self.assertEqual(slices, [(1, 20, 0), (2, 20, 20), (3, 5, 40)])
+        self.assertEqual(slices, [(1, 10, 0), (2, 10, 10), (3, 5, 20)])
         self.assertEqual(len({each["requestId"] for each in requests}), 1)
 
     def test_waited_is_omitted_for_an_older_proxy(self) -> None:
-        self.first["Acquire"] = [(20, CONTENDED), rejected("waited"), (0, GRANTED)]
+        self.first["Acquire"] = [(10, CONTENDED), rejected("waited"), (0, GRANTED)]
         self.acquire(wait=60)
         self.assertEqual(["waited" in each for each in self.messages("Acquire")], [False, True, False])
-        self.assertEqual(self.times("first", "Acquire"), [0, 20, 20])
+        self.assertEqual(self.times("first", "Acquire"), [0, 10, 10])
 
     def test_further_wait_is_sent_unless_it_is_zero_or_the_proxy_rejects_it(self) -> None:
-        timeout, granted = (20, CONTENDED), (0, GRANTED)
+        timeout, granted = (10, CONTENDED), (0, GRANTED)
         slow_rejection = 1, rejected("furtherWait")[1]
         cases: list[tuple[float, list[Reply], list[tuple[str | None, float]]]] = [
             (0, [granted], [(None, 0)]),
-            (20, [granted], [(None, 0)]),
-            (45, [timeout, timeout, granted], [("25.000000s", 0), ("5.000000s", 20), (None, 40)]),
+            (10, [granted], [(None, 0)]),
+            (25, [timeout, timeout, granted], [("15.000000s", 0), ("5.000000s", 10), (None, 20)]),
             (math.inf, [granted], [("315360000.000000s", 0)]),
             # The last request goes to the second proxy.
-            (90, [slow_rejection, timeout, NO_QUORUM], [("70.000000s", 0), (None, 1), (None, 21), ("49.000000s", 21)]),
+            (90, [slow_rejection, timeout, NO_QUORUM], [("80.000000s", 0), (None, 1), (None, 11), ("69.000000s", 11)]),
         ]
         # The leases of earlier cases are still renewed.
         self.first["RenewBatch"] = self.second["RenewBatch"] = 0, {"code": "unimplemented"}
@@ -333,10 +333,10 @@ class Cancellation(TimingTestCase):
         self.assertEqual((self.times("first", "Acquire"), self.times("first", "Release")), ([0], [1.5]))
 
     def test_late_grant_of_an_older_proxy_is_released(self) -> None:
-        self.cancel_after_one_second((19, GRANTED), rejected("abandon"), (0, CONTENDED))
+        self.cancel_after_one_second((9, GRANTED), rejected("abandon"), (0, CONTENDED))
         self.advance(30)
         self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, True, False])
-        self.assertEqual(self.times("first", "Release"), [19])
+        self.assertEqual(self.times("first", "Release"), [9])
 
     def test_close_sends_the_abandon_request_at_once(self) -> None:
         self.cancel_after_one_second(HANG)
