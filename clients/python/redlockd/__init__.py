@@ -31,6 +31,7 @@ __all__ = [
     "Options",
     "Unavailable",
     "attach",
+    "close",
     "current_lease",
     "lead",
     "leader",
@@ -42,6 +43,7 @@ __all__ = [
 _client = Client.from_environment()
 lock, locked, lead, leader = _client.lock, _client.locked, _client.lead, _client.leader
 try_lock, attach = _client.try_lock, _client.attach
+close = _client.close
 
 if TYPE_CHECKING:
     from . import aio as aio

@@ -28,7 +28,7 @@ from .cancel_scope import CancelScope, call_soon, count_cancellations, current_t
 from .coroutines import poll_until
 from .decorators import Name, decorated_lease, find_decorated_lease, reject_late_grant, require_function, resolve_name
 from .engine import Engine
-from .errors import Contended, Error, Lost
+from .errors import Contended, Error, Lost, Unavailable
 from .lease import BaseLease, is_failure
 from .manual_blocks import calling_block
 from .options import Options, create_request
@@ -43,6 +43,7 @@ __all__ = [
     "Lease",
     "Lock",
     "attach",
+    "close",
     "current_lease",
     "lead",
     "leader",
@@ -112,6 +113,9 @@ class Lease(BaseLease):
     def _mark_released(self, failed: bool = False) -> bool:
         self._unwatch_task()
         return super()._mark_released(failed)
+
+    def _current_worker(self) -> object:
+        return current_task()
 
     def _watch_task(self) -> None:
         """Ends the lease if the event loop closes before the current task has finished."""
@@ -196,6 +200,7 @@ class Lock(BaseLock[Lease]):
                 lease._watch_task()
                 await _call(engine, engine.acquire(self._request, lease._on_grant, lock_id))
                 lease._unwatch_task()
+                lease._record_worker()
                 if self._request.reentrant:
                     self._allow_reentry(lease, task)
             if is_remembered:
@@ -326,10 +331,18 @@ class Client(BaseClient):
 
         Each lease that is still held first gets its loss signal, which cancels its block. It is
         released when its holder releases it, or after its `notice` time. A lease in its
-        `at_most_every` period stays until its holder releases it.
+        `at_most_every` period stays until its holder releases it. The call waits up to 10 s for
+        that, unless the work runs in the calling task.
         """
-        if closing := self._begin_close():
-            await _result_of(closing)
+        caller = current_task()
+
+        def can_finish(task: asyncio.Task[Any]) -> bool:
+            return task is not caller and not task.done() and task.get_loop().is_running()
+
+        if engine := self._begin_close():
+            await _result_of(engine.close())
+            with contextlib.suppress(Unavailable):  # No thread can start while the interpreter exits.
+                await _result_of(engine.scheduler.spawn(engine.wait_for_work(can_finish)))
 
     async def __aenter__(self) -> Client:
         return self
@@ -467,3 +480,4 @@ async def _call(engine: Engine, work: Coroutine[Any, Any, R]) -> R:
 _client = Client.from_environment()
 lock, locked, lead, leader = _client.lock, _client.locked, _client.lead, _client.leader
 try_lock, attach = _client.try_lock, _client.attach
+close = _client.close

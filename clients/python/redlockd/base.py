@@ -7,7 +7,6 @@ import weakref
 from collections.abc import Sequence
 from typing import Callable, TypeVar, Union
 
-from .background import Task
 from .callbacks import OnRenewalError
 from .config import DEFAULT_SERVER, Address, Credentials, from_environment, parse
 from .engine import Engine, inherited
@@ -104,14 +103,14 @@ class BaseClient:
         engine.start()
         return engine
 
-    def _begin_close(self) -> Task[None] | None:
-        """Starts to close the client. Returns the task that the caller should wait for, if any."""
+    def _begin_close(self) -> Engine | None:
+        """Starts to close the client. Returns the engine that the caller should wait for, if any."""
         engine = self._engines.get(os.getpid())
         if engine is None:
             return None
-        closing = engine.close()
+        engine.close()
         # A finalizer may close the client on the background thread, which cannot wait for itself.
-        return None if engine.scheduler.is_current_thread else closing
+        return None if engine.scheduler.is_current_thread else engine
 
 
 def _checked_hook(hook: OnRenewalError | None) -> OnRenewalError | None:

@@ -138,6 +138,7 @@ class Lock(BaseLock[Lease]):
         engine, thread = lease._engine, lease._holder
         if not (self._request.reentrant and self._reenter(lease, thread)):
             engine.run(engine.acquire(self._request, lease._on_grant, lock_id))
+            lease._record_worker()
             if self._request.reentrant:
                 self._allow_reentry(lease, thread)
         if is_remembered:
@@ -293,9 +294,12 @@ class Client(BaseClient):
         Each lease that is still held first gets its loss signal. It is released when its holder
         releases it, or after its `notice` time. A lease in its `at_most_every` period
         stays until its holder releases it, because the result of the work decides about the period.
+        The call waits up to 10 s for that, unless the work runs on the calling thread.
         """
-        if closing := self._begin_close():
-            closing.future.result()
+        if engine := self._begin_close():
+            engine.close().future.result()
+            caller = threading.current_thread()
+            run_blocking(engine.wait_for_work(lambda thread: thread is not caller and thread.is_alive()))
 
     def __enter__(self) -> Client:
         return self

@@ -35,6 +35,9 @@ _CHECK_INTERVAL = 0.25
 # Seconds for which closing waits for abandon requests, and for releases.
 _ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
 
+# Seconds for which closing waits for work in its `at_most_every` period.
+_WORK_TIMEOUT = 10.0
+
 
 class Engine:
     """Keeps every lease until its holder releases it or has received the loss signal.
@@ -246,6 +249,21 @@ class Engine:
             proxy.close()
         if self._renewer:
             await self._renewer.stop()
+
+    async def wait_for_work(self, can_finish: Callable[[Any], bool]) -> None:
+        """Waits, after `close`, for the releases that decide about `at_most_every` periods.
+
+        A server that ends by raising SIGTERM again runs no exit hook that could send them.
+        `can_finish` returns whether a thread or task keeps running while the caller waits.
+        """
+
+        def is_finished() -> bool:
+            # A lease enters `releases` before it leaves `_undecided`, so read them in this order.
+            if any(state.worker and can_finish(state.worker) for state in self._undecided.copy()):
+                return False
+            return not any(isinstance(each, LeaseState) and each.worker for each in self.manager.releases.copy())
+
+        await poll_until(is_finished, clock.now() + _WORK_TIMEOUT)
 
     def fail_open_blocks(self) -> list[LeaseState]:
         """Ends the periods of the blocks that the program's exit cuts short. Returns their leases."""

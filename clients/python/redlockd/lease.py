@@ -144,6 +144,14 @@ class BaseLease:
     def _mark_block_open(self) -> None:
         if self._is_outermost:
             self._state.has_open_block = True
+            self._record_worker()
+
+    def _record_worker(self) -> None:
+        if self._state.has_min_hold:
+            self._state.worker = self._current_worker()
+
+    def _current_worker(self) -> object:
+        return threading.current_thread()
 
     def _begin_downgrade(self) -> Coroutine[Any, Any, None]:
         self._check_convertible("downgrade")

@@ -59,6 +59,8 @@ class LeaseState:
         self.has_open_block = False
         #: The thread that acquired the lease.
         self.holder: threading.Thread | None = None
+        #: The thread or task whose result decides about the `at_most_every` period, if any.
+        self.worker: object = None
         self._pid = os.getpid()
         self._row = row
         self._losses: list[Lost] = []

@@ -74,10 +74,10 @@ class FakeService:
             yield self
         finally:
             for client, attributes in saved:
-                closing = client._begin_close()
+                engine = client._begin_close()
                 vars(client).update(attributes)
-                if closing:
-                    closing.future.result()
+                if engine:
+                    engine.close().future.result()
 
     def hold(self, name: str, *, owner: str = "another client") -> None:
         """Simulates contention: another client takes the lock, until `free` is called."""
