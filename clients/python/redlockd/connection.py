@@ -72,12 +72,13 @@ class Connection:
             reraise_interrupt(error)
         return False
 
-    async def send(self, method: str, body: bytes, token: str | None, deadline: float) -> None:
-        """Sends a POST request."""
+    async def send(self, method: str, body: bytes, token: str | None, deadline: float, time_limit: float = 0.0) -> None:
+        """Sends a POST request. The proxy ends the call after `time_limit` seconds, unless that is 0."""
+        limit = f"connect-timeout-ms: {int(time_limit * 1_000) + 1}\r\n" if time_limit > 0 else ""
         authorization = f"authorization: Bearer {token}\r\n" if token else ""
         head = (
             f"POST /{method} HTTP/1.1\r\nhost: {self._host}\r\ncontent-type: application/json\r\n"
-            f"content-length: {len(body)}\r\n{authorization}\r\n"
+            f"content-length: {len(body)}\r\n{authorization}{limit}\r\n"
         )
         data = head.encode("ascii") + body
         if self._tls:

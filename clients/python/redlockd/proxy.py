@@ -25,6 +25,10 @@ if sys.platform != "win32":
 #: checks while a call waits.
 CALL_TIMEOUT = 2.0
 
+# The share of a call's timeout after which the proxy must respond. A timeout at the client closes
+# the connection, and a load balancer without a ready proxy accepts no new one.
+_TIME_LIMIT_SHARE = 0.9
+
 #: Maximum number of requests that wait at a proxy, each on its own connection. Further requests
 #: poll.
 MAX_WAITERS = 256
@@ -67,7 +71,8 @@ _BATCH_REJECTIONS = (400, 403, 404, 405, 413, 501)
 # The HTTP status with which a proxy or a gateway rejects a request without running it.
 _TOO_MANY_REQUESTS = 429
 
-_GRPC_UNAVAILABLE = 14
+# The gRPC codes DEADLINE_EXCEEDED and UNAVAILABLE.
+_GRPC_UNAVAILABLE = (4, 14)
 
 _HEALTH = "grpc.health.v1.Health/Check"
 _CONNECTION_ERRORS = (OSError, UnicodeError, MalformedResponse)
@@ -135,7 +140,7 @@ class Proxy:
     def parse_batch_failures(self, results: list[Message], renewals: list[Message]) -> dict[int, Error]:
         """Returns the errors in a batch by index. Avoids the proxy if all are `unavailable`."""
         failures = {index: result["failed"] for index, result in enumerate(results) if "failed" in result}
-        if len(failures) == len(results) and all(each.get("code") == _GRPC_UNAVAILABLE for each in failures.values()):
+        if len(failures) == len(results) and all(each.get("code") in _GRPC_UNAVAILABLE for each in failures.values()):
             self._last_failure = self._suspect_until = clock.now()
         token = self._credentials.token() if failures else None
         return {index: parse_batch_failure(failed, renewals[index], token) for index, failed in failures.items()}
@@ -171,7 +176,8 @@ class Proxy:
             connection = self._take_idle() or await self._connect(min(deadline, clock.now() + CALL_TIMEOUT))
             sent = clock.now()
             first_deadline = min(deadline, sent + CALL_TIMEOUT)
-            await connection.send(method, encode(message), token, first_deadline)
+            time_limit = 0.0 if "wait" in message else (deadline - sent) * _TIME_LIMIT_SHARE
+            await connection.send(method, encode(message), token, first_deadline, time_limit)
             response = await connection.receive(first_deadline)
             response = response or await self._keep_waiting(connection, deadline, has_alternative)
             if method == RENEW_BATCH and _is_batch_rejection(response):
@@ -198,7 +204,7 @@ class Proxy:
         self._recycle(connection, response)
         self._last_response = clock.now()
         if response.status != 200:
-            if result["code"] == "unavailable":
+            if result["code"] in ("unavailable", "deadline_exceeded"):
                 self._last_failure = self._suspect_until = self._last_response
             raise _with_doubt(parse_error(result, message, token), response.status != _TOO_MANY_REQUESTS)
         if method != _HEALTH:

@@ -18,6 +18,8 @@ class Mock:
         self.handler = handler
         self._content_type = content_type
         self.calls = []
+        #: The `connect-timeout-ms` header of each call, or 0.
+        self.time_limits = []
         self._open = []
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
@@ -69,6 +71,7 @@ class Mock:
                     call = line.split()[1].decode().rsplit("/", 1)[1]
                     fields = dict(field.split(b": ", 1) for field in iter(stream.readline, b"\r\n"))
                     message = json.loads(stream.read(int(fields[b"content-length"])))
+                    self.time_limits.append(int(fields.get(b"connect-timeout-ms", 0)))
                     self.calls.append((call, message, time.monotonic()))
                     response = self.handler(call, message)
                     if response is None:

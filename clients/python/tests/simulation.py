@@ -68,7 +68,7 @@ class MemoryConnection:
         #: When the client closed its sending side, or None if it has not.
         self.shut_down_at: float | None = None
 
-    async def send(self, method: str, body: bytes, token: str | None, deadline: float) -> None:
+    async def send(self, method: str, body: bytes, token: str | None, deadline: float, time_limit: float) -> None:
         delay, self._message = self._handler(method.rpartition("/")[2], json.loads(body))
         self._arrival = clock.now() + delay
 

@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
-from mock_case import UNAVAILABLE, MockTestCase, override
+from mock_case import LONG_CALL_TIMEOUT, UNAVAILABLE, MockTestCase, override
 from mock_proxy import granted
 
 FREE = 200, {"free": {}}
@@ -49,6 +49,13 @@ class OneAddressTest(MockTestCase):
         with patch("redlockd.proxy._RECONNECT_INTERVAL", 0):
             self.assertIsNone(client.leader("a"))
         self.assertEqual(len(set(connections)), 2)
+
+    def test_a_proxy_with_hung_nodes_responds_before_the_timeout_and_is_replaced(self) -> None:
+        proxy = self.start(override(get=[(504, {"code": "deadline_exceeded"}), FREE]))
+        with patch("redlockd.proxy._RECONNECT_INTERVAL", 0):
+            self.assertIsNone(self.client(proxy).leader("a"))
+        self.assertTrue(0 < proxy.time_limits[0] < LONG_CALL_TIMEOUT * 1_000)
+        self.assertEqual(proxy.accepted, 2)
 
     def test_wait_on_a_reused_connection_is_short_until_the_lock_is_contended(self) -> None:
         replies = [(503, {"code": "unavailable", "message": "no quorum"}), (200, {"contended": {}})]

@@ -25,9 +25,9 @@ class Calls(MockTestCase):
     def record_requests(self):
         """Returns a list that receives the thread and bearer token of each request."""
 
-        def send(connection, method, body, token, deadline, send=Connection.send):
+        def send(connection, method, body, token, *limits, send=Connection.send):
             requests.append((threading.current_thread(), token))
-            return send(connection, method, body, token, deadline)
+            return send(connection, method, body, token, *limits)
 
         requests = []
         self.enter(patch.object(Connection, "send", send))
