@@ -8,6 +8,7 @@
 The module-level functions connect to the proxies in `REDLOCKD_SERVER` (default:
 http://127.0.0.1:50051). Create a `Client` to use other proxies. `redlockd.aio` provides the
 equivalent API for asyncio, and `redlockd.testing` an in-memory service for tests.
+`redlockd.redis_py` is a drop-in for redis-py's `Lock`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ __all__ = [
     "attach",
     "close",
     "current_lease",
+    "force_release",
     "lead",
     "leader",
     "lock",
@@ -44,6 +46,7 @@ _client = Client.from_environment()
 lock, locked, lead, leader = _client.lock, _client.locked, _client.lead, _client.leader
 try_lock, attach = _client.try_lock, _client.attach
 close = _client.close
+force_release = _client.force_release
 
 if TYPE_CHECKING:
     from . import aio as aio

@@ -45,6 +45,7 @@ __all__ = [
     "attach",
     "close",
     "current_lease",
+    "force_release",
     "lead",
     "leader",
     "lock",
@@ -326,6 +327,11 @@ class Client(BaseClient):
         engine = self._ensure_engine()
         return await _call(engine, engine.manager.leader(name))
 
+    async def force_release(self, name: str, *, reason: str = "force_release") -> bool:
+        """Frees a lock at once, even under a running holder. See `redlockd.Client.force_release`."""
+        engine = self._ensure_engine()
+        return await _call(engine, engine.manager.force_release(name, reason))
+
     async def close(self) -> None:
         """Ends all leases and calls. A later call opens the client again.
 
@@ -481,3 +487,4 @@ _client = Client.from_environment()
 lock, locked, lead, leader = _client.lock, _client.locked, _client.lead, _client.leader
 try_lock, attach = _client.try_lock, _client.attach
 close = _client.close
+force_release = _client.force_release

@@ -288,6 +288,16 @@ class Client(BaseClient):
         engine = self._ensure_engine()
         return engine.run(engine.manager.leader(name))
 
+    def force_release(self, name: str, *, reason: str = "force_release") -> bool:
+        """Frees the lock `name` at once, whoever holds it. Returns whether a lease or hold was ended.
+
+        A holder that is still running continues until its next renewal, so the lock can have two
+        holders. With an access file, the call needs the `force` permission. `reason` goes to the
+        audit log. After `Unavailable`, the lock may or may not have been freed.
+        """
+        engine = self._ensure_engine()
+        return engine.run(engine.manager.force_release(name, reason))
+
     def close(self) -> None:
         """Ends all leases and calls. A later call opens the client again.
 

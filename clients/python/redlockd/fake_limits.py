@@ -10,6 +10,9 @@ from .messages import Message
 #: The defaults of `limits.max_ttl` and `limits.max_hold`, in seconds.
 DEFAULT_MAX_TTL, DEFAULT_MAX_HOLD = 300.0, 35 * 86_400.0
 
+#: The default of `limits.default_ttl`, in seconds.
+DEFAULT_TTL = 10.0
+
 LOCK_ID_PREFIX = "fake_"
 
 _MIN_DURATION = 0.01
@@ -53,6 +56,13 @@ def check_acquire(request: Message, max_ttl: float, max_hold: float) -> None:
         is_plain = not is_shared and len(names) == 1 and not request.get("subtree")
         _require(is_plain, "slots", "a semaphore cannot be shared, have more names or lock a subtree; omit slots")
         _check_text("name", names[0], _MAX_SEMAPHORE_NAME_BYTES)
+
+
+def check_revoke(request: Message) -> None:
+    """Raises `Invalid` if a proxy would reject a Revoke request."""
+    check_name(request["name"])
+    _check_text("reason", request["reason"], _MAX_REASON_BYTES)
+    _require(bool(request["reason"]), "reason", "the reason is empty, but must have at least 1 byte")
 
 
 def check_name(name: str, field: str = "name") -> None:

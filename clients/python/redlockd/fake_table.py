@@ -8,7 +8,16 @@ from dataclasses import dataclass, replace
 
 from . import clock
 from .errors import Invalid
-from .fake_limits import LOCK_ID_PREFIX, ancestors, check_acquire, check_duration, check_lock_id
+from .fake_limits import (
+    DEFAULT_TTL,
+    LOCK_ID_PREFIX,
+    ancestors,
+    check_acquire,
+    check_duration,
+    check_lock_id,
+    check_name,
+    check_revoke,
+)
 from .messages import Message, format_duration, parse_duration
 
 
@@ -89,13 +98,30 @@ class LockTable:
         for lock_id in [lock_id for lock_id, each in self.entries.items() if each.end <= now and each.hold_end <= now]:
             self.remove(lock_id)
 
-    def holder(self, name: str) -> str | None:
-        """Returns the owner label of the holder of this key whose lease ends last."""
+    def holder(self, name: str) -> Entry | None:
+        """Returns the holder of this key whose lease ends last."""
         holders = [entry for entry in self.entries.values() if entry.occupies(name)]
-        return max(holders, key=lambda entry: entry.end).owner if holders else None
+        return max(holders, key=lambda entry: entry.end) if holders else None
+
+    def get(self, request: Message) -> Message:
+        """Answers a Get request. The fencing token serves as the public lease ID."""
+        check_name(request["name"])
+        entry = self.holder(request["name"])
+        return {"held": {"owner": entry.owner, "lease": str(entry.token)}} if entry else {"free": {}}
+
+    def revoke(self, request: Message) -> Message:
+        """Answers a Revoke request that has `now`."""
+        check_revoke(request)
+        ended = [lock_id for lock_id, entry in self.entries.items() if entry.occupies(request["name"])]
+        if "ifLease" in request:
+            ended = [lock_id for lock_id in ended if str(self.entries[lock_id].token) == request["ifLease"]]
+        for lock_id in ended:
+            self.remove(lock_id)
+        return {"deleted": {}} if ended else {"free": {}}
 
     def enqueue(self, request: Message) -> Waiter:
         """Validates an Acquire request and adds it to the wait queue."""
+        request = {"ttl": format_duration(min(DEFAULT_TTL, self._max_ttl)), **request}
         check_acquire(request, self._max_ttl, self._max_hold)
         waiter = Waiter(request, clock.now() - parse_duration(request.get("waited")), {})
         self._queue = sorted([*self._queue, waiter], key=lambda each: each.arrival)
@@ -157,7 +183,10 @@ class LockTable:
     def check(self, request: Message) -> Message:
         """Answers a Check request."""
         entry = self._find_lease(request)
-        return {"held": {"name": entry.names[0], "fencingToken": entry.token}} if entry else {"notHeld": {}}
+        if entry is None:
+            return {"notHeld": {}}
+        validity = format_duration(max(entry.end - clock.now(), 0.0))
+        return {"held": {"name": entry.names[0], "fencingToken": entry.token, "validity": validity}}
 
     def renew(self, request: Message) -> Message:
         """Answers a Renew request."""

@@ -11,10 +11,10 @@ from typing import Callable, TypeVar
 from . import clock
 from .background import Scheduler
 from .coroutines import Wait
-from .errors import Error, Lost, Unavailable, sanitize
+from .errors import Error, Invalid, Lost, Unavailable, sanitize
 from .failover import Failover
 from .interrupts import reraise_interrupt
-from .messages import CHECK, FIELD_ERRORS, GET, RELEASE, RENEW, Message, Renewal, format_duration, parse_renewal
+from .messages import CHECK, FIELD_ERRORS, GET, RELEASE, RENEW, REVOKE, Message, Renewal, format_duration, parse_renewal
 from .options import LockRequest
 from .proxy import CALL_TIMEOUT, Proxy
 from .state import LeaseState
@@ -24,6 +24,9 @@ T = TypeVar("T")
 #: Seconds for which a call is retried while proxies or nodes are unavailable. For an acquire, this
 #: time starts when its wait ends.
 RETRY_TIMEOUT = 10.0
+
+# Seconds that suffice to pass over proxies that refuse connections.
+_FAILOVER_TIMEOUT = 0.1
 
 
 def call_timeout(deadline: float, now: float) -> float:
@@ -62,15 +65,16 @@ class LeaseManager:
 
     async def renew_at(self, proxy: Proxy, state: LeaseState, timeout: float, downgrade: bool = False) -> None:
         """Sends one renewal and records its result in `state`."""
-        sent, end, reason = await self._send_renewal(proxy, state.lock_id, state.ttl, timeout, downgrade)
+        sent, end, reason = await self.send_renewal(proxy, state.lock_id, state.ttl, timeout, downgrade)
         if reason:
             state.record_loss(end, reason)
         else:
             state.extend(self.proxies.index(proxy), sent, end)
 
-    async def _send_renewal(
+    async def send_renewal(
         self, proxy: Proxy, lock_id: str, ttl: float, timeout: float, downgrade: bool = False
     ) -> Renewal:
+        """Sends one renewal and returns its result."""
         message: Message = {"lockId": lock_id, "ttl": format_duration(ttl)}
         if downgrade:
             message["downgrade"] = True
@@ -107,7 +111,7 @@ class LeaseManager:
             except FIELD_ERRORS as error:
                 reraise_interrupt(error)
                 raise proxy.invalid_response() from None
-            sent, end, reason = await self._send_renewal(proxy, lock_id, request.ttl, CALL_TIMEOUT)
+            sent, end, reason = await self.send_renewal(proxy, lock_id, request.ttl, CALL_TIMEOUT)
             state = LeaseState(request, [end, sent, self.proxies.index(proxy), reason], granted=sent)
             state.name, state.token, state.lock_id = name, token, lock_id
             state.raise_if_lost()
@@ -161,7 +165,47 @@ class LeaseManager:
 
     async def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""
-        deadline = clock.now() + self.retry_timeout
+        held = await self.holder(name)
+        return None if held is None else sanitize(str(held.get("owner", "")))
+
+    async def holder(self, name: str, should_retry: bool = True) -> Message | None:
+        """Returns the description of the lock's holder, or `None` if the lock is free."""
+        deadline = clock.now() + (self.retry_timeout if should_retry else min(self.retry_timeout, _FAILOVER_TIMEOUT))
         _, response = await self.retry(lambda proxy: proxy.call(GET, {"name": name}, CALL_TIMEOUT), deadline)
         held = response.get("held")
-        return sanitize(str(held.get("owner", ""))) if isinstance(held, dict) else None
+        return held if isinstance(held, dict) else None
+
+    async def force_release(self, name: str, reason: str) -> bool:
+        """Deletes whichever lease holds a lock, and returns whether there was one."""
+
+        async def attempt(proxy: Proxy) -> bool | Unavailable:
+            try:
+                _, response = await proxy.call(REVOKE, {"name": name, "reason": reason, "now": True}, CALL_TIMEOUT)
+            except Unavailable as error:
+                if error._is_in_doubt:  # A retry could delete the lease of the next holder.
+                    return error
+                raise
+            return "deleted" in response
+
+        outcome = await self.retry(attempt, clock.now() + self.retry_timeout)
+        if isinstance(outcome, Unavailable):
+            raise outcome
+        return outcome
+
+    async def delete_lease(self, name: str, lease: str, reason: str) -> bool:
+        """Deletes the lease with the public ID `lease`, and returns whether it held the lock."""
+        message = {"name": name, "reason": reason, "now": True, "ifLease": lease}
+        may_have_deleted = False
+
+        async def attempt(proxy: Proxy) -> bool:
+            nonlocal may_have_deleted
+            try:
+                _, response = await proxy.call(REVOKE, message, CALL_TIMEOUT)
+            except Invalid:  # Another lease holds the lock.
+                return may_have_deleted
+            except Unavailable as error:
+                may_have_deleted |= error._is_in_doubt
+                raise
+            return "deleted" in response or may_have_deleted
+
+        return await self.retry(attempt, clock.now() + self.retry_timeout)

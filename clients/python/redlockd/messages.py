@@ -16,6 +16,7 @@ ACQUIRE, RENEW, RELEASE, CHECK, GET = (
     f"{SERVICE}/{method}" for method in ("Acquire", "Renew", "Release", "Check", "Get")
 )
 RENEW_BATCH = "redlock.v1.BatchService/RenewBatch"
+REVOKE = "redlock.v1.OperatorService/Revoke"
 
 #: The reasons for a loss that a proxy reports. They are floats so that they fit in shared memory.
 NOT_HELD, REVOKED = 1.0, 2.0
@@ -80,7 +81,8 @@ def parse_error(message: Message, request: Message, token: str | None) -> Error:
     for secret in filter(None, (token, *lock_ids, request.get("requestId"))):
         text = text.replace(secret, "***")
     text = sanitize(text) or sanitize(code)
-    if code in ("invalid_argument", "out_of_range") or (code == "failed_precondition" and "downgrade" in request):
+    has_precondition = "downgrade" in request or "ifLease" in request
+    if code in ("invalid_argument", "out_of_range") or (code == "failed_precondition" and has_precondition):
         error = Invalid(text)
         error._field = _invalid_field(message) or text.partition(":")[0]
         return error

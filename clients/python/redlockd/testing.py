@@ -27,9 +27,9 @@ from .config import Address, Credentials
 from .coroutines import Wait
 from .engine import Engine
 from .errors import Invalid, Unavailable
-from .fake_limits import DEFAULT_MAX_HOLD, DEFAULT_MAX_TTL, check_name
+from .fake_limits import DEFAULT_MAX_HOLD, DEFAULT_MAX_TTL
 from .fake_table import Entry, LockTable
-from .messages import ACQUIRE, CHECK, NOT_HELD, RELEASE, RENEW, RENEW_BATCH, Message, parse_duration
+from .messages import ACQUIRE, CHECK, NOT_HELD, RELEASE, RENEW, RENEW_BATCH, REVOKE, Message, parse_duration
 from .options import to_seconds
 from .proxy import Proxy
 
@@ -110,7 +110,8 @@ class FakeService:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""
         with self._mutex:
             self._table.expire()
-            return self._table.holder(name)
+            entry = self._table.holder(name)
+            return None if entry is None else entry.owner
 
     def _connect(self, client: C) -> C:
         hook = client._on_renewal_error
@@ -146,9 +147,9 @@ class FakeService:
                 return table.release(request)
             if method == CHECK:
                 return table.check(request)
-            check_name(request["name"])
-            owner = table.holder(request["name"])
-            return {"free": {}} if owner is None else {"held": {"owner": owner}}
+            if method == REVOKE:
+                return table.revoke(request)
+            return table.get(request)
 
     async def _acquire(self, request: Message) -> tuple[float, Message]:
         """Returns the start of the lease's validity, and the response to an Acquire request."""

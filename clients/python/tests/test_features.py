@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 from cluster import Cluster
-from mock_case import UNAVAILABLE, MockTestCase, override
+from mock_case import BUSY, UNAVAILABLE, MockTestCase, override
 from mock_proxy import until
 
 import redlockd
@@ -36,6 +36,24 @@ class Features:
         with self.client.try_lock(self.name, ttl=timedelta(minutes=1)) as lease:
             self.assertTrue(30 < lease.valid_for <= 60)
             self.assertFalse(self.is_free())
+        self.assertTrue(self.is_free(wait=20))
+
+    def test_force_release_ends_any_lease_or_period(self):
+        self.assertIs(self.other.force_release(self.name), False)
+        self.assertRaises(redlockd.Invalid, self.other.force_release, self.name, reason="")
+
+        for options in ({}, {"shared": True}, {"at_most_every": 3_600}):
+            lease = self.client.try_lock(self.name, ttl=60, wait=20, **options)
+            self.assertIs(self.other.force_release(self.name), True)
+            self.assertTrue(self.is_free(wait=20))
+            self.assertRaises(redlockd.Lost, lease.release)
+
+        async def force_release():
+            async with self.connect_aio() as client:
+                return await client.force_release(self.name)
+
+        self.client.try_lock(self.name, at_most_every=3_600, wait=20).release()
+        self.assertIs(asyncio.run(force_release()), True)
         self.assertTrue(self.is_free(wait=20))
 
     def test_lock_types_exclude_each_other(self):
@@ -281,6 +299,13 @@ class OnTheFakeService(Features, unittest.TestCase):
             with self.service.as_default():
                 self.assertEqual(holder(), ("me", "me"))
         self.assertIsNone(redlockd._client._engine_factory)
+
+
+class ForceRelease(MockTestCase):
+    def test_is_repeated_only_if_it_cannot_have_run(self):
+        proxy = self.start(override(revoke=[BUSY, UNAVAILABLE, (200, {"deleted": {}})]))
+        self.assertRaises(redlockd.Unavailable, self.client(proxy).force_release, "a")
+        self.assertEqual(len(proxy.messages("Revoke")), 2)
 
 
 class RenewalHook(MockTestCase):
