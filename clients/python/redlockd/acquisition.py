@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import contextlib
+import math
 import os
 from typing import Callable
 
@@ -86,6 +87,7 @@ class Acquisition:
         failover = Failover(manager.proxies)
         early_refusals = 0
         was_contended = False
+        failing_since = math.inf
         while True:
             proxy, began = failover.next(), clock.now()
             can_wait = began < wait_deadline and len(manager.waiters) < MAX_WAITERS
@@ -96,7 +98,8 @@ class Acquisition:
             except Unavailable as error:
                 self._unsupported_fields.clear()  # The next proxy may be newer.
                 retry_at = clock.now() + failover.record_failure(proxy, error)
-                if retry_at >= wait_deadline + manager.retry_timeout:
+                failing_since = min(failing_since, clock.now())
+                if retry_at >= self._retry_start(wait_deadline, failing_since) + manager.retry_timeout:
                     raise
                 await Wait(retry_at)
                 continue
@@ -105,11 +108,16 @@ class Acquisition:
             if clock.now() >= wait_deadline:
                 raise outcome
             was_contended = True
+            failing_since = math.inf
             failover = Failover(manager.proxies, proxy)
             # The next slice of a wait follows at once, so that the caller keeps its queue position.
             if not wait or clock.now() - began < min(wait / 2, 1.0):
                 early_refusals += 1
                 await Wait(min(clock.now() + backoff(early_refusals), wait_deadline))
+
+    def _retry_start(self, wait_deadline: float, failing_since: float) -> float:
+        """Returns the time from which the retry timeout of an outage counts."""
+        return wait_deadline
 
     def _needs_trial(self, proxy: Proxy) -> bool:
         """Returns whether to wait briefly, because a health check may reach a different proxy."""
@@ -163,17 +171,22 @@ class Acquisition:
                     self._unsupported_fields.add(error._field)
                     if wait:  # The rejected attempt counts towards the caller's queue position.
                         fields["waited"] = format_duration(clock.now() - self._started)
-                elif error._field == "ttl" and not self._ttl_error and self._request.first_ttl > self._request.ttl:
-                    self._ttl_error = error
-                    self._message.update(self._request.long_hold_fields())
-                elif self._ttl_error and _is_unknown_hold(error):
-                    advice = "this at_most_every needs long holds; upgrade the proxies or choose a shorter period"
-                    raise Invalid(f"{self._ttl_error}; {advice}") from None
-                elif error._field == "ttl" and self._request.ttl > LockRequest.ttl:
-                    advice = "the lease is renewed, so keep ttl short, and limit long work with at_most_for"
-                    raise Invalid(f"{error}; {advice}") from None
                 else:
-                    raise
+                    self._adapt_ttl(error)
+
+    def _adapt_ttl(self, error: Invalid) -> None:
+        """Changes the message so that the proxy may accept its TTL, or else raises an error."""
+        if error._field == "ttl" and not self._ttl_error and self._request.first_ttl > self._request.ttl:
+            self._ttl_error = error
+            self._message.update(self._request.long_hold_fields())
+        elif self._ttl_error and _is_unknown_hold(error):
+            advice = "this at_most_every needs long holds; upgrade the proxies or choose a shorter period"
+            raise Invalid(f"{self._ttl_error}; {advice}") from None
+        elif error._field == "ttl" and self._request.ttl > LockRequest.ttl:
+            advice = "the lease is renewed, so keep ttl short, and limit long work with at_most_for"
+            raise Invalid(f"{error}; {advice}") from None
+        else:
+            raise error
 
     def _has_healthy_proxy(self) -> bool:
         return not all(proxy.is_avoided for proxy in self._manager.proxies)

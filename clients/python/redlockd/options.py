@@ -114,7 +114,7 @@ class LockRequest:
     def message(self, request_id: str) -> Message:
         """Builds the fields that all Acquire attempts have in common."""
         message: Message = {"name": self.name, "ttl": format_duration(self.first_ttl), "requestId": request_id}
-        message["owner"] = _default_owner(os.getpid()) if self.owner is None else self.owner
+        message["owner"] = default_owner(os.getpid()) if self.owner is None else self.owner
         if self.slots > 1:
             message["slots"] = self.slots
         if mode := self._mode:
@@ -155,7 +155,7 @@ def create_request(name: str, options: Mapping[str, Any]) -> LockRequest:
 
 
 @functools.lru_cache(maxsize=1)
-def _default_owner(pid: int) -> str:
+def default_owner(pid: int) -> str:
     """Returns `user@host:pid`, cleaned and truncated to be a valid owner label."""
     try:
         user = getpass.getuser()

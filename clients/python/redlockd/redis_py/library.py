@@ -1,0 +1,81 @@
+"""What the drop-in needs to know about the installed version of redis-py."""
+
+from __future__ import annotations
+
+import hashlib
+from types import SimpleNamespace
+from typing import Any
+
+import redis.asyncio.lock
+import redis.lock
+from redis import exceptions
+
+from ..errors import Error, Invalid, NotAllowed, Unavailable
+
+#: The attributes of redis-py's classes before `install` has replaced any.
+BLOCKING = SimpleNamespace(**vars(redis.lock.Lock))
+ASYNCIO = SimpleNamespace(**vars(redis.asyncio.lock.Lock))
+
+#: Whether an extension to zero or less changes nothing. In older versions, it deletes the key.
+IGNORES_EMPTY_EXTENSION = "<= 0" in BLOCKING.LUA_EXTEND_SCRIPT
+
+# The SHA-256 of RedBeat's `LUA_EXTEND_TO_SCRIPT`, with one space between its words.
+_REDBEAT_SCRIPT = "b39a6eec215c12cc8e657136284fe9a375c8b153b515917fa6a09b92a76e3b26"
+
+
+def locate_key(lock: Any) -> tuple[int, bytes]:
+    """Returns the database number and the key under which Redis stores a lock."""
+    client = lock.redis
+    pool = getattr(client, "connection_pool", None)  # A cluster client has none.
+    database = 0 if pool is None else int(pool.connection_kwargs.get("db") or 0)
+
+    key = encode(lock, lock.name)
+    if prefix := getattr(client, "global_keyprefix", ""):  # Celery's broker client adds this prefix.
+        key = encode(lock, prefix) + key
+    return database, key
+
+
+def encode(lock: Any, value: object) -> bytes:
+    """Returns the bytes that the lock's Redis client sends for a value."""
+    return value if isinstance(value, bytes) else bytes(lock.redis.get_encoder().encode(value))
+
+
+def has_redbeat_script(lock: Any) -> bool:
+    """Returns whether RedBeat has made `extend` replace the remaining time."""
+    words = str(getattr(lock.lua_extend, "script", "")).split()
+    return hashlib.sha256(" ".join(words).encode()).hexdigest() == _REDBEAT_SCRIPT
+
+
+def require_script(script: object, original: str, attribute: str) -> None:
+    """Raises `Invalid` if the application has replaced one of the lock's Lua scripts."""
+    if getattr(script, "script", None) != original:
+        raise Invalid(
+            f"redlockd cannot run the custom script in {attribute}; "
+            "remove it, and call release(), force_release() or extend(seconds, replace_ttl=True) instead"
+        )
+
+
+def not_owned(lock: Any, action: str) -> Exception:
+    """Returns redis-py's error for a lock that has ended."""
+    return _named(exceptions.LockNotOwnedError(f"Cannot {action} a lock that's no longer owned"), lock)
+
+
+def not_acquired_here(lock: Any, action: str) -> Exception:
+    """Returns the error for an extension by an object that has only the lock's token."""
+    advice = "use the Lock object that acquired it, with thread_local=False on another thread"
+    return _named(exceptions.LockError(f"Cannot {action} a lock by its token alone; {advice}"), lock)
+
+
+def _named(error: Exception, lock: Any) -> Exception:
+    vars(error)["lock_name"] = lock.name  # Early versions of redis-py 5 have no such argument.
+    return error
+
+
+def translate(error: Error) -> Exception:
+    """Returns the error that redis-py raises for the same failure of a Redis server."""
+    kind: type[Exception] = exceptions.ResponseError
+    if isinstance(error, Unavailable):
+        kind = exceptions.ConnectionError
+    elif isinstance(error, NotAllowed):
+        kind = exceptions.NoPermissionError
+    return kind(f"redlockd: {error}")
