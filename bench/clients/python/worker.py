@@ -68,10 +68,27 @@ def connect_redis_py(port: str) -> Cycle:
     return cycle
 
 
+def connect_drop_in(proxy: str, port: str) -> Cycle:
+    """Returns the cycle of the drop-in for redis-py's `Lock`, in its last stage."""
+    from redlockd import redis_py
+
+    redis_py.install(stage="redlockd", namespace="bench", client=redlockd.Client(proxy))
+    client = importlib.import_module("redis").Redis(host="127.0.0.1", port=int(port))
+
+    def cycle(name: str, work: Callable[[int | None], None]) -> bool:
+        with client.lock(name, timeout=TTL, blocking_timeout=WAIT) as lock:
+            work(lock.fencing_token)
+        return True
+
+    return cycle
+
+
 def connect(side: str, proxy: str, ports: list[str]) -> Cycle:
     """Returns the cycle of a side."""
     if side == "redlock-py":
         return connect_redlock_py(ports)
+    if side == "drop-in":
+        return connect_drop_in(proxy, ports[0])
     if side == "redis-py":
         return connect_redis_py(ports[0])
     return connect_redlockd(proxy, WAIT if side == "redlockd-wait" else 0)
