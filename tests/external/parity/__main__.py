@@ -2,21 +2,31 @@
 
 import argparse
 import multiprocessing
-import os
 import re
+import shutil
 import signal
 import sys
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 
-from .report import Result, format_table
+from .build import Build
+from .history import History
+from .regressions import find_regressions
+from .report import Result, format_summary, format_table
 from .rows import Row, all_rows, combine_events, short_rows
 from .runner import Options, run_row
+from .verdict import find_misses
 
 
 def create_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="parity", description=__doc__)
-    parser.add_argument("binary", type=Path, help="the redlockd binary to test")
+    parser.add_argument("binary", type=Path, help="the redlockd binary to test, with redlockd-bench beside it")
+    parser.add_argument(
+        "--previous",
+        type=Path,
+        metavar="DIRECTORY",
+        help="also compare with the release whose redlockd, redlockd-bench and source/ are in this directory",
+    )
     parser.add_argument("--rows", default="", metavar="REGEX", help="run only the rows whose names match")
     parser.add_argument("--events", action="append", metavar="A+B", help="run these events on one server; repeatable")
     parser.add_argument("--seed", type=int, default=1, help="select the pairs and the incidents' times (default 1)")
@@ -42,17 +52,41 @@ def select_rows(arguments: argparse.Namespace) -> list[Row]:
     return selected
 
 
-def run_rows(rows: list[Row], options: Options, parallelism: int) -> list[Result]:
-    """Prints each verdict to stderr as its row ends, and returns the results in the rows' order."""
-    results = {}
-    with multiprocessing.get_context("spawn").Pool(min(parallelism, len(rows)), maxtasksperchild=1) as pool:
-        for result in pool.imap_unordered(partial(run_row, options), rows):
-            results[result.name] = result
-            lines = [f"[{len(results)}/{len(rows)}] {'MISS' if result.misses else 'pass'} {result.name}"]
-            if result.misses:
-                lines += [*result.misses, f"logs: {options.directory_of(result.name)}"]
+def judge(row: Row, is_timed: bool, history: History, previous: History | None = None) -> Result:
+    misses = find_misses(history, is_timed=is_timed)
+    regressions = find_regressions(history, previous) if previous else []
+    return Result(row.name, history, misses, previous, regressions)
+
+
+def run_rows(rows: list[Row], versions: list[Options], parallelism: int) -> list[Result]:
+    """Runs each row with each version, the current one first. Prints each verdict to stderr."""
+    results = []
+    processes = min(parallelism, len(rows) * len(versions))
+    with multiprocessing.get_context("spawn").Pool(processes, maxtasksperchild=1) as pool:
+        runs = {row: [pool.apply_async(run_row, (options, row)) for options in versions] for row in rows}
+        for row in rows:
+            result = judge(row, versions[0].is_timed, *(run.get() for run in runs[row]))
+            results.append(result)
+
+            heading = f"[{len(results)}/{len(rows)}] {result.failure.upper() if result.failure else 'pass'} {row.name}"
+            lines = [heading, *result.misses, *result.regressions]
+            for options in versions:
+                if result.failure:
+                    lines.append(f"logs: {options.directory_of(row.name)}")
+                else:
+                    shutil.rmtree(options.directory_of(row.name))
             print(*lines, sep="\n    ", file=sys.stderr)
-    return [results[row.name] for row in rows]
+    return results
+
+
+def select_versions(arguments: argparse.Namespace) -> list[Options]:
+    current = Options(Build(arguments.binary.absolute()), arguments.logs.resolve(), arguments.seed, not arguments.short)
+    if not arguments.previous:
+        return [current]
+
+    directory = arguments.previous.absolute()
+    build = Build(directory / "redlockd", directory / "source")
+    return [current, replace(current, build=build, logs=current.logs / "previous")]
 
 
 def main() -> int:
@@ -68,17 +102,17 @@ def main() -> int:
     if arguments.list:
         print(*(row.name for row in rows), sep="\n")
         return 0
-    if not os.access(arguments.binary, os.X_OK):
-        parser.error(f"{arguments.binary} is not executable; build redlockd first")
+
+    versions = select_versions(arguments)
+    if missing := [file for options in versions for file in options.build.missing_files()]:
+        parser.error(f"{missing[0]} does not exist; `make prove-parity` builds it")
 
     for interrupt in (signal.SIGINT, signal.SIGTERM):
         signal.signal(interrupt, lambda number, _: sys.exit(128 + number))
-    options = Options(arguments.binary.resolve(), arguments.logs.resolve(), arguments.seed, not arguments.short)
-    results = run_rows(rows, options, arguments.parallel)
+    results = run_rows(rows, versions, arguments.parallel)
 
-    passed = sum(not result.misses for result in results)
-    print(f"{format_table(results)}\n\n{passed} of {len(results)} rows passed with seed {arguments.seed}.")
-    return 0 if passed == len(results) else 1
+    print(f"{format_table(results)}\n\n{format_summary(results, arguments.seed)}")
+    return 1 if any(result.failure for result in results) else 0
 
 
 if __name__ == "__main__":

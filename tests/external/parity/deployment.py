@@ -2,6 +2,7 @@
 
 import logging
 import math
+import threading
 import time
 from dataclasses import dataclass, field
 from enum import Enum
@@ -18,6 +19,8 @@ from .server import Server, lock_name
 
 REPLICA_HOST = "127.0.0.2"
 HASH_SLOTS = 16384
+#: The keys without which a node must recover: its membership record and its token counters.
+RECORD_KEYS = ("redlockd:member", "redlockd:fence:buckets")
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,9 @@ class Deployment:
         self.replica: Server | None = None
         self.dns = Dns(sandbox) if needs.routing is Routing.DNS else None
         self.password_file = sandbox.directory / "password"
+        #: Held for each step of an incident that stops Redis or needs its reply. The steps of
+        #: overlapping incidents thus alternate, and each can verify its effect.
+        self.control = threading.Lock()
         self._needs = needs
 
         if needs.password:
@@ -141,5 +147,7 @@ class Deployment:
     def _record_eviction(self, node: int, key: str) -> None:
         if not key.startswith("cache:"):
             logging.info("node %d evicted %s", node, key)
+        if key.endswith(RECORD_KEYS):
+            self.history.record_evictions.append(time.monotonic())
         if name := lock_name(key):
             self.history.evictions.append(Eviction(time.monotonic(), node, name))

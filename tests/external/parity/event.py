@@ -32,8 +32,10 @@ class Condition(Event, ABC):
 class Incident(Event, ABC):
     """An event that happens once while the jobs run."""
 
-    #: Whether Redis serves no locks for seconds.
-    is_pause: ClassVar[bool] = False
+    @property
+    def is_disruptive(self) -> bool:
+        """Whether the incident may fail a first attempt even without recording an outage."""
+        return False
 
     @abstractmethod
     def cause(self, deployment: Deployment) -> None:

@@ -24,19 +24,22 @@ class ScriptFlush(Incident):
     subject = "scripts"
 
     def cause(self, deployment: Deployment) -> None:
-        for server in deployment.primaries:
-            marker = server.admin.script_load("return 'marker'")
-            server.admin.script_flush()
-            require(server.admin.script_exists(marker) == [False], "SCRIPT FLUSH removes a script")
+        with deployment.control:
+            for server in deployment.primaries:
+                marker = server.admin.script_load("return 'marker'")
+                server.admin.script_flush()
+                require(server.admin.script_exists(marker) == [False], "SCRIPT FLUSH removes a script")
 
 
 class ClientKill(Incident):
     subject = "connections"
+    is_disruptive = True
 
     def cause(self, deployment: Deployment) -> None:
         for _ in range(3):
-            for server in deployment.primaries:
-                _kill_clients(server)
+            with deployment.control:
+                for server in deployment.primaries:
+                    _kill_clients(server)
             time.sleep(1)
 
 
@@ -44,14 +47,13 @@ class FlushAll(Incident):
     subject = "keys"
 
     def cause(self, deployment: Deployment) -> None:
-        admin = deployment.primaries[0].admin
-        admin.set("marker", 1)
+        with deployment.control:
+            admin = deployment.primaries[0].admin
+            start = time.monotonic()
+            admin.flushall()
+            flush = Interval(start, time.monotonic())
+            require(admin.info("commandstats")["cmdstat_flushall"]["calls"], "the statistics show FLUSHALL")
 
-        start = time.monotonic()
-        admin.flushall()
-        flush = Interval(start, time.monotonic())
-
-        require(not admin.exists("marker"), "FLUSHALL removes a key")
         deployment.history.outages.append(flush)
         deployment.history.losses.append(DataLoss(flush))
 
@@ -60,19 +62,25 @@ class PasswordRotation(Incident):
     """The rotation in docs/operations.md, after which every client must log in again."""
 
     subject = "password"
+    is_disruptive = True
 
     def declare(self, needs: Needs) -> None:
         needs.password = OLD_PASSWORD
 
     def cause(self, deployment: Deployment) -> None:
-        for server in deployment.running_servers():
-            server.admin.execute_command("ACL", "SETUSER", "default", f">{NEW_PASSWORD}")
+        with deployment.control:
+            for server in deployment.running_servers():
+                server.admin.execute_command("ACL", "SETUSER", "default", f">{NEW_PASSWORD}")
 
         staged = deployment.password_file.with_suffix(".new")
         staged.write_text(NEW_PASSWORD)
         staged.replace(deployment.password_file)
         time.sleep(ROTATION_DURATION)
 
+        with deployment.control:
+            self._remove_old_password(deployment)
+
+    def _remove_old_password(self, deployment: Deployment) -> None:
         for server in deployment.running_servers():
             server.admin.execute_command("ACL", "SETUSER", "default", f"<{OLD_PASSWORD}")
         for server in deployment.primaries:

@@ -8,6 +8,8 @@ from functools import partial
 
 from .deployment import Deployment, Needs
 from .event import Condition, Incident
+from .first_attempts import MAX_HARMLESS_PAUSE
+from .history import Interval
 from .sandbox import require, start_thread
 from .server import Server, connect_as_admin
 
@@ -61,32 +63,39 @@ class Throttling(Condition):
 
 
 @dataclass(frozen=True)
-class Pause(Incident):
-    """Simultaneous pauses of all primaries, one second apart."""
+class Stall(Incident):
+    """An incident in which Redis serves no lock for `duration` seconds at a time."""
 
     duration: float
-    count: int = 1
     subject = "scheduling"
-    is_pause = True
+
+    @property
+    def is_disruptive(self) -> bool:
+        return self.duration > MAX_HARMLESS_PAUSE
+
+
+@dataclass(frozen=True)
+class Pause(Stall):
+    """Simultaneous pauses of all primaries, one second apart."""
+
+    count: int = 1
 
     def cause(self, deployment: Deployment) -> None:
         for index in range(self.count):
             if index > 0:
                 time.sleep(1)
-            require(_freeze(deployment.primaries, self.duration), "a paused server does not reply")
+            with deployment.control:
+                require(_freeze(deployment.primaries, self.duration), "a paused server does not reply")
 
 
 @dataclass(frozen=True)
-class WritePause(Incident):
+class WritePause(Stall):
     """`CLIENT PAUSE WRITE`, during which Redis still serves reads."""
 
-    duration: float
-    subject = "scheduling"
-    is_pause = True
-
     def cause(self, deployment: Deployment) -> None:
-        for thread in [start_thread(partial(self._pause, server)) for server in deployment.primaries]:
-            thread.result()
+        with deployment.control:
+            for thread in [start_thread(partial(self._pause, server)) for server in deployment.primaries]:
+                thread.result()
 
     def _pause(self, server: Server) -> None:
         start = time.monotonic()
@@ -96,15 +105,26 @@ class WritePause(Incident):
 
 
 @dataclass(frozen=True)
-class SlowCommand(Incident):
+class SlowCommand(Stall):
     """A command that blocks Redis as `KEYS` does, but takes no processor time from other rows."""
+
+    def cause(self, deployment: Deployment) -> None:
+        with deployment.control:
+            admin = deployment.primaries[0].admin
+            admin.execute_command("DEBUG", "SLEEP", self.duration)
+            elapsed = admin.info("commandstats")["cmdstat_debug"]["usec"] / 1e6
+        require(elapsed > self.duration * 0.9, "the statistics show the slow command")
+
+
+@dataclass(frozen=True)
+class HungNode(Incident):
+    """A pause of the last of several independent servers, which redis-py does not use."""
 
     duration: float
     subject = "scheduling"
-    is_pause = True
 
     def cause(self, deployment: Deployment) -> None:
-        admin = deployment.primaries[0].admin
-        admin.execute_command("DEBUG", "SLEEP", self.duration)
-        elapsed = admin.info("commandstats")["cmdstat_debug"]["usec"] / 1e6
-        require(elapsed > self.duration * 0.9, "the statistics show the slow command")
+        start = time.monotonic()
+        with deployment.control:
+            require(_freeze(deployment.primaries[-1:], self.duration), "a hung node does not reply")
+        deployment.history.minority_hangs.append(Interval(start, time.monotonic()))

@@ -11,15 +11,16 @@ import redis
 
 from .deployment import Deployment, Needs
 from .event import Condition, Incident
+from .history import TTL
 from .sandbox import HarnessError, require, wait_until
 
 MAX_MEMORY = 16 << 20
 VALUE_SIZE = 4000
 CACHE_TTL = 3600
 WRITE_INTERVAL = 0.1
-#: The seconds for which Redis rejects writes. Jobs that cannot renew end within this time, but
-#: acquires still retry, so that their outcome does not depend on the jitter of the backoff.
-FULL_DURATION = 8.0
+#: The seconds for which Redis rejects writes. A lease that cannot be renewed ends within this time.
+FULL_DURATION = TTL + 1
+FULL_CACHE_KEYS = 2000
 SNAPSHOT_KEYS = 100_000
 
 
@@ -69,22 +70,33 @@ class FullMemory(Incident):
     """A full cache under `noeviction`, where a plain lock can be renewed but not acquired."""
 
     subject = "memory"
-    is_pause = True
+    is_disruptive = True
 
     def cause(self, deployment: Deployment) -> None:
-        for node, server in enumerate(deployment.primaries):
-            # The excess keeps the server full when it frees a client's buffers.
-            limit = server.info("used_memory")
-            _write_cache(deployment, node, 500)
-            server.admin.config_set("maxmemory-policy", "noeviction", "maxmemory", limit)
+        with deployment.control:
+            self._fill(deployment)
+            self._require_full(deployment)
         time.sleep(FULL_DURATION)
 
-        for node, server in enumerate(deployment.primaries):
-            try:
-                _write_cache(deployment, node, 1)
-            except redis.OutOfMemoryError:
+        with deployment.control:
+            # The other event of a pair may have emptied the server.
+            if not deployment.history.losses:
+                self._require_full(deployment)
+            for server in deployment.running_servers():
                 server.admin.config_set("maxmemory", 0)
-            else:
+
+    def _fill(self, deployment: Deployment) -> None:
+        # With half of the cache above the limit, the clients' buffers decide nothing.
+        limit = deployment.primaries[0].info("used_memory") + FULL_CACHE_KEYS * VALUE_SIZE // 2
+        for node in range(deployment.setup.node_count):
+            _write_cache(deployment, node, FULL_CACHE_KEYS)
+        for server in deployment.running_servers():
+            server.admin.config_set("maxmemory-policy", "noeviction", "maxmemory", limit)
+
+    def _require_full(self, deployment: Deployment) -> None:
+        for node in range(deployment.setup.node_count):
+            with suppress(redis.OutOfMemoryError):
+                _write_cache(deployment, node, 1)
                 raise HarnessError("expected that a full server rejects writes")
 
 
@@ -96,8 +108,9 @@ class BackgroundSave(Incident):
             server.admin.eval("for i = 1, ARGV[1] do redis.call('SET', 'cache:' .. i, i) end", 0, SNAPSHOT_KEYS)
 
     def cause(self, deployment: Deployment) -> None:
-        server = deployment.primaries[0]
-        server.snapshot.unlink(missing_ok=True)
-        wait_until(lambda: not server.info("rdb_bgsave_in_progress"), "no other snapshot is being saved")
-        server.admin.bgsave()
-        wait_until(server.snapshot.exists, "BGSAVE writes a snapshot")
+        with deployment.control:
+            server = deployment.primaries[0]
+            server.snapshot.unlink(missing_ok=True)
+            wait_until(lambda: not server.info("rdb_bgsave_in_progress"), "no other snapshot is being saved")
+            server.admin.bgsave()
+            wait_until(server.snapshot.exists, "BGSAVE writes a snapshot")

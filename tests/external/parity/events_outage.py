@@ -39,9 +39,13 @@ class Restart(Incident):
     subject = "process"
 
     def cause(self, deployment: Deployment) -> None:
+        with deployment.control:
+            self._restart(deployment)
+
+    def _restart(self, deployment: Deployment) -> None:
         server = deployment.primaries[0]
         run_id = server.info("run_id")
-        # An earlier event may have changed the password or the role.
+        # An earlier event may have changed the password, the role or the memory limit.
         server.admin.config_rewrite()
 
         start = time.monotonic()
@@ -59,7 +63,11 @@ class Restart(Incident):
         deployment.history.outages.append(Interval(start, time.monotonic()))
 
         require(server.info("run_id") != run_id, "the run ID changes")
-        require(bool(server.info("rdb_last_load_keys_loaded")) == self.keeps_data, "only a clean restart loads keys")
+        has_loaded_keys = bool(server.info("rdb_last_load_keys_loaded"))
+        if self.keeps_data:
+            require(has_loaded_keys or deployment.history.losses, "a clean restart loads keys, except after a flush")
+        else:
+            require(not has_loaded_keys, "the server restarts empty")
 
 
 @dataclass(frozen=True)
@@ -77,6 +85,10 @@ class Failover(Incident):
         _wait_for_endpoint(deployment)
 
     def cause(self, deployment: Deployment) -> None:
+        with deployment.control:
+            self._promote_replica(deployment)
+
+    def _promote_replica(self, deployment: Deployment) -> None:
         old = deployment.primaries[0]
         new = _wait_for_replica(deployment)
 

@@ -8,14 +8,15 @@ from itertools import permutations
 from .deployment import Routing, Setup
 from .event import Condition, Event
 from .events_admin import ClientKill, FlushAll, PasswordRotation, ScriptFlush
-from .events_delay import Distance, Pause, SlowCommand, Throttling, WritePause
+from .events_delay import Distance, HungNode, Pause, SlowCommand, Throttling, WritePause
 from .events_memory import BackgroundSave, EvictingCache, FullMemory
 from .events_outage import Failover, ProxyRestart, Restart
 
 RESUME = ("--nodes-on-data-loss", "resume")
 BOOTSTRAP = ("--nodes-bootstrap", "now")
 ONE_SERVER = Setup("one", 1, RESUME)
-README_SETUPS = (Setup("three", 3, BOOTSTRAP), Setup("cluster", 3, BOOTSTRAP, is_cluster=True))
+THREE_SERVERS = Setup("three", 3, BOOTSTRAP)
+README_SETUPS = (THREE_SERVERS, Setup("cluster", 3, BOOTSTRAP, is_cluster=True))
 RESUMING_SETUPS = (Setup("three-resume", 3, RESUME), Setup("cluster-resume", 3, RESUME, is_cluster=True))
 
 EVICTING_POLICIES = (
@@ -32,6 +33,7 @@ DELAYS: tuple[Event, ...] = (
     *(Distance(f"distance-{ms}ms", ms / 1000) for ms in (20, 60, 150)),
     Pause("pauses-300ms", 0.3, count=4),
     Pause("pauses-1s", 1.0, count=3),
+    Pause("pauses-1500ms", 1.5, count=2),
     Pause("pause-3s", 3.0),
     WritePause("write-pause-2s", 2.0),
     Throttling("throttling", stopped=0.15, period=0.2),
@@ -58,6 +60,8 @@ EVENTS: tuple[Event, ...] = (
     ProxyRestart("proxy-sigterm", signal.SIGTERM),
     ProxyRestart("proxy-sigkill", signal.SIGKILL),
 )
+#: The pairs that run with every seed. In each, a session may reconnect while Redis grants no lock.
+FIXED_PAIRS = ("noeviction+proxy-sigterm", "noeviction+pause-3s", "pauses-1s+proxy-sigterm")
 
 
 @dataclass(frozen=True)
@@ -73,22 +77,25 @@ class Row:
 def all_rows(seed: int, pair_count: int) -> list[Row]:
     pairs = [pair for pair in permutations(EVENTS, 2) if _is_distinct_pair(*pair)]
     random.Random(seed).shuffle(pairs)
-    return [
+    rows = [
         Row(ONE_SERVER, ()),
         *(Row(ONE_SERVER, (event,)) for event in EVENTS),
+        *map(combine_events, FIXED_PAIRS),
         *(Row(ONE_SERVER, pair) for pair in pairs[:pair_count]),
         *(Row(setup, (event,)) for setup in README_SETUPS for event in DELAYS),
+        Row(THREE_SERVERS, (HungNode("hung-node", 6.0),)),
         *(Row(setup, (event,)) for setup in RESUMING_SETUPS for event in FULL_CACHES),
     ]
+    return list(dict.fromkeys(rows))
 
 
 def short_rows() -> list[Row]:
     """Returns rows whose events leave the leases seconds to spare on a busy machine."""
     return [
-        combine_events("distance-60ms+script-flush"),
+        combine_events("distance-60ms"),
         combine_events("volatile-lru+client-kill"),
         combine_events("allkeys-lru+flushall"),
-        combine_events("pauses-300ms"),
+        combine_events("pauses-1s+script-flush"),
         combine_events("failover-dns-planned"),
         combine_events("failover-haproxy-crash"),
     ]

@@ -8,30 +8,35 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import wait
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
+from .build import Build
 from .deployment import Deployment, Needs
 from .event import Condition, Incident
 from .history import TTL, History, Interval
-from .report import Result
 from .rows import Row
 from .sandbox import HarnessError, Sandbox, start_thread
 from .side_redis_py import RedisPySide
 from .side_redlockd import RedlockdSide
-from .verdict import find_misses
 from .workload import Workload
 
 ROW_TIMEOUT = 150
-MAX_INCIDENT_GAP = 1.5
+MAX_FIRST_INCIDENT_DELAY = 1.5
+#: The range of seconds between the starts of a pair's incidents, which is within the shortest pause.
+INCIDENT_OFFSET = (0.05, 0.25)
 #: The TTL of the short form. Long jobs still renew, but a busy machine cannot make them expire.
 UNTIMED_TTL = 30.0
+REQUEST_INTERVAL = 0.1
+#: The interval of the short form, with which a proxy needs only a small share of a processor.
+UNTIMED_REQUEST_INTERVAL = 0.25
 
 
 @dataclass(frozen=True)
 class Options:
-    binary: Path
+    build: Build
     logs: Path
     seed: int
     is_timed: bool
@@ -40,8 +45,8 @@ class Options:
         return self.logs / row_name.replace("/", "-")
 
 
-def run_row(options: Options, row: Row) -> Result:
-    """Runs and judges a row. Keeps its directory only after a miss."""
+def run_row(options: Options, row: Row) -> History:
+    """Runs a row, and leaves its logs and its history in its directory."""
     directory = options.directory_of(row.name)
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
@@ -62,12 +67,8 @@ def run_row(options: Options, row: Row) -> Result:
         history.errors.append(f"aborted: {error!r}")
     signal.alarm(0)
 
-    misses = find_misses(history, is_timed=options.is_timed)
-    if misses:
-        (directory / "history.json").write_text(json.dumps(asdict(history), indent=1, default=sorted))
-    else:
-        shutil.rmtree(directory)
-    return Result(row.name, history, misses)
+    (directory / "history.json").write_text(json.dumps(asdict(history), indent=1, default=sorted))
+    return history
 
 
 def _raise_timeout(*_: object) -> None:
@@ -78,7 +79,7 @@ def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> N
     needs = Needs()
     for event in row.events:
         event.declare(needs)
-    deployment = Deployment(sandbox, options.binary, row.setup, needs, history)
+    deployment = Deployment(sandbox, options.build.binary, row.setup, needs, history)
     for event in row.events:
         event.prepare(deployment)
 
@@ -97,7 +98,11 @@ def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> N
 
     ttl = TTL if options.is_timed else UNTIMED_TTL
     workload = Workload(
-        [(RedisPySide(deployment, ttl), history.redis_py), (RedlockdSide(deployment, ttl), history.redlockd)]
+        [
+            (RedisPySide(deployment, ttl), history.redis_py),
+            (RedlockdSide(deployment, options.build, ttl), history.redlockd),
+        ],
+        REQUEST_INTERVAL if options.is_timed else UNTIMED_REQUEST_INTERVAL,
     )
     try:
         workload.wait_for_long_jobs()
@@ -117,17 +122,27 @@ def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> N
 
 
 def _cause_incidents(deployment: Deployment, row: Row, gaps: random.Random) -> None:
-    incidents = [event for event in row.events if isinstance(event, Incident)]
-    has_pause = any(incident.is_pause for incident in incidents)
+    """Starts each incident while the previous one lasts, and waits for all of them."""
+    time.sleep(gaps.uniform(0, MAX_FIRST_INCIDENT_DELAY))
 
-    for index, incident in enumerate(incidents):
-        time.sleep(gaps.uniform(0, MAX_INCIDENT_GAP))
-        if index > 0 and has_pause:
-            # Otherwise the incidents could merge into a pause of more than a third of the TTL.
-            time.sleep(TTL / 3)
+    threads = []
+    for event in row.events:
+        if isinstance(event, Incident):
+            threads.append(start_thread(partial(_cause_incident, deployment, event)))
+            time.sleep(gaps.uniform(*INCIDENT_OFFSET))
 
-        start = time.monotonic()
-        logging.info("%s starts at %.3f on the monotonic clock", incident.name, start)
-        incident.cause(deployment)
-        deployment.history.incidents[incident.name] = Interval(start, time.monotonic())
-        logging.info("%s has ended", incident.name)
+    wait(threads)
+    for thread in threads:
+        thread.result()
+
+
+def _cause_incident(deployment: Deployment, incident: Incident) -> None:
+    start = time.monotonic()
+    logging.info("%s starts at %.3f on the monotonic clock", incident.name, start)
+    incident.cause(deployment)
+    logging.info("%s has ended", incident.name)
+
+    interval = Interval(start, time.monotonic())
+    deployment.history.incidents[incident.name] = interval
+    if incident.is_disruptive:
+        deployment.history.disruptions.append(interval)

@@ -12,6 +12,8 @@ class LockFailure(Exception):
 class Lease(Protocol):
     #: The fencing token. `None` for redis-py, which has none.
     token: int | None
+    #: The keys that store the lease, without their prefix.
+    keys: tuple[str, ...]
 
     def keep(self) -> None:
         """Renews the lease if that is due. Raises `LockFailure` if it is lost."""

@@ -24,8 +24,8 @@ T = TypeVar("T")
 
 
 @cache
-def _client(address: Address, password: str | None) -> redis.Redis:
-    return redis.Redis(*address, password=password, socket_timeout=CALL_TIMEOUT, retry=Retry(NoBackoff(), 0))
+def _client(address: Address, password: str | None, timeout: float) -> redis.Redis:
+    return redis.Redis(*address, password=password, socket_timeout=timeout, retry=Retry(NoBackoff(), 0))
 
 
 class RedisPySide:
@@ -38,20 +38,21 @@ class RedisPySide:
         self.ttl = ttl
         self._deployment = deployment
 
-    def client_for(self, key: str) -> redis.Redis:
+    def client_for(self, key: str, timeout: float = CALL_TIMEOUT) -> redis.Redis:
         deployment = self._deployment
         password = deployment.password_file.read_text() if deployment.password_file.exists() else None
         # After a timeout, `RedisCluster` closes connections that other threads are reading.
         node = deployment.shard_of(key) if deployment.setup.is_cluster else 0
-        return _client(deployment.endpoints()[node], password)
+        return _client(deployment.endpoints()[node], password, timeout)
 
     def acquire(self, name: str, kind: Kind, wait: float) -> Lease:
-        return RedisPyLease(self, name, wait)
+        return RedisPyLease(self, name, kind, wait)
 
 
 class RedisPyLease:
-    def __init__(self, side: RedisPySide, name: str, wait: float) -> None:
+    def __init__(self, side: RedisPySide, name: str, kind: Kind, wait: float) -> None:
         self.token: int | None = None
+        self.keys: tuple[str, ...] = (name,)
         self._side = side
         self._key = f"redis-py:{name}"
         self._value = uuid.uuid4().hex
@@ -60,7 +61,11 @@ class RedisPyLease:
         self._is_in_doubt = False
 
         try:
-            is_granted = self._retry(self._acquire_once, time.monotonic() + wait + RETRY_TIMEOUT)
+            if kind is Kind.FIRST_ATTEMPT:
+                self._lock.redis = side.client_for(self._key, timeout=side.ttl)
+                is_granted = self._acquire_once()
+            else:
+                is_granted = self._retry(self._acquire_once, time.monotonic() + wait + RETRY_TIMEOUT)
         except redis.RedisError as error:
             raise LockFailure(error) from error
         if not is_granted:

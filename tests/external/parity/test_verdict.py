@@ -8,12 +8,20 @@ from .verdict import find_misses
 
 
 def job(name: str, start: float, end: float, kind: Kind, token: int | None = None, error: str | None = None) -> Job:
-    return Job(kind, name, start - 0.01, start, end, end + 0.01, token, error)
+    return Job(kind, name, start - 0.01, start, end, end + 0.01, token, error, keys=(name,))
 
 
 def short_jobs() -> list[Job]:
     """Returns ten jobs per second for 20 seconds."""
     return [job(f"short/{number}", number / 10, number / 10 + 0.2, Kind.SHORT) for number in range(200)]
+
+
+def add_attempt(history: History, start: float, duration: float, *, is_granted: bool) -> None:
+    """Adds a first attempt that redis-py grants at once, and redlockd answers after `duration`."""
+    name = f"attempt/{start}"
+    end = start + duration
+    history.redis_py.append(job(name, start, end, Kind.FIRST_ATTEMPT))
+    history.redlockd.append(Job(Kind.FIRST_ATTEMPT, name, start, end if is_granted else None, end))
 
 
 class VerdictTest(unittest.TestCase):
@@ -99,6 +107,60 @@ class VerdictTest(unittest.TestCase):
         self.history.evictions.append(Eviction(5, 2, "long"))
         self.assert_passes()
 
+    def test_a_lease_needs_each_of_its_keys(self) -> None:
+        self.end_long_job()
+        self.history.redlockd[-1].keys = ("long", "second")
+        self.history.losses = [DataLoss(Interval(5, 6), frozenset({"long", "second"}))]
+        self.assert_misses("keys survived")
+
+        self.history.losses = [DataLoss(Interval(5, 6), frozenset({"long"}))]
+        self.assert_passes()
+
+        self.history.losses = []
+        self.history.evictions.append(Eviction(5, 0, "second"))
+        self.assert_passes()
+
+    def test_one_refused_first_attempt_misses_unless_redis_py_failed_too(self) -> None:
+        add_attempt(self.history, 5, 0.5, is_granted=False)
+        self.assert_misses("refused 1 first attempts")
+
+        self.history.redis_py[-1].granted_at = None
+        self.assert_passes()
+
+    def test_a_disruption_exempts_first_attempts_for_three_more_seconds(self) -> None:
+        self.history.disruptions.append(Interval(5, 8))
+        add_attempt(self.history, 4.9, 2, is_granted=False)
+        add_attempt(self.history, 10.9, 0.5, is_granted=False)
+        self.assert_passes()
+
+        add_attempt(self.history, 11.1, 0.5, is_granted=False)
+        self.assert_misses("refused 1 first attempts")
+
+    def test_only_a_recent_eviction_of_the_record_exempts_a_first_attempt(self) -> None:
+        add_attempt(self.history, 5, 0.01, is_granted=False)
+        self.history.record_evictions.append(1)
+        self.assert_misses("refused 1 first attempts")
+
+        self.history.record_evictions.append(4.9)
+        self.assert_passes()
+
+    def test_the_short_form_accepts_a_refusal_only_after_a_stall(self) -> None:
+        add_attempt(self.history, 5, 0.5, is_granted=False)
+        self.assertEqual(len(find_misses(self.history, is_timed=False)), 1)
+
+        add_attempt(self.history, 2, 2, is_granted=False)
+        self.assertEqual(find_misses(self.history, is_timed=False), [])
+        self.assert_misses("refused 2 first attempts")
+
+    def test_no_acquire_may_wait_for_a_hung_node(self) -> None:
+        self.history.minority_hangs.append(Interval(5, 10))
+        add_attempt(self.history, 1, 0.02, is_granted=True)
+        add_attempt(self.history, 6, 0.1, is_granted=True)
+        self.assert_passes()
+
+        add_attempt(self.history, 7, 0.5, is_granted=True)
+        self.assert_misses("a hung node slowed 1")
+
     def test_an_overlap_needs_a_lost_key(self) -> None:
         self.add_holder(1, 4, token=1)
         self.add_holder(3, 5, token=2)
@@ -124,4 +186,4 @@ class VerdictTest(unittest.TestCase):
     def test_the_table_shows_a_pause_that_never_ends(self) -> None:
         self.refuse(range(100, 200))
         table = format_table([Result("row", self.history, find_misses(self.history))])
-        self.assertIn("| `row` | 200 / 100 | 200 / 100 | 0.1 / 10.0 | 0 / 0 | 0 | **miss** |", table)
+        self.assertIn("| `row` | 0 / 0 | 200 / 100 | 200 / 100 | 0.1 / 10.0 | 0 / 0 | 0 | **miss** |", table)

@@ -3,23 +3,22 @@
 from collections.abc import Iterator
 from itertools import combinations, pairwise
 
-from .history import History, Interval, Job, Kind
+from .first_attempts import find_attempt_misses
+from .history import MAX_NOTIFICATION_LAG, RECOVERY_TIME, History, Interval, Job, Kind
 
 MIN_GRANTED_PERCENT = 99
-#: The seconds after an outage in which redlockd need not grant locks.
-RECOVERY_TIME = 3.0
+#: The seconds after which a grant depends on the jitter of the backoff, since retries end at 10 s.
+MAX_COMPARED_WAIT = 8.0
 #: The seconds by which a grant may follow redis-py's. Without this limit, the clients' retries
 #: would hide any refusal that lasts less than 10 s.
 MAX_GRANT_LAG = 3.0
 #: The seconds that an undisturbed acquire may take at the greatest distance.
 MAX_ACQUIRE_TIME = 0.5
-#: The seconds by which the notification of an eviction may follow the release of its lock.
-MAX_NOTIFICATION_LAG = 1.0
 
 
 def find_misses(history: History, *, is_timed: bool = True) -> list[str]:
     """Describes each rule that the row breaks. Without `is_timed`, a late grant also counts."""
-    misses = list(history.errors)
+    misses = [*history.errors, *find_attempt_misses(history, is_timed=is_timed)]
 
     granted, expected = compare_grants(history, is_timed=is_timed)
     if expected == 0:
@@ -34,13 +33,13 @@ def find_misses(history: History, *, is_timed: bool = True) -> list[str]:
 
     # These are too few to affect the percentage, but only they test renewals.
     for job in history.redlockd:
-        if job.kind in (Kind.LONG, Kind.COMMAND) and job.granted_at is None:
+        if job.kind.is_long and job.granted_at is None:
             misses.append(f"did not start {job.name}: {job.error}")
             break
 
-    ended = [job for _, job in grants(history.redlockd) if job.error is not None and _key_survived(job, history)]
-    if ended:
-        misses.append(f"ended {len(ended)} jobs whose keys survived, first {ended[0].name}: {ended[0].error}")
+    if ended := ended_jobs(history):
+        names = ", ".join(job.name for job in ended)
+        misses.append(f"ended jobs whose keys survived ({names}): {ended[0].error}")
 
     for first, second in overlaps(history.redlockd):
         if _key_survived(first, history) and _key_survived(second, history):
@@ -58,9 +57,9 @@ def compare_grants(history: History, *, is_timed: bool) -> tuple[int, int]:
     granted = 0
     expected = 0
 
-    for reference_time, job in grants(free_locks(history.redis_py)):
-        request = Interval(job.requested_at, reference_time)
-        if any(request.overlaps(interval) for interval in exempt):
+    for _, job in grants(free_locks(history.redis_py)):
+        request = job.request
+        if request.duration > MAX_COMPARED_WAIT or any(map(request.overlaps, exempt)):
             continue
 
         expected += 1
@@ -70,13 +69,19 @@ def compare_grants(history: History, *, is_timed: bool) -> tuple[int, int]:
     return granted, expected
 
 
+def ended_jobs(history: History) -> list[Job]:
+    """Returns the jobs that redlockd ended although Redis kept their keys."""
+    return [job for _, job in grants(history.redlockd) if job.error is not None and _key_survived(job, history)]
+
+
 def grants(jobs: list[Job]) -> list[tuple[float, Job]]:
     """Returns the granted jobs with the times of their grants, in that order."""
     return sorted(((job.granted_at, job) for job in jobs if job.granted_at is not None), key=lambda grant: grant[0])
 
 
 def free_locks(jobs: list[Job]) -> list[Job]:
-    return [job for job in jobs if job.kind is not Kind.CONTENDED]
+    """Returns the jobs that request a free lock with retries."""
+    return [job for job in jobs if job.kind not in (Kind.CONTENDED, Kind.FIRST_ATTEMPT)]
 
 
 def longest_pause(jobs: list[Job]) -> float:
@@ -128,16 +133,16 @@ def _last_contended_grant(jobs: list[Job]) -> float:
 
 
 def _key_survived(job: Job, history: History) -> bool:
-    """Returns false only if Redis lost the key. A key that expired or was released has survived."""
+    """Returns false only if Redis lost one of the keys. A key that expired or was released has survived."""
     lifetime = Interval(job.requested_at, job.released_at)
     for loss in history.losses:
         # The surviving key of a contended lock may be that of its previous holder.
-        if loss.during.overlaps(lifetime) and (job.name not in loss.survivors or job.kind is Kind.CONTENDED):
+        if loss.during.overlaps(lifetime) and (not loss.survivors.issuperset(job.keys) or job.kind is Kind.CONTENDED):
             return False
 
     evicting_nodes = {
         eviction.node
         for eviction in history.evictions
-        if eviction.name == job.name and lifetime.start <= eviction.at <= lifetime.end + MAX_NOTIFICATION_LAG
+        if eviction.name in job.keys and lifetime.start <= eviction.at <= lifetime.end + MAX_NOTIFICATION_LAG
     }
     return len(evicting_nodes) * 2 < history.node_count

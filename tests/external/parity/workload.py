@@ -10,10 +10,11 @@ from .history import Job, Kind
 from .sandbox import start_thread
 from .side import LockFailure, Side
 
-REQUEST_INTERVAL = 0.1
 SHORT_JOB_DURATION = 0.2
 #: The long jobs by request number. Their renewals are spread over the renewal interval.
-LONG_JOBS = {0: Kind.LONG, 1: Kind.COMMAND, 11: Kind.LONG, 22: Kind.LONG}
+LONG_JOBS = dict(enumerate(kind for kind in Kind if kind.is_long)) | {11: Kind.LONG, 22: Kind.LONG}
+#: The kinds that the other requests have in turn.
+SHORT_JOBS = (Kind.SHORT, Kind.FIRST_ATTEMPT)
 CONTENDERS = 2
 #: A contender's wait in TTLs, which outlasts a key that a failover has brought back.
 CONTENDED_WAIT = 1.5
@@ -22,9 +23,10 @@ CONTENDED_WAIT = 1.5
 class Workload:
     """Jobs that start on both sides at the same moments, however long the earlier ones take."""
 
-    def __init__(self, sides: list[tuple[Side, list[Job]]]) -> None:
-        """Starts the jobs. Each side has a list that receives its results."""
+    def __init__(self, sides: list[tuple[Side, list[Job]]], interval: float) -> None:
+        """Starts one job every `interval` seconds. Each side has a list that receives its results."""
         self._sides = sides
+        self._interval = interval
         self._stop = threading.Event()
         self._long_jobs_requested = threading.Semaphore(0)
         self._threads: list[Future[object]] = [
@@ -46,18 +48,17 @@ class Workload:
 
     def _request_free_locks(self) -> None:
         number = 0
-        while not self._stop.wait(REQUEST_INTERVAL):
-            kind = LONG_JOBS.get(number, Kind.SHORT)
+        while not self._stop.wait(self._interval):
+            kind = LONG_JOBS.get(number, SHORT_JOBS[number % len(SHORT_JOBS)])
             for side, jobs in self._sides:
                 self._threads.append(start_thread(partial(self._run_job, side, jobs, kind, f"{kind.value}/{number}")))
             number += 1
 
     def _contend(self, side: Side, jobs: list[Job]) -> None:
-        while not self._stop.wait(REQUEST_INTERVAL):
+        while not self._stop.wait(self._interval):
             self._run_job(side, jobs, Kind.CONTENDED, "contended")
 
     def _run_job(self, side: Side, jobs: list[Job], kind: Kind, name: str) -> None:
-        is_long = kind in LONG_JOBS.values()
         job = Job(kind, name, time.monotonic())
         jobs.append(job)
 
@@ -65,14 +66,16 @@ class Workload:
             lease = side.acquire(name, kind, CONTENDED_WAIT * side.ttl if kind is Kind.CONTENDED else 0)
         except LockFailure as failure:
             job.error = str(failure)
+            job.stopped_at = time.monotonic()
             return
         finally:
-            if is_long:
+            if kind.is_long:
                 self._long_jobs_requested.release()
         job.granted_at = time.monotonic()
         job.token = lease.token
+        job.keys = lease.keys
 
-        end = math.inf if is_long else job.granted_at + SHORT_JOB_DURATION
+        end = math.inf if kind.is_long else job.granted_at + SHORT_JOB_DURATION
         try:
             while time.monotonic() < end and not self._stop.wait(SHORT_JOB_DURATION):
                 lease.keep()

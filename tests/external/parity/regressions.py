@@ -1,0 +1,54 @@
+"""The rules that decide whether a row is worse than with the previous release.
+
+Each version has its own servers, because one proxy would otherwise recover a node for the other.
+The events of the two runs differ slightly in length, so each is measured against its own redis-py.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from . import verdict
+from .first_attempts import refused_attempts
+from .history import History
+
+
+@dataclass(frozen=True)
+class Cost:
+    description: str
+    measure: Callable[[History], float]
+    #: The difference that two runs of one version can show.
+    tolerance: float
+
+
+def _missed_grants(history: History) -> int:
+    granted, expected = verdict.compare_grants(history, is_timed=True)
+    return expected - granted
+
+
+def _added_pause(history: History) -> float:
+    return round(verdict.longest_pause(history.redlockd) - verdict.longest_pause(history.redis_py), 1)
+
+
+COSTS = (
+    Cost("jobs ended although their keys survived", lambda history: len(verdict.ended_jobs(history)), 0),
+    Cost("free locks not granted in time", _missed_grants, 2),
+    Cost("first attempts refused", lambda history: len(refused_attempts(history, history.outages)), 3),
+    # One connection attempt that hangs takes this long.
+    Cost("seconds added to the longest pause", _added_pause, 2),
+)
+
+
+def find_regressions(current: History, previous: History) -> list[str]:
+    """Describes each way in which the current version did worse."""
+    if not previous.redlockd:
+        return [f"the previous release ran no job to compare with: {previous.errors}"]
+
+    regressions = []
+    if current.errors and not previous.errors:
+        regressions.append("only the previous release completed the row")
+    for cost in COSTS:
+        now = cost.measure(current)
+        before = cost.measure(previous)
+        if now > before + cost.tolerance:
+            regressions.append(f"{now} {cost.description}, and {before} with the previous release")
+    return regressions
