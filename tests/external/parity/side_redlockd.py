@@ -16,7 +16,7 @@ from .side import Lease, LockFailure
 
 SECOND_NAME = "second-name"
 TREE_PREFIX = "redlockd:tree:"
-LOCK_OPTIONS: dict[Kind, redlockd.Options] = {
+LOCK_OPTIONS: dict[Kind, dict[str, Any]] = {
     Kind.SHARED: {"shared": True},
     Kind.MULTI_NAME: {"and_": [SECOND_NAME]},
     Kind.SUBTREE: {"subtree": True},

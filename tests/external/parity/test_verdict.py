@@ -79,6 +79,15 @@ class VerdictTest(unittest.TestCase):
             late.granted_at = 9
         self.assert_misses("free locks")
 
+    def test_an_outage_may_interrupt_the_requests_that_waited_for_a_pause(self) -> None:
+        for number in range(30, 40):
+            self.history.redis_py[number].granted_at = 5
+            self.history.redlockd[number].granted_at = 8.5
+        self.assert_misses("free locks")
+
+        self.history.outages.append(Interval(5.1, 6))
+        self.assert_passes()
+
     def test_an_empty_comparison_misses(self) -> None:
         self.history = History()
         self.assert_misses("no free lock to compare")

@@ -122,8 +122,8 @@ def _grant_deadline(reference: Interval, history: History) -> float:
     # An incident can start after redis-py's grant, while redlockd's request is still in flight.
     interruptions = [
         incident.end
-        for incident in history.incidents.values()
-        if abs(incident.start - reference.start) < MAX_ACQUIRE_TIME
+        for incident in (*history.incidents.values(), *history.outages)
+        if reference.start - MAX_ACQUIRE_TIME < incident.start < reference.end + MAX_ACQUIRE_TIME
     ]
     return max([reference.end, *interruptions]) + MAX_GRANT_LAG
 
