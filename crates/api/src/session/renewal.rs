@@ -7,6 +7,8 @@ use std::time::Duration;
 use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::LeaseStatus;
+use redlockd_cluster::coordinator::{NodeDiagnostic, ServerHealth};
+use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::metrics::LossReason;
 use redlockd_cluster::node::link::STALL_GRACE;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
@@ -322,14 +324,28 @@ impl Session {
         }
         .to_owned();
 
-        if blocker == RenewalBlocker::NoQuorum
-            && let Some(error) = &self.last_renewal_error
-        {
-            for diagnostic in &error.nodes {
+        if blocker == RenewalBlocker::NoQuorum {
+            for diagnostic in self.renewal_diagnostics() {
                 text.push_str(&format!("\n  {}: {}", diagnostic.node, diagnostic.message()));
             }
         }
         text
+    }
+
+    /// Returns the replies to the last failed renewal. Without one, the renewal may still wait for
+    /// late replies, so this returns the nodes that have timed out.
+    fn renewal_diagnostics(&self) -> Vec<NodeDiagnostic> {
+        if let Some(error) = &self.last_renewal_error {
+            return error.nodes.clone();
+        }
+
+        let mut overdue = Vec::new();
+        for node in self.coordinator.iter().flat_map(NodeGroup::nodes) {
+            if let (ServerHealth::Silent, problem) = node.condition() {
+                overdue.push(NodeDiagnostic::new(node.address, problem));
+            }
+        }
+        overdue
     }
 
     /// Cancels pending acquires and discards the events that have not been sent to the client.
