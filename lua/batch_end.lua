@@ -8,8 +8,8 @@ end
 function run_operations(letter, at, count)
   local operation = operation_for(letter)
   local width = arity[letter]
-  -- These operations renew, adopt, downgrade, repair or end a lease that is already held.
-  if string.find('NPDZHOhqUreog', letter, 1, true) then
+  -- These operations renew, adopt, downgrade or end a lease that is already held.
+  if string.find('NPDZhqUreog', letter, 1, true) then
     local on_held_lease = operation
     operation = function(...) return even_if_full(on_held_lease, ...) end
   end
