@@ -151,13 +151,17 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
     let proxy = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
     let status = until("both nodes to refuse the command", || async {
         let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
-        (status.message().matches("'set' command").count() == 2).then_some(status)
+        (status.message().matches("error from the server").count() == 2).then_some(status)
     })
     .await;
     assert_eq!(status.code(), tonic::Code::Unavailable);
     for node in &cluster.nodes[..2] {
         let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
-        assert!(line.contains("error from the server") && line.contains("'set' command"), "{line}");
+        // Redis 7.0 does not name a command that it denies to a script.
+        assert!(
+            line.contains("can't run this command") || line.contains("'set' command"),
+            "{line}"
+        );
     }
     cluster.wait_for_no_keys().await;
 }

@@ -59,7 +59,9 @@ async fn bootstrapped_cluster_grants_immediately() {
     let second = Proxy::start(&cluster, &["--nodes-bootstrap", "wait"]).await;
     wait_for_voting(&second, 5).await;
     contended(&mut second.client().await, request_for("a")).await;
-    assert!(token(&granted(&mut second.client().await, request_for("b")).await) > token(&first));
+    release(&mut proxy.client().await, &first.lock_id).await;
+    let again = proto::AcquireRequest { wait: seconds(30), ..request_for("a") };
+    assert!(token(&granted(&mut second.client().await, again).await) > token(&first));
     // A node that loses its data later is resynced from the others.
     cluster.nodes[1].cli(&["FLUSHALL"]);
     until("it to hold the lock again", || async {
@@ -108,8 +110,12 @@ async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
         node.restart();
     }
     // The counter still has its data, so the cluster must not be treated as new.
-    let proxy =
-        Proxy::start_without_counter_server(&cluster.urls(), &["--nodes-bootstrap", "now"]).await;
+    let proxy = Proxy::start_unready(
+        &cluster.urls(),
+        &cluster.counter().url(),
+        &["--nodes-bootstrap", "now"],
+    )
+    .await;
     for node in 0..3 {
         wait_for_quarantine(&proxy, node).await;
     }

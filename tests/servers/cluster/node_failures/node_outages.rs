@@ -103,7 +103,7 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
     contended(&mut client, long_lease_request("held over the fault")).await;
     let restarts: Vec<u64> = proxy.nodes().await.nodes.iter().map(|node| node.restarts).collect();
     let again = u64::from(fault == NodeOutage::Killed);
-    assert_eq!(restarts, [0, again, 0, again, 0, 0]);
+    assert_eq!(restarts, [0, again, 0, again, 0]);
 
     assert_eq!(work(&proxy, 5).await, 40);
     for lease in [before, during] {

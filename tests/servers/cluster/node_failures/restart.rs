@@ -81,7 +81,7 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
         let now = proxy.nodes().await.nodes;
         assert_ne!(now[0].run_id, before[0].run_id);
         assert!(
-            (1..6).all(|node| now[node].run_id == before[node].run_id && now[node].restarts == 0)
+            (1..5).all(|node| now[node].run_id == before[node].run_id && now[node].restarts == 0)
         );
         assert_eq!(
             proxy.metric_sum("redlock_node_restarts_total", &cluster.nodes[0].address()).await,
