@@ -107,6 +107,7 @@ Long checks
   prove-conformance Run the whole fault table on every client (CASES=Work/Outage ARGS=go)
   prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
   prove-parity     Compare the default settings with redis-py's Lock during everyday events (ARGS=--help)
+  prove-migration  Take the redis-py and node-redlock drop-ins through all stages, with upstream tests
   prove-services   Also run test-services on real Kvrocks, Valkey and Redis 8
   soak             Inject faults into real servers (DURATION=30m); report in target/faults
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
@@ -228,6 +229,14 @@ prove-frameworks: $(VENV)/ready
 	@for run in tests/external/frameworks/*/run; do \
 	  echo "$$run"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(BUILT))/redlockd $$run || exit 1; \
 	done
+
+.PHONY: prove-migration
+prove-migration: export REDLOCKD = $(abspath $(BUILT))/redlockd
+prove-migration:
+	@$(NEED_CLIENTS) redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	PYTHON=$(PYTHON) clients/python/tests/migration/run
+	SEEDS=300 GRANTS=300 clients/node/check
 
 PARITY_PYTHON := PYTHONPATH=tests/external:clients/python $(VENV)/bin/python -B
 # BINARY=.. tests that proxy instead of building one.
