@@ -92,7 +92,7 @@ async fn any_two_of_five_may_die_under_load() {
 /// Using both counter types at once would issue tokens from two unrelated sequences.
 #[tokio::test]
 async fn counter_type_mismatch_is_refused_and_can_be_migrated() {
-    let cluster = fresh_cluster(3);
+    let cluster = fresh_cluster(3).with_counter_server();
     let proxy = Proxy::start(&cluster, &max_ttl_flags("3s")).await;
     wait_for_voting(&proxy, 3).await;
     let before = token(
