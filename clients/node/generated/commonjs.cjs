@@ -19,12 +19,19 @@ AbortSignal.any([held2.signal,stopSignal]);this.#held=held2;this.#isOutermost=he
 return this.#released?0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held2=this.#held;if(this.#isOutermost)held2.
 hasFailed=failed;this.#released=--held2.holders===0?held2.release():Promise.resolve(held2.isValid);return this.#released}async downgrade(){await this.#unreleased(
 "downgrade").downgrade()}async detach(){return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){
-if(this.#released)throw new import_error_classes.Invalid(`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var import_node_async_hooks=require("node:async_hooks");var running=new Set;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held2,work){
-running.add(held2);try{return await enclosing.run([...enclosing.getStore()??[],held2].filter(job=>running.has(job)),work)}finally{running.delete(held2);if(running.
-size===0)enclosing.disable()}}function isInsideJob(held2){if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.
-has(held2)&&Boolean(enclosing.getStore()?.includes(held2))}function interruptRunningJobs(){for(const held2 of running)held2.isInterrupted=true}function failRunningJobs(code){
-for(const held2 of running){const hasSucceeded=Number(code)===0&&!held2.isInterrupted;if(!held2.hasUndecidedPeriod||hasSucceeded)continue;held2.lose("the proces\
-s is exiting",0);held2.hasFailed=true;held2.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
+if(this.#released)throw new import_error_classes.Invalid(`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var import_node_async_hooks=require("node:async_hooks");var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var STOP_SIGNALS=["SIGTERM","SIGINT","SIGHUP","SIGQUIT","SIGUSR2","SIGBREAK"];var RELOAD_SIGNALS=["SIGHUP","SIGUSR2"];var WATCHER=Symbol.for("redlockd.stopSigna\
+ls");var emitter=process;function startWatcher(){if(IS_BUN_OR_DENO)return()=>({wasReceived:true});let record={wasReceived:false};let isStopping=false;const onSignal=signal=>{
+record.wasReceived=true;isStopping||=!RELOAD_SIGNALS.includes(signal)};const placeListener=signal=>{const listeners=emitter.listeners(signal);const isNeeded=!record.
+wasReceived&&listeners.some(listener=>listener!==onSignal);if(isNeeded&&listeners[0]===onSignal)return;if(listeners.includes(onSignal))emitter.off(signal,onSignal);
+if(isNeeded)emitter.prependOnceListener(signal,onSignal)};emitter.on("newListener",event=>{if(STOP_SIGNALS.includes(event))Promise.resolve(event).then(placeListener)});
+emitter.on("removeListener",event=>{if(STOP_SIGNALS.includes(event)&&emitter.listeners(event).every(listener=>listener===onSignal))placeListener(event)});STOP_SIGNALS.
+forEach(placeListener);return()=>{if(record.wasReceived&&!isStopping){record={wasReceived:false};STOP_SIGNALS.forEach(placeListener)}return record}}var watchStopSignals=()=>(emitter[WATCHER]??=
+startWatcher())();var running=new Map;var enclosing=new import_node_async_hooks.AsyncLocalStorage;async function runJob(held2,work){running.set(held2,watchStopSignals());try{return await enclosing.
+run([...enclosing.getStore()??[],held2].filter(job=>running.has(job)),work)}finally{running.delete(held2);if(running.size===0)enclosing.disable()}}function isInsideJob(held2){
+if((0,import_node_async_hooks.executionAsyncResource)()?.constructor?.name==="Signal")return false;return running.has(held2)&&Boolean(enclosing.getStore()?.includes(
+held2))}function interruptRunningJobs(){for(const held2 of running.keys())held2.isInterrupted=true}function failRunningJobs(code){for(const[held2,signals]of running){
+const hasSucceeded=Number(code)===0&&!held2.isInterrupted&&!signals.wasReceived;if(!held2.hasUndecidedPeriod||hasSucceeded)continue;held2.lose("the process is e\
+xiting",0);held2.hasFailed=true;held2.release().catch(()=>{})}}function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
 "the work must not be or return a generator, which would run after the release; call `lock` inside the generator")}}function blockArguments(options={},work){if(typeof options===
 "function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
 name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held2,work,stopSignal){const lock2=new Lease(held2,stopSignal);
@@ -64,7 +71,7 @@ server=>typeof server!=="string")){throw new import_error_classes.Invalid(`serve
 void 0&&typeof onRenewalError!=="function")throw new import_error_classes.Invalid("onRenewalError must be a function");if(batching!==void 0&&typeof batching!=="\
 boolean")throw new import_error_classes.Invalid("batching must be true or false");const credentials={};for(const key of Object.keys(CREDENTIAL_VARIABLES)){credentials[key]=
 options[key]??(options.servers?void 0:env[CREDENTIAL_VARIABLES[key]])}if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a \
-client certificate requires both certFile and keyFile");return{servers:servers.map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var IS_BUN_OR_DENO="bun"in process.versions||"deno"in process.versions;var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
+client certificate requires both certFile and keyFile");return{servers:servers.map(address),credentials,owner:owner??defaultOwner(),onRenewalError,batching}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.uptime()*1e3,uptime:()=>(IS_BUN_OR_DENO?parseFloat(
 import_node_fs.default.readFileSync("/proc/uptime","latin1")):import_node_os2.default.uptime())*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};
 var newTimeCell=()=>IS_BUN_OR_DENO?new BigInt64Array(new SharedArrayBuffer(8)):void 0;function publishTime(cell){if(!cell)return;Atomics.store(cell,0,BigInt(Math.
 floor(system.awake()*1e3)));Atomics.notify(cell,0)}function uptimeOffset({awake,uptime}){let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=
@@ -81,15 +88,10 @@ load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExch
 this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
 if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
-const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var STOP_SIGNALS=["SIGTERM","SIGINT","SIGHUP","SIGQUIT","SIGUSR2","SIGBREAK"];var RECORD=Symbol.for("redlockd.stopSignals");var emitter=process;function startRecord(){
-if(IS_BUN_OR_DENO)return{wasReceived:true};const record={wasReceived:false};const onSignal=()=>{record.wasReceived=true};const placeListener=signal=>{const listeners=emitter.
-listeners(signal);const isNeeded=!record.wasReceived&&listeners.some(listener=>listener!==onSignal);if(isNeeded&&listeners[0]===onSignal)return;if(listeners.includes(
-onSignal))emitter.off(signal,onSignal);if(isNeeded)emitter.prependOnceListener(signal,onSignal)};emitter.on("newListener",event=>{if(STOP_SIGNALS.includes(event))
-Promise.resolve(event).then(placeListener)});emitter.on("removeListener",event=>{if(STOP_SIGNALS.includes(event)&&emitter.listeners(event).every(listener=>listener===
-onSignal))placeListener(event)});STOP_SIGNALS.forEach(placeListener);return record}var watchStopSignals=()=>emitter[RECORD]??=startRecord();var hooks=new Set;function runHooks(code){if(watchStopSignals().wasReceived)interruptRunningJobs();failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(
-new SharedArrayBuffer(4));hook(done);return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,
-deadline-process.uptime()*1e3))}function onProcessExit(hook){watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);
-hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
+const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
+watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===
+0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
 this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared);this.#periodEnd=
 spec.atMostEvery?Date.now()+spec.atMostEvery:0}get signal(){return this.#loss.signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)
 this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&this.#isLost?this.signal.reason:void 0}get hasUndecidedPeriod(){return this.#periodEnd>
@@ -321,7 +323,7 @@ const{stage=process.env.REDLOCKD_STAGE?.trim(),namespace=process.env.REDLOCKD_NA
 `the namespace is ${describe(namespace)}; set \`namespace\` or REDLOCKD_NAMESPACE to 1 to 64 letters, digits, ".", "_" or "-"`)}if(client2!==void 0&&!client2?.[INTERNALS])
 throw new import_error_classes.Invalid("`client` must be a redlockd client, such as `new Client()`");if(stage!=="redis"&&Object.values(scripts).some(script=>typeof script===
 "function")){throw new import_error_classes.Invalid("redlockd cannot run custom Lua scripts; remove them, or use the options of `Client.lock`")}return{stage,namespace,
-client:client2}}var WATCHER=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var meanDelay=({retryDelay,retryJitter})=>Math.max(retryDelay||0,retryJitter/
+client:client2}}var WATCHER2=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var meanDelay=({retryDelay,retryJitter})=>Math.max(retryDelay||0,retryJitter/
 4||0,1);var waitLimit=settings=>settings.retryCount===-1?Infinity:Math.max(settings.retryCount||0,0)*meanDelay(settings);function defineRedlock(library){if(!library.
 ExecutionError)throw new import_error_classes.Invalid("redlockd/redlock requires version 5 of the package `redlock`; upgrade it, or use `Client`");return class Redlock extends library.
 default{#stage;#nameOf;#ownClient;constructor(clients,settings={},scripts={}){super(clients,settings,scripts);const{stage,namespace,client:client2}=migrationSettings(
@@ -340,7 +342,7 @@ error=>error);const released={attempts:this.#attempts()};if(needsOnlyOne&&!failu
 "both"?await super.release(lock2,settings):released;if(failure&&!(needsOnlyOne&&failure instanceof import_error_classes.Lost))throw this.#libraryError(failure);
 return result}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??settingsOrRoutine;if(this.#stage==="redis"||typeof routine!==
 "function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;const signal=controller.signal;const watcher={
-abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,[WATCHER]:watcher},inner=>{inner.
+abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},inner=>{inner.
 addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
 const lease=this.#stage!=="redis"&&this.#client.forceRelease(this.#nameOf(resource));await Promise.allSettled([lease]);const keys=this.#stage==="redlockd"?[]:[...this.
 clients].map(redis=>redis.del(resource));return(await Promise.all([lease,...keys])).some(Boolean)}#needsLease(resources){return this.#stage!=="redis"&&resources.
@@ -352,7 +354,7 @@ max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(t
 ()=>{});throw error});try{first.expiration=(await this.#restart(first,duration,settings)).expiration;return this.#bind(first,lease,duration,settings)}catch(error){
 await releaseLease(this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({resources,value},duration,settings){const once={
 ...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,once)}catch{return super.acquire.call(Object.
-create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER]:watcher}){const onLost=cause=>{const error=this.#libraryError(
+create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER2]:watcher}){const onLost=cause=>{const error=this.#libraryError(
 cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,wait,onLost});if(watcher)watcher.fencingToken=lease.
 handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*(1-(settings?.driftFactor??this.
 settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),this.#validity(duration,settings));

@@ -17,7 +17,6 @@ const hooks = new Set();
  * @param {number} code the exit code
  */
 function runHooks(code) {
-  if (watchStopSignals().wasReceived) interruptRunningJobs();
   failRunningJobs(code);
   const flags = [...hooks].map((hook) => {
     const done = new Int32Array(new SharedArrayBuffer(4));

@@ -2,10 +2,13 @@
 
 import { AsyncLocalStorage, executionAsyncResource } from "node:async_hooks";
 
-/** @import { HeldLock } from "./held-lock.js" */
+import { watchStopSignals } from "./stop-signals.js";
 
-/** @type {Set<HeldLock>} */
-const running = new Set();
+/** @import { HeldLock } from "./held-lock.js" */
+/** @import { SignalRecord } from "./stop-signals.js" */
+
+/** @type {Map<HeldLock, SignalRecord>} */
+const running = new Map();
 /**
  * The jobs whose work the current code is part of.
  * @type {AsyncLocalStorage<HeldLock[]>}
@@ -17,7 +20,7 @@ const enclosing = new AsyncLocalStorage();
  * @type {(held: HeldLock, work: () => unknown) => Promise<unknown>}
  */
 export async function runJob(held, work) {
-  running.add(held);
+  running.set(held, watchStopSignals());
   try {
     return await enclosing.run([...enclosing.getStore() ?? [], held].filter((job) => running.has(job)), work);
   } finally {
@@ -39,7 +42,7 @@ export function isInsideJob(held) {
 
 /** Records that an exit would cut the running jobs short, whatever its code. */
 export function interruptRunningJobs() {
-  for (const held of running) held.isInterrupted = true;
+  for (const held of running.keys()) held.isInterrupted = true;
 }
 
 /**
@@ -47,8 +50,8 @@ export function interruptRunningJobs() {
  * @param {number} code the exit code
  */
 export function failRunningJobs(code) {
-  for (const held of running) {
-    const hasSucceeded = Number(code) === 0 && !held.isInterrupted;
+  for (const [held, signals] of running) {
+    const hasSucceeded = Number(code) === 0 && !held.isInterrupted && !signals.wasReceived;
     if (!held.hasUndecidedPeriod || hasSucceeded) continue;
     held.lose("the process is exiting", 0);
     held.hasFailed = true;

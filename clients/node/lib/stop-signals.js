@@ -10,21 +10,27 @@ import { IS_BUN_OR_DENO } from "./runtime.js";
 
 /** The signals with which terminals and supervisors stop a program. nodemon sends SIGUSR2. */
 const STOP_SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR2", "SIGBREAK"];
-/** The key of the one record per process. Two would mistake each other's listeners for the program's. */
-const RECORD = Symbol.for("redlockd.stopSignals");
+/** The stop signals that some programs survive, because they use them to reload. */
+const RELOAD_SIGNALS = ["SIGHUP", "SIGUSR2"];
+/** The key of the one watcher per process. Two would mistake each other's listeners for the program's. */
+const WATCHER = Symbol.for("redlockd.stopSignals");
 
 /** @typedef {{ wasReceived: boolean }} SignalRecord */
 
-/** @type {EventEmitter & { [RECORD]?: SignalRecord }} */
+/** @type {EventEmitter & { [WATCHER]?: () => SignalRecord }} */
 const emitter = process;
 
-/** @type {() => SignalRecord} */
-function startRecord() {
+/** @type {() => () => SignalRecord} */
+function startWatcher() {
   // These runtimes only imitate Node's listeners, so assume a signal. Deno runs a prepended one last.
-  if (IS_BUN_OR_DENO) return { wasReceived: true };
+  if (IS_BUN_OR_DENO) return () => ({ wasReceived: true });
 
-  const record = { wasReceived: false };
-  const onSignal = () => { record.wasReceived = true; };
+  let record = { wasReceived: false };
+  let isStopping = false;
+  const onSignal = (/** @type {string} */ signal) => {
+    record.wasReceived = true;
+    isStopping ||= !RELOAD_SIGNALS.includes(signal);
+  };
   const placeListener = (/** @type {string} */ signal) => {
     const listeners = emitter.listeners(signal);
     const isNeeded = !record.wasReceived && listeners.some((listener) => listener !== onSignal);
@@ -41,8 +47,15 @@ function startRecord() {
     if (STOP_SIGNALS.includes(event) && emitter.listeners(event).every((listener) => listener === onSignal)) placeListener(event);
   });
   STOP_SIGNALS.forEach(placeListener);
-  return record;
+
+  return () => {
+    if (record.wasReceived && !isStopping) {
+      record = { wasReceived: false };
+      STOP_SIGNALS.forEach(placeListener);
+    }
+    return record;
+  };
 }
 
-/** Returns the record of the signals since the first call. */
-export const watchStopSignals = () => (emitter[RECORD] ??= startRecord());
+/** Returns the record of the signals since the first call, without earlier reload signals. */
+export const watchStopSignals = () => (emitter[WATCHER] ??= startWatcher())();

@@ -16,13 +16,23 @@ const STOP_SLOWLY = `
 /** Returns a setup that runs `code` outside the work's asynchronous context, at `CALL_OUTSIDE`. */
 const outside = (code) => `let call; new Promise((resolve) => { call = resolve; }).then(() => { ${code} });`;
 const CALL_OUTSIDE = "call(); await new Promise(() => {});";
+/** Returns a setup in which the program handles `signal` during an earlier job. */
+const earlier = (signal) => `
+  await client.using("a", { atMostEvery: 200_000 }, () => new Promise((resolve) => {
+    setInterval(() => {}, 1_000);
+    process.on("${signal}", resolve).kill(process.pid, "${signal}");
+  }));
+`;
 
-for (const [name, setup, work, endsPeriod] of [
+for (const [name, setup, work, endsPeriod, jobs = 1] of [
   ["an exit at SIGTERM", "process.on('SIGTERM', () => process.exit(0));", SIGTERM, true],
   ["a delayed exit at SIGTERM", "process.once('SIGTERM', () => setTimeout(process.exit, 10, 0));", SIGTERM, true],
   ["an exit in a prepended listener", "process.on('SIGTERM', () => {});", `process.prependListener('SIGTERM', () => process.exit(0)); ${SIGTERM}`, true],
   ["an exit after close", outside("client.close(); process.exit(0);"), CALL_OUTSIDE, true],
   ["SIGTERM raised again after close", "process.once('SIGTERM', () => client.close().then(() => process.kill(process.pid)));", STOP_SLOWLY, true],
+  ["an exit with 0 after an earlier reload", earlier("SIGHUP"), "process.exit(0);", false, 2],
+  ["an exit at SIGTERM after an earlier reload", earlier("SIGHUP"), `process.on('SIGTERM', () => process.exit(0)); ${SIGTERM}`, true, 2],
+  ["an exit with 0 after an earlier SIGTERM", earlier("SIGTERM"), "process.exit(0);", true, 2],
   ["an empty event loop", "", "await new Promise(() => {});", true],
   ["an exit with 0 in an older callback", outside("process.exit(0);"), CALL_OUTSIDE, false],
   ["work that closes its client and exits with 0", "", "await client.close(); process.exit(0);", false],
@@ -37,7 +47,7 @@ for (const [name, setup, work, endsPeriod] of [
     await script(t, proxy, `const client = new redlockd.Client(); ${setup} ${job}`).ended;
 
     const isFreed = () => proxy.callsTo("Release").some(({ message }) => !message.keepFor);
-    assert.equal(proxy.countDistinct("Acquire", "requestId"), 1);
+    assert.equal(proxy.countDistinct("Acquire", "requestId"), jobs);
     assert.equal(endsPeriod ? await until("the release", isFreed) : isFreed(), endsPeriod);
   });
 }
