@@ -14,6 +14,7 @@ import logging
 import math
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine
+from contextvars import ContextVar
 from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, Union, cast
@@ -58,6 +59,10 @@ F = TypeVar("F", bound=Callable[..., Union[Awaitable[Any], AsyncIterator[Any]]])
 R = TypeVar("R")
 
 _log = logging.getLogger("redlockd")
+
+# The task whose once-per-period work the current task is part of. `wait_for` and `gather` run their
+# arguments in child tasks, which inherit it.
+_enclosing_worker: ContextVar[object] = ContextVar("redlockd_worker", default=None)
 
 # The running `async def` callbacks. A loop keeps only weak references to its tasks.
 _callback_tasks: set[asyncio.Task[None]] = set()
@@ -117,6 +122,11 @@ class Lease(BaseLease):
 
     def _current_worker(self) -> object:
         return current_task()
+
+    def _record_worker(self) -> None:
+        super()._record_worker()
+        if self._state.worker:
+            _enclosing_worker.set(self._state.worker)
 
     def _watch_task(self) -> None:
         """Ends the lease if the event loop closes before the current task has finished."""
@@ -338,12 +348,12 @@ class Client(BaseClient):
         Each lease that is still held first gets its loss signal, which cancels its block. It is
         released when its holder releases it, or after its `notice` time. A lease in its
         `at_most_every` period stays until its holder releases it. The call waits up to 10 s for
-        that, unless the work runs in the calling task.
+        that, unless the work runs in the calling task or has started it.
         """
-        caller = current_task()
+        callers = (current_task(), _enclosing_worker.get())
 
         def can_finish(task: asyncio.Task[Any]) -> bool:
-            return task is not caller and not task.done() and task.get_loop().is_running()
+            return task not in callers and not task.done() and task.get_loop().is_running()
 
         if engine := self._begin_close():
             await _result_of(engine.close())

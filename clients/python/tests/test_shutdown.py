@@ -114,7 +114,8 @@ class ShutdownTest(MockTestCase):
                 self.assertGreater(self.kept_for(program.format(result="pass")), 100)
 
     def test_close_does_not_wait_for_its_caller(self) -> None:
-        for program in ("with job: client.close()", CLOSING_TASK):
+        in_child_task = CLOSING_TASK.replace("redlockd.aio.close()", "asyncio.gather(redlockd.aio.close())")
+        for program in ("with job: client.close()", CLOSING_TASK, in_child_task):
             with self.subTest(program):
                 self.assertGreater(self.kept_for(program), 100)
 
