@@ -114,6 +114,9 @@ func (p *connectionPool) promote(trial *trialTransport) {
 
 	// This also closes the connections that become idle later.
 	p.current.CloseIdleConnections()
+	if p.trial != nil && p.trial != trial {
+		p.trial.CloseIdleConnections()
+	}
 	p.current = trial.Transport
 	trial.wasPromoted = true
 	p.trial = nil
