@@ -61,7 +61,12 @@ EVENTS: tuple[Event, ...] = (
     ProxyRestart("proxy-sigkill", signal.SIGKILL),
 )
 #: The pairs that run with every seed. In each, a session may reconnect while Redis grants no lock.
-FIXED_PAIRS = ("noeviction+proxy-sigterm", "noeviction+pause-3s", "pauses-1s+proxy-sigterm")
+FIXED_PAIRS = (
+    "noeviction+proxy-sigterm",
+    "noeviction+pause-3s",
+    "noeviction+restart-clean",
+    "pauses-1s+proxy-sigterm",
+)
 
 
 @dataclass(frozen=True)

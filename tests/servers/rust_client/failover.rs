@@ -204,8 +204,7 @@ async fn in_flight_release_at_a_draining_proxy_returns_freed() {
     cluster.nodes.iter().for_each(Redis::pause);
     let releasing = tokio::spawn(lease.release());
     until("the release on its way to every node", || async {
-        // The list ends with the counter server, which is not paused.
-        let nodes = &first.nodes().await.nodes[..cluster.nodes.len()];
+        let nodes = first.nodes().await.nodes;
         nodes.iter().all(|node| node.queued + node.in_flight > 0).then_some(())
     })
     .await;

@@ -34,28 +34,10 @@ async fn names(client: &mut LockServiceClient<Channel>) -> Vec<String> {
 /// Runs `work` twice with two proxies: once with the designated counter and once with the quorum
 /// counter.
 async fn with_either_counter<F: Future<Output = ()>>(work: impl Fn([Proxy; 2]) -> F) {
-    let cluster = Cluster::start(3);
-    work([
-        Proxy::start_all_voting(&cluster, &[]).await,
-        Proxy::start_all_voting(&cluster, &[]).await,
-    ])
-    .await;
-    let cluster = Cluster::start(3);
-    for node in &cluster.nodes {
-        let record =
-            node.cli(&["GET", "redlockd:member"]).replace("counter=designated", "counter=quorum");
-        node.cli(&["SET", "redlockd:member", &record]);
-        node.cli(&["HSET", "redlockd:fence:buckets", "base", "1"]);
+    for cluster in [Cluster::start(3).with_counter_server(), Cluster::start(3)] {
+        let proxy = async || Proxy::start_all_voting(&cluster, &[]).await;
+        work([proxy().await, proxy().await]).await;
     }
-    let proxy = async || {
-        let proxy =
-            Proxy::start_without_counter_server(&cluster.urls(), &["--fencing-counter", "quorum"])
-                .await;
-        until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) })
-            .await;
-        proxy
-    };
-    work([proxy().await, proxy().await]).await;
 }
 
 #[tokio::test]

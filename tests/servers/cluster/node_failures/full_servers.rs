@@ -50,11 +50,18 @@ async fn every_type_of_lease_is_renewed_adopted_and_released() {
             leases.push(granted(&mut client, request).await.lock_id);
         }
 
+        let writer = granted(&mut client, long_lease_request("downgraded")).await.lock_id;
+
         proxy.idle().await;
         for node in &cluster.nodes {
             node.cli(&["CONFIG", "SET", "maxmemory", "1"]);
         }
         assert_unavailable(&acquire_error(&mut client, request_for("new")).await, &["OOM"]);
+
+        let downgrade = proto::RenewRequest { lock_id: writer, downgrade: true, ttl: seconds(280) };
+        client.renew(downgrade).await.unwrap();
+        let is_shared = |node: &&Redis| node.cli(&["TYPE", "lock:downgraded"]) == "zset";
+        assert!(cluster.nodes.iter().filter(is_shared).count() > nodes / 2);
 
         for lock_id in leases {
             let renewed = renew(&mut client, &lock_id, seconds(290)).await;
