@@ -225,7 +225,8 @@ settings! {
         path: "nodes.timeout",
         parser: Text(parse::timeout),
         default: "500ms",
-        help: "Timeout for each call to a node, 1ms to 1m",
+        help: "Timeout for each call to a node, 1ms to 1m. A request whose quorum needs the node \
+               waits up to 3.5 times as long",
     }
 
     PROBE_INTERVAL: Duration {
@@ -379,7 +380,8 @@ settings! {
         path: "fencing.timeout",
         parser: Text(parse::timeout),
         default: "500ms",
-        help: "Timeout for each request to the Redis server that issues fencing tokens, 1ms to 1m",
+        help: "Timeout for each request to the Redis server that issues fencing tokens, 1ms to 1m. \
+               An acquire waits up to 3.5 times as long",
     }
 
     FENCING_USERNAME: Option<String> {
@@ -432,7 +434,8 @@ settings! {
         default: "10000",
         shape: ConfigValueKind::Number,
         help: "Maximum number of concurrent requests, not counting those waiting for a lock, 1 to \
-               1000000. Further requests fail with RESOURCE_EXHAUSTED",
+               1000000. Further requests fail with RESOURCE_EXHAUSTED. Renewals, adoptions and \
+               releases are counted separately",
     }
 
     MAX_WAITERS_PER_NAME: usize {
