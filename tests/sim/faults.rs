@@ -329,13 +329,7 @@ impl Fault {
             }
             Self::Delete { site } => {
                 shared.fault(server(world, site), "locks are deleted", Duration::ZERO);
-                let now = shared.now();
-                let site = &mut shared.state().sites[site];
-                for (key, ..) in site.server.keys(site.wall_clock(now)) {
-                    if key.starts_with("lock:") {
-                        site.server.delete(&key);
-                    }
-                }
+                world.delete_keys(site, "lock:");
             }
             Self::Blackhole { proxy, site, requests, replies, span } => {
                 let until = shared.fault(

@@ -36,6 +36,7 @@ mod mutants;
 mod partial;
 mod random_runs;
 mod reconfiguration;
+mod repairs;
 mod run;
 mod sample_size;
 mod scenarios;

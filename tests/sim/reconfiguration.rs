@@ -93,7 +93,7 @@ impl ScenarioDriver {
     }
 
     /// Waits for at most 30 seconds, and records a violation unless `condition` then holds.
-    async fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
+    pub async fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
         for _ in 0..300 {
             if condition() {
                 break;

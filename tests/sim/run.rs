@@ -19,7 +19,7 @@ use crate::world::session_client::{SessionClient, session_ttls};
 use crate::world::{self, SecondProxyConfig, World, WorldConfig};
 
 /// The simulated time after which a run counts as hung.
-const MAX_RUN_TIME: Duration = Duration::from_secs(600);
+const MAX_RUN_TIME: Duration = Duration::from_secs(720);
 
 /// How long proxies may take to reconnect and clean up after the last fault.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);

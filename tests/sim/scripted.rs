@@ -21,7 +21,7 @@ use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
     client_responses, counters, distant, fairness, holds, jobs, late_tombstones, leases,
-    membership, migration, migration_faults, reconfiguration,
+    membership, migration, migration_faults, reconfiguration, repairs,
 };
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
@@ -88,6 +88,7 @@ pub fn all() -> Vec<ScriptedScenario> {
         fairness::scenarios(),
         jobs::scenarios(),
         late_tombstones::scenarios(),
+        repairs::scenarios(),
     ]
     .concat()
 }

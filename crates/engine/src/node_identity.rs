@@ -100,6 +100,18 @@ pub struct StartOptions {
     pub is_bootstrap_command: bool,
 }
 
+/// The result of a connection attempt to the address of an earlier server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EndpointStatus {
+    /// A process listens at the address.
+    Accepting,
+    /// The host refuses the connection, so the server is stopped.
+    Refusing,
+    /// The attempt has timed out or found no route, so the server may be stopped or cut off.
+    Silent,
+}
+
 /// A hash of a node's configured address, such as `redis-a:6379`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AddressHash(u64);
@@ -124,7 +136,7 @@ pub struct NodeIdentity {
     pub cluster: Option<ClusterId>,
     /// The cluster's data loss policy, after its version. The greater pair is in effect.
     pub policy: Option<(u64, DataLossPolicy)>,
-    /// The configured address through which the server got its name, or `None` if it is unknown.
+    /// The configured address through which the server got its name, or `None` if the name is final.
     pub named_at: Option<AddressHash>,
     /// The name of the node that the server is. Empty if the server has no identity.
     pub node: Arc<str>,

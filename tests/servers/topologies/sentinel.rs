@@ -254,3 +254,27 @@ async fn a_reload_does_not_leave_a_primary_that_outlives_its_sentinels() {
     proxy.process.signal(nix::sys::signal::Signal::SIGHUP);
     wait_for_node(&proxy, 0, "the new primary", |node| node.primary == new.address()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_follows_a_failover_that_the_old_sentinels_have_missed() {
+    let old = start_redis(&["--repl-diskless-sync-delay", "0"]);
+    let new = start_redis(&["--replicaof", "127.0.0.1", &old.port.to_string()]);
+    let old_sentinels = three_sentinels(&old, "").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let configure = |sentinels: &[Sentinel]| {
+        std::fs::write(&file, format!("nodes.urls = ['{}']", url(ports(sentinels)))).unwrap();
+    };
+
+    until("the replica", || async { (new.info("master_link_status") == "up").then_some(()) }).await;
+    configure(&old_sentinels);
+    let proxy = Proxy::start_with_file(file.path(), &["--nodes-bootstrap", "now"]).await;
+    let has_id = || new.cli(&["GET", "redlockd:identity"]).contains("cluster=");
+    until("the cluster ID", || async { has_id().then_some(()) }).await;
+
+    drop(old_sentinels);
+    new.cli(&["REPLICAOF", "NO", "ONE"]);
+    old.cli(&["REPLICAOF", "127.0.0.1", &new.port.to_string()]);
+    let new_sentinels = three_sentinels(&new, "").await;
+    configure(&new_sentinels);
+    wait_for_node(&proxy, 0, "the new primary", |node| node.primary == new.address()).await;
+}

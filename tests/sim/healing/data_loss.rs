@@ -40,8 +40,14 @@ pub(super) async fn lose_all_data(run: &Run) {
 
 pub(super) async fn move_to_new_addresses(run: &Run) {
     let sites = run.add_servers();
+    // Under `wait`, a silent address can need an operator.
+    let resumes = run.world.shared.state().resuming_proxies.contains(&0);
     for site in 0..sites.len() {
-        run.world.stop_server(site);
+        if resumes && run.world.shared.one_in(2) {
+            run.world.silence_server(site);
+        } else {
+            run.world.stop_server(site);
+        }
     }
     tokio::join!(biased; disturb_proxies(run), update_dns(run, &sites));
 }

@@ -77,11 +77,24 @@ pub(super) async fn resume_at_one_proxy(run: &Run) {
     run.world.shared.state().resuming_proxies.insert(LAST_PROXY);
     run.restart_proxy(LAST_PROXY, false);
     let until = run.world.shared.now() + ROLLOUT_TIME;
+    let nodes = 0..run.world.size.nodes;
+    let set_full = |is_full| {
+        nodes
+            .clone()
+            .for_each(|site| run.world.shared.state().sites[site].server.set_full(is_full));
+    };
+
+    set_full(run.world.shared.one_in(3));
     while run.world.shared.now() < until && !resumes(run) {
         run.sleep_ms(10, 50).await;
+        if run.world.shared.one_in(200) {
+            nodes.clone().for_each(|site| run.world.delete_keys(site, "redlockd:in-use:"));
+        }
     }
+    set_full(false);
     run.require(!resumes(run), "one proxy has stored `resume` beside the others");
 
+    run.world.shared.state().strict_proxies.insert(0);
     leave_last_proxy_alone(run, ROLLOUT_TIME).await;
     run.sleep_ms(2_000, 3_000).await;
     Job::start(&run.world, 0, "job").await;

@@ -120,8 +120,13 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
     let mut plan = FaultPlan::generate(rng, nodes, PROXIES, Duration::from_secs(12), None);
     plan.0.retain(|(_, fault)| has_faults && !matches!(fault, Fault::Crash { .. }));
 
+    let may_be_anonymous = nodes == 1 && resumes && counter == FencingCounterKind::Quorum;
+    let is_anonymous =
+        may_be_anonymous && incident != Incident::ExplicitWait && rng.random_bool(0.5);
+
     let mut judged = simulate(seed, size, Assumptions::Guarded, verbose, async move |world| {
         world.shared.note(format_args!("{incident:?} on {nodes} nodes, resume: {resumes}"));
+        world.shared.state().sites[0].server.is_anonymous = is_anonymous;
         let run = Run { world: world.clone() };
         run.start_cluster(resumes).await;
 

@@ -59,7 +59,6 @@ const RANDOM_RUN_MUTANTS: &[(&str, RunVariant, Option<&str>)] = &[
     ("new-id-is-followed-at-once", RunVariant::Healing, None),
     ("misnamed-server-stays-refused", RunVariant::Healing, None),
     ("any-proxy-renames", RunVariant::Healing, None),
-    ("server-in-use-is-renamed", RunVariant::StrayProxy, None),
 ];
 
 /// The number of seeds after which one of those mutants has survived, unless `SIM_SEEDS` is set.

@@ -159,8 +159,8 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
             .is_some_and(|stored| stored.list_change.is_none() && stored.max_ttl_change.is_none());
         has_ended && group.voting() >= group.quorum().listed()
     };
-    // A rollout first waits for the announcements of the killed proxy to expire.
-    cluster.sleep_ms(if is_settled() { 0 } else { 10_000 }).await;
+    // A rollout first waits for the announcements of the killed proxy to be missing.
+    cluster.sleep_ms(if is_settled() { 0 } else { 21_000 }).await;
     cluster.wait_for("the change never ends", is_settled).await
 }
 

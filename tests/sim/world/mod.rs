@@ -10,6 +10,7 @@ pub mod net;
 pub mod operator;
 pub mod proxy;
 pub mod redis_host;
+mod seen_tokens;
 pub mod session_client;
 pub mod stream;
 pub mod topology;
@@ -168,6 +169,9 @@ pub struct WorldState {
     pub resuming_proxies: BTreeSet<usize>,
     /// The proxies whose file has an explicit `on_data_loss = "wait"`.
     pub strict_proxies: BTreeSet<usize>,
+    /// The proxies that stand for `redlockd bootstrap`.
+    pub bootstrap_commands: BTreeSet<usize>,
+    seen_tokens: seen_tokens::SeenTokens,
     /// The `nodes.cluster_id` of the proxies that have one.
     pub configured_ids: BTreeMap<usize, ClusterId>,
     /// The violations that the run itself has found.
@@ -277,6 +281,8 @@ impl World {
             topology: Default::default(),
             resuming_proxies: BTreeSet::new(),
             strict_proxies: BTreeSet::new(),
+            bootstrap_commands: BTreeSet::new(),
+            seen_tokens: Default::default(),
             configured_ids: BTreeMap::new(),
             violations: Vec::new(),
             record_writers: None,
@@ -369,6 +375,26 @@ impl World {
         // After a total loss, tokens restart from the clock, so the replica's must not be behind.
         sites[replica].clock = sites[node].clock;
         sites[replica].server.fail_over(data, &format!("promoted-{node}"));
+    }
+
+    /// Deletes the keys of a running server that start with `prefix`.
+    pub fn delete_keys(&self, site: usize, prefix: &str) {
+        let now = self.shared.now();
+        let host = &mut self.shared.state().sites[site];
+        for (key, ..) in host.server.keys(host.wall_clock(now)) {
+            if key.starts_with(prefix) {
+                host.server.delete(&key);
+            }
+        }
+    }
+
+    /// Stops a server for good, and lets its address drop all packets, as that of a deleted pod does.
+    pub fn silence_server(&self, site: usize) {
+        self.stop_server(site);
+        let until = self.shared.now() + Duration::from_secs(600);
+        for routes in &mut self.shared.state().routes {
+            routes[site].requests_held_until = until;
+        }
     }
 
     /// Stops a server for good.

@@ -14,6 +14,7 @@ use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node, Op,
     PubSubChannel, PubSubConnection, ServerInfo,
 };
+use redlockd_engine::node_identity::EndpointStatus;
 use tokio::sync::{mpsc, oneshot};
 
 use super::SharedWorld;
@@ -141,12 +142,20 @@ pub struct SimNode {
 }
 
 impl Node for SimNode {
-    fn is_stopped<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, bool> {
+    fn test_endpoint<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, EndpointStatus> {
         Box::pin(async move {
             let site = endpoint.trim_start_matches("server ").parse().unwrap();
             let mut is_stopped = false;
             Self { site, ..self.clone() }.round_trip(|host| is_stopped = !host.up).await;
-            is_stopped
+            if is_stopped { EndpointStatus::Refusing } else { EndpointStatus::Accepting }
+        })
+    }
+
+    fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {
+        Box::pin(async move {
+            let mut probe = None;
+            self.server().round_trip(|host| probe = host.probe()).await;
+            probe
         })
     }
 
@@ -495,6 +504,16 @@ struct SimConnection {
 }
 
 impl SimConnection {
+    fn record_counter_restarts(&self, batch: &[&Op]) {
+        let now = self.shared.now();
+        let state = &mut *self.shared.state();
+        let clock = state.sites[self.wire.site].wall_clock(now);
+        for op in batch {
+            let restart = state.seen_tokens.find_restart(self.wire.proxy, op, clock);
+            state.history.uninformed_restarts.extend(restart);
+        }
+    }
+
     /// Sends a request. The returned future never completes if the reply is lost.
     fn send<T: Send + 'static>(
         &self,
@@ -543,10 +562,18 @@ impl Connection for SimConnection {
                 return Err(ConnectionError::Server("dropped by the simulated network".into()));
             }
             let owned = batch.iter().map(|op| (*op).clone()).collect();
-            self.planner
-                .call(&CallTransport { end: self, batch: Arc::new(owned) }, batch, course)
-                .await
+            let transport = CallTransport { end: self, batch: Arc::new(owned) };
+            self.record_counter_restarts(batch);
+
+            let replies = self.planner.call(&transport, batch, course).await?;
+            let seen = &mut self.shared.state().seen_tokens;
+            replies.replies.iter().for_each(|reply| seen.on_reply(self.wire.proxy, reply));
+            Ok(replies)
         })
+    }
+
+    fn evicted_keys(&self) -> Option<u64> {
+        Some(self.shared.state().sites[self.wire.site].replication.evicted_keys)
     }
 
     fn placement(&self) -> Option<&DiscoveredPrimary> {

@@ -256,6 +256,8 @@ impl GroupBuilder<'_> {
         let policy = if resumes { DataLossPolicy::Resume } else { DataLossPolicy::Wait };
         let mut options = StartOptions::default();
         options.is_policy_explicit = world.shared.state().strict_proxies.contains(&self.number);
+        options.is_bootstrap_command =
+            world.shared.state().bootstrap_commands.contains(&self.number);
         membership.set_start_options(options);
         membership.check_identities(
             id,
@@ -346,6 +348,7 @@ impl Proxy {
     ) -> Arc<Self> {
         let (shared, gate, clock) =
             (world.shared.clone(), ProcessState::default(), world.monotonic());
+        shared.state().seen_tokens.on_proxy_start(number);
         let still = ClockFreeze::default();
         let env: Arc<dyn Env> = Arc::new(SimEnv {
             shared: shared.clone(),

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::DiscoveredPrimary;
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
+use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
 use redlockd_engine::membership_record::MembershipRecord;
 
 use super::net::NetworkRoute;
@@ -34,6 +34,15 @@ pub struct ReplicationState {
 }
 
 impl RedisHost {
+    /// Returns the probe result of a primary or a demoted server, or `None` if the server is stopped.
+    pub fn probe(&self) -> Option<ServerInfo> {
+        let mut probe = self.server.probe();
+        let Some(replid) = &self.replication.follows else { return self.up.then_some(probe) };
+        probe.role = "slave".into();
+        probe.replication.replid = replid.clone();
+        Some(probe)
+    }
+
     /// Returns the part of `INFO` that the proof of a lossless failover reads.
     pub fn info(&self, now: RunTime) -> String {
         let (probe, state) = (self.server.probe(), &self.replication);
@@ -84,12 +93,17 @@ impl World {
         }
     }
 
-    /// Returns the membership record on the server at `site`.
-    pub fn record_at(&self, site: usize) -> Option<MembershipRecord> {
+    /// Returns the value of a string key on the server at `site`.
+    pub fn value_at(&self, site: usize, key: &str) -> Option<String> {
         let now = self.shared.now();
         let host = &self.shared.state().sites[site];
         let keys = host.server.keys(host.wall_clock(now));
-        let (_, text, _) = keys.into_iter().find(|(key, ..)| key == RECORD_KEY)?;
-        MembershipRecord::parse(&String::from_utf8_lossy(&text?))
+        let (_, text, _) = keys.into_iter().find(|(name, ..)| name == key)?;
+        String::from_utf8(text?).ok()
+    }
+
+    /// Returns the membership record on the server at `site`.
+    pub fn record_at(&self, site: usize) -> Option<MembershipRecord> {
+        MembershipRecord::parse(&self.value_at(site, RECORD_KEY)?)
     }
 }

@@ -23,6 +23,7 @@ use redlockd_cluster::node::{
     ServerInfo, ServerSettings,
 };
 use redlockd_engine::membership::ReplicationInfo;
+use redlockd_engine::membership_record::ANONYMOUS;
 
 /// An in-memory Redis server. It is cheap to create, because each thread shares one Lua
 /// interpreter.
@@ -38,6 +39,8 @@ pub struct Server {
     pub has_replica: bool,
     /// Whether `CONFIG GET` fails, as on managed services.
     pub forbids_config: bool,
+    /// Whether `INFO` lacks the `run_id`.
+    pub is_anonymous: bool,
 }
 
 /// Returns the production scripts, which are hashed once per thread.
@@ -59,13 +62,14 @@ impl Server {
             data: Keyspace::default(),
             has_replica: false,
             forbids_config: false,
+            is_anonymous: false,
         }
     }
 
     /// Returns the probe result of a healthy primary. The uptime is zero because there is no clock.
     pub fn probe(&self) -> ServerInfo {
         ServerInfo {
-            run_id: self.run_id.as_str().into(),
+            run_id: if self.is_anonymous { ANONYMOUS } else { &self.run_id }.into(),
             version: "memory".into(),
             uptime: Duration::ZERO,
             role: "master".into(),

@@ -251,6 +251,15 @@ pub struct Fault {
     pub until: RunTime,
 }
 
+/// A restart of the quorum counter from a clock that is behind an earlier token, by a proxy that has
+/// seen no higher value (`docs/design/protocol/tokens.md`, "Restoring counters after data loss").
+#[derive(Clone, Copy, Debug)]
+pub struct UninformedRestart {
+    pub base: u64,
+    /// The highest token that any proxy had seen.
+    pub highest_token: u64,
+}
+
 /// The complete record of one test run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
@@ -284,6 +293,8 @@ pub struct History {
     pub leftovers: Vec<LeftoverKey>,
     /// The results of acquiring each name after the last fault.
     pub recoveries: Vec<RecoveryCheck>,
+    /// The only events after which tokens may decrease.
+    pub uninformed_restarts: Vec<UninformedRestart>,
     /// All injected faults.
     pub faults: Vec<Fault>,
     /// The number of completed prefix migrations.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use super::Violation;
 use super::history::{History, Lease, RunTime, Write};
+use super::tokens::may_decrease;
 
 /// The accepted access with the newest lease, by resource name and by whether only writes count.
 type NewestAccepted<'a> = BTreeMap<(&'a str, bool), (&'a Write, &'a Lease)>;
@@ -20,14 +21,18 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     for write in &history.writes {
         let (lease, seen) = (&history.leases[write.lease], (write.name.as_str(), write.reads));
         if write.accepted {
-            let newer =
-                earliest.get(&seen).filter(|(_, holder)| lease.granted_by < holder.not_before);
+            let newer = earliest
+                .get(&seen)
+                .filter(|(_, holder)| lease.granted_by < holder.not_before)
+                .filter(|(last, _)| !may_decrease(history, write.token, last.token));
             found.extend(
                 newer.map(|(last, holder)| violation(write, lease, last, holder, STALE_ACCEPTED)),
             );
         } else {
-            let older =
-                latest.get(&seen).filter(|(_, holder)| holder.granted_by < lease.not_before);
+            let older = latest
+                .get(&seen)
+                .filter(|(_, holder)| holder.granted_by < lease.not_before)
+                .filter(|(last, _)| !may_decrease(history, last.token, write.token));
             found.extend(older.map(|(last, holder)| {
                 violation(write, lease, last, holder, "refused, though newer")
             }));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::history::{
     Call, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial, LeftoverKey,
     MinimumHold, ObservedEvent, ObservedEventKind, RecoveryCheck, SlotGrant, StaleLockIdUse,
-    SubtreeGrant, ValidityPromise, Wait, Write,
+    SubtreeGrant, UninformedRestart, ValidityPromise, Wait, Write,
 };
 use super::{Assumptions, Violation, check_history, overlaps, stale_writes_accepted};
 
@@ -285,6 +285,20 @@ fn validity_beyond_the_key_expiry_is_rejected() {
     assert_rejected("validity", WorstFaultClass::Hold, |history| {
         history.promises[0].kept_until = at(99)
     });
+}
+
+#[test]
+fn an_uninformed_restart_excuses_only_the_tokens_that_it_has_missed() {
+    for (base, highest_token, violations) in [(10, 50, 0), (10, 49, 2), (11, 50, 2)] {
+        let history = History {
+            leases: vec![lease("one", 50, 10, 100), lease("two", 11, 110, 200)],
+            writes: vec![write(0, 50, 50, true), write(1, 11, 150, false)],
+            uninformed_restarts: vec![UninformedRestart { base, highest_token }],
+            ..History::default()
+        };
+
+        assert_eq!(check_history(&history, Assumptions::Guarded).len(), violations);
+    }
 }
 
 #[test]

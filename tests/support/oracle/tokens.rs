@@ -20,15 +20,27 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     }
     by_name
         .values()
-        .flat_map(|grants| repeated(grants).chain(decreasing(grants)).collect::<Vec<_>>())
+        .flat_map(|grants| {
+            repeated(history, grants).chain(decreasing(history, grants)).collect::<Vec<_>>()
+        })
         .collect()
 }
 
-fn repeated<'a>(grants: &'a [(u64, &Lease)]) -> impl Iterator<Item = Violation> + 'a {
+/// Returns whether a restart of the counter explains that `later` does not exceed `earlier`.
+pub(super) fn may_decrease(history: &History, earlier: u64, later: u64) -> bool {
+    let mut restarts = history.uninformed_restarts.iter();
+    later <= earlier && restarts.any(|it| it.base < later && earlier <= it.highest_token)
+}
+
+fn repeated<'a>(
+    history: &'a History,
+    grants: &'a [(u64, &Lease)],
+) -> impl Iterator<Item = Violation> + 'a {
     let mut seen: BTreeMap<u64, bool> = BTreeMap::new();
     let twice = grants.iter().filter(move |(token, lease)| {
         let before = seen.insert(*token, lease.shared);
         before.is_some_and(|was_shared| !(was_shared && lease.shared))
+            && !may_decrease(history, *token, *token)
     });
     twice.map(|(token, lease)| Violation {
         invariant: "tokens",
@@ -40,7 +52,7 @@ fn repeated<'a>(grants: &'a [(u64, &Lease)]) -> impl Iterator<Item = Violation> 
 }
 
 /// Finds grants whose token is below that of a conflicting grant that certainly preceded them.
-fn decreasing(grants: &[(u64, &Lease)]) -> Vec<Violation> {
+fn decreasing(history: &History, grants: &[(u64, &Lease)]) -> Vec<Violation> {
     let mut made = grants.to_vec();
     made.sort_by_key(|(_, lease)| lease.granted_by);
     let mut begun = grants.to_vec();
@@ -60,6 +72,7 @@ fn decreasing(grants: &[(u64, &Lease)]) -> Vec<Violation> {
         }
         if let Some((most, earlier)) =
             highest[usize::from(lease.shared)].filter(|(most, _)| token < *most)
+            && !may_decrease(history, most, token)
         {
             let what = format!(
                 "{}: {} got token {token} at {:?}, after {} had got {most} at {:?}",

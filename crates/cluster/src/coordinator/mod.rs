@@ -46,7 +46,6 @@ pub(crate) mod migration_commit_vote;
 pub mod node_observer;
 pub mod node_recovery;
 mod operation_log;
-mod policy_rollout;
 mod readiness;
 mod release_notifications;
 mod replacement;
@@ -382,13 +381,8 @@ impl Coordinator {
         self.links[node].loss_history()
     }
 
-    pub(crate) async fn are_all_nodes_stopped(&self) -> bool {
-        for link in &self.links {
-            if !link.is_stopped().await {
-                return false;
-            }
-        }
-        true
+    pub(crate) fn node_links(&self) -> &[Arc<NodeLink>] {
+        &self.links
     }
 
     /// Returns the status of each node in configuration order.

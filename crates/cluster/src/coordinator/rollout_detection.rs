@@ -1,68 +1,51 @@
-//! Detects the end of a rollout that changes the node list or `max_ttl`
-//! (`docs/design/protocol/reconfiguration.md`, "Stored settings").
-//!
-//! The rollout has ended once no running proxy is configured with the value that the nodes store.
+//! Detects the end of a rollout that changes the node list, `max_ttl` or the data loss policy
+//! (`docs/design/protocol/reconfiguration.md`, "Missing announcements").
 //!
 //! Each proxy that is configured with the stored value announces this in an expiring Redis key.
-//! Another proxy replaces the stored value with its own only after those announcements have
-//! stopped. A single misconfigured proxy therefore changes nothing.
+//! Another proxy replaces the stored value with its own only once that announcement is missing. A
+//! single misconfigured proxy therefore changes nothing.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-use redlockd_engine::membership::{SettingFlags, StoredSettings};
+use futures::future::{join_all, join3};
+use redlockd_engine::membership::{
+    Announcement, AnnouncementReading, AnnouncementWatch, SettingFlags, StoredSettings,
+};
 use redlockd_engine::reply::Reply;
-use redlockd_engine::vote_tally::VoteTally;
 use tracing::{info, warn};
 
 use super::fanout::ask;
 use crate::node::Operation;
 use crate::node::link::NodeLink;
+use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
-use crate::node::settings_in_use::{ANNOUNCEMENT_TTL, MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY};
 use crate::node::time_and_random::Env;
+use crate::node::write_probe::PROBE_KEY;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls one group of nodes for stored settings that no running proxy uses. Never returns.
-///
-/// The settings are the node list and `max_ttl`. An unused one is reported to `membership`, which
-/// can then replace it.
+/// Polls one group of nodes for stored settings that no running proxy uses, and lets `membership`
+/// replace them. Never returns.
 pub(super) async fn run(
     membership: &SharedMembershipState,
     links: &[Arc<NodeLink>],
     env: &dyn Env,
 ) {
+    let mut detector = RolloutDetector { membership, links, env, watches: BTreeMap::new() };
     let mut logged = None;
-    let mut serving_since = None;
 
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
-        let Some(settings) = membership.stored_settings() else { continue };
         if membership.is_read_only() {
             continue;
         }
-        let wanted = membership.wanted_changes();
 
-        // Give other proxies time to announce themselves after a common start or an outage.
-        let has_quorum =
-            membership.quorum().reached(links.iter().filter(|link| link.can_serve()).count());
-        serving_since.get_or_insert(env.now());
-        if !has_quorum {
-            serving_since = None;
-        }
-        let may_change = serving_since.is_some_and(|since| env.now() - since >= ANNOUNCEMENT_TTL);
+        let missing = detector.poll().await;
+        detector.apply(&missing);
 
-        membership.on_unused_settings(SettingFlags {
-            nodes: may_change
-                && wanted.nodes
-                && is_unused(NODES_IN_USE_KEY, membership, links, env).await,
-            max_ttl: may_change
-                && wanted.max_ttl
-                && is_unused(MAX_TTL_IN_USE_KEY, membership, links, env).await,
-        });
-
+        let Some(settings) = membership.stored_settings() else { continue };
         if let Some(before) = &logged {
             log_changes(before, &settings);
         }
@@ -70,24 +53,92 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether every proxy has stopped using the stored setting that `key` stands for.
-///
-/// Proxies keep the Redis key `key` alive while they use the setting, so this checks that a quorum
-/// of voting nodes lacks the key.
-async fn is_unused(
-    key: &str,
-    membership: &SharedMembershipState,
-    links: &[Arc<NodeLink>],
-    env: &dyn Env,
-) -> bool {
-    let mut replies = VoteTally::new(membership.quorum(), false);
-    let answers =
-        join_all(links.iter().map(|link| ask(link, Operation::Inspect { key: key.into() }, env)))
-            .await;
-    for (node, (reply, metadata)) in answers.into_iter().enumerate() {
-        replies.record(node, reply == Reply::Absent, metadata.and_then(|metadata| metadata.vote));
+/// The watches of the announcements that have opposed this proxy's configuration.
+struct RolloutDetector<'a> {
+    membership: &'a SharedMembershipState,
+    links: &'a [Arc<NodeLink>],
+    env: &'a dyn Env,
+    watches: BTreeMap<Announcement, AnnouncementWatch>,
+}
+
+impl RolloutDetector<'_> {
+    /// Reads the opposing announcements, and returns those that are missing.
+    async fn poll(&mut self) -> Vec<Announcement> {
+        let quorum = self.membership.quorum();
+        let mut missing = Vec::new();
+
+        for announcement in self.membership.update(|view| view.opposing_announcements()) {
+            let reads = quorum.members().map(|node| self.read(announcement, &self.links[node]));
+            let readings = join_all(reads).await;
+            let now = self.membership.since_epoch(self.env.now());
+
+            let watch =
+                self.watches.entry(announcement).or_insert_with(|| start_watch(announcement));
+            for (node, reading) in quorum.members().zip(readings) {
+                watch.record(node, reading, now);
+            }
+            if watch.is_missing(quorum) {
+                missing.push(announcement);
+            }
+        }
+        missing
     }
-    replies.has_quorum(|is_absent| *is_absent)
+
+    /// Reads an announcement on one node. Returns `None` if the node does not reply.
+    async fn read(
+        &self,
+        announcement: Announcement,
+        link: &NodeLink,
+    ) -> Option<AnnouncementReading> {
+        let ((stored, metadata), (written, _), _) = join3(
+            ask(link, Operation::Inspect { key: announcement.key().into() }, self.env),
+            ask(link, Operation::probe_writes("", PROBE_KEY, false), self.env),
+            // The reply to `INFO` updates the link's count of evictions.
+            ask(link, Operation::Replication { key: RECORD_KEY.into() }, self.env),
+        )
+        .await;
+
+        let mut reading = AnnouncementReading::default();
+        reading.ttl = match stored {
+            Reply::Absent => None,
+            Reply::Other(key) => Some(Duration::from_millis(key.left_ms.unwrap_or_default())),
+            _ => return None,
+        };
+        reading.has_vote = metadata?.vote.is_some();
+        reading.accepts_writes = written == Reply::Yes;
+        reading.since_eviction = link.loss_history().evicted_at.map(|at| self.env.now() - at);
+        reading.incarnation = self.membership.update(|view| view.incarnation(link.index()));
+        Some(reading)
+    }
+
+    /// Starts the changes that the `missing` announcements have prevented.
+    fn apply(&mut self, missing: &[Announcement]) {
+        self.membership.on_unused_settings(SettingFlags {
+            nodes: missing.contains(&Announcement::NodeList),
+            max_ttl: missing.contains(&Announcement::MaxTtl),
+        });
+
+        for announcement in missing {
+            if self.membership.update(|view| view.roll_out_policy(*announcement)) {
+                warn!(
+                    missing = announcement.key(),
+                    "no running proxy asks for the stored nodes.on_data_loss; storing this proxy's"
+                );
+                // If another proxy reverts the change, the next one needs new evidence.
+                self.watches.remove(announcement);
+            }
+        }
+    }
+}
+
+fn start_watch(announcement: Announcement) -> AnnouncementWatch {
+    if announcement == Announcement::Resume {
+        warn!(
+            "this proxy does not set nodes.on_data_loss, and follows `resume` while another proxy \
+             asks for it; to keep that policy, run `redlockd nodes on-data-loss resume`"
+        );
+    }
+    AnnouncementWatch::new(announcement)
 }
 
 /// Logs each change to the settings that the nodes store. Differences at startup are logged by the

@@ -90,14 +90,14 @@ impl NodeGroup {
     }
 
     /// Checks that this group is the same cluster as `old`, and that a switch would lose no working
-    /// node and no quorum. `is_old_stopped` is whether all servers of `old` are known to be stopped.
-    fn check_works_like(&self, old: &Self, is_old_stopped: bool) -> Result<(), AddressChangeError> {
+    /// node and no quorum. `is_retry` is whether the same configuration was rejected before.
+    async fn check_works_like(&self, old: &Self, is_retry: bool) -> Result<(), AddressChangeError> {
         for (node, (name, server)) in self.named_nodes().enumerate() {
             self.check_node_works_like(old, node, name, server)?;
         }
 
-        let replaces_all = is_old_stopped && self.node_names() == old.node_names();
-        let mut is_same_cluster = self.continues(old) || replaces_all;
+        let mut is_same_cluster =
+            self.continues(old, is_retry) || self.replaces_all_servers(old, is_retry).await;
         if mutant!("reload-needs-no-known-server") {
             is_same_cluster = true;
         }
@@ -111,8 +111,29 @@ impl NodeGroup {
         }
     }
 
+    /// Returns whether the node names are the same, and each server of `old` is stopped or
+    /// replicates its successor.
+    async fn replaces_all_servers(&self, old: &Self, is_retry: bool) -> bool {
+        if self.node_names() != old.node_names() {
+            return false;
+        }
+
+        for (node, link) in old.first().node_links().iter().enumerate() {
+            // A retry could coincide with a restart of the old servers.
+            if !is_retry && link.is_stopped().await {
+                continue;
+            }
+
+            let Some(replid) = link.followed_replid().await else { return false };
+            if self.read_membership(|view| view.is_primary_of(node, &replid)) != Some(true) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Returns whether this group reaches a server of the cluster that `old` uses.
-    fn continues(&self, old: &Self) -> bool {
+    fn continues(&self, old: &Self, is_retry: bool) -> bool {
         let Some((membership, previous)) = self.membership().zip(old.membership()) else {
             return true;
         };
@@ -121,7 +142,7 @@ impl NodeGroup {
         let known = old.primaries();
         // A fixed address has no primary, and its endpoint identifies the server.
         let was_discovered = known.iter().any(Option::is_some);
-        membership.continues(previous, |node| {
+        membership.continues(previous, is_retry, |node| {
             was_discovered && primaries[node].is_some() && !known.contains(&primaries[node])
         })
     }
@@ -222,16 +243,7 @@ impl NodeGroupRouter {
         loop {
             env.sleep_until(env.now() + POLL_INTERVAL).await;
 
-            let mut result = next.check_works_like(old, false);
-            // A retry could coincide with a restart of the old servers.
-            if matches!(result, Err(AddressChangeError::NoKnownServer))
-                && !is_retry
-                && old.first().are_all_nodes_stopped().await
-            {
-                result = next.check_works_like(old, true);
-            }
-
-            match result {
+            match next.check_works_like(old, is_retry).await {
                 Ok(()) => break,
                 Err(error) if env.now() >= deadline => {
                     for coordinator in next.coordinators() {

@@ -38,6 +38,11 @@ impl<Address: Clone> CurrentServer<Address> {
         self.0.send_replace(Some(server));
     }
 
+    /// Returns the address of the latest command connection, even if that has ended.
+    pub(super) fn last_address(&self) -> Option<Address> {
+        self.0.borrow().as_ref().map(|server| server.address.clone())
+    }
+
     /// Opens a pub/sub connection that ends with the command connection. Waits up to `max_wait` if
     /// the node has no command connection.
     ///

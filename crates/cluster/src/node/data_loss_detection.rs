@@ -18,7 +18,7 @@ use tracing::warn;
 use super::lua_scripts::{RECORD_KEY, RespValue};
 use super::reserved_keys::IDENTITY_KEY;
 use super::resp::{self, RespReply};
-use super::server_info::{field, parse_replication};
+use super::server_info::{field, first_text, parse_replication};
 use super::{ConnectionError, ServerInfo};
 
 const EVICTION_SCRIPT: &str = concat!(
@@ -361,13 +361,4 @@ fn malformed_eviction_reply() -> ConnectionError {
     ConnectionError::Server(
         "the Lua script that checks for evicted keys returned a malformed reply".into(),
     )
-}
-
-/// Returns a string reply or the first entry of a list. Anything else counts as empty.
-fn first_text(reply: &RespValue) -> &str {
-    match reply {
-        RespValue::Bytes(text) => str::from_utf8(text).unwrap_or_default(),
-        RespValue::List(entries) => entries.first().map_or("", first_text),
-        _ => "",
-    }
 }

@@ -25,11 +25,11 @@ use redlockd_engine::reply::Reply;
 use redlockd_engine::routing_table::RoutingTable;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tracing::{Level, debug};
+use tracing::{Level, debug, info, warn};
 
 use super::distinct_servers::DistinctServers;
 use super::routing::{RoutingTableListener, SharedRoutingTable};
-use super::settings_in_use::{MAX_TTL_IN_USE_KEY, NODES_IN_USE_KEY, WAIT_IN_USE_KEY};
+use super::settings_in_use::SettingsInUse;
 use super::{BatchReplies, Operation, ServerInfo};
 
 /// This proxy's knowledge of which Redis nodes in one group may vote.
@@ -109,8 +109,14 @@ impl SharedMembershipState {
     /// mutex.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut MembershipView) -> T) -> T {
         let mut members = self.members();
+        let earlier_policy = members.data_loss_policy();
         let result = change(&mut members);
         self.publish(&mut members);
+
+        let policy = members.data_loss_policy();
+        if policy != earlier_policy {
+            info!(policy = policy.as_str(), "applying the data loss policy that the nodes store");
+        }
         result
     }
 
@@ -207,9 +213,10 @@ impl SharedMembershipState {
     pub(crate) fn continues(
         &self,
         previous: &Self,
+        is_retry: bool,
         has_new_primary: impl Fn(NodeIndex) -> bool,
     ) -> bool {
-        self.members().continues(&previous.members(), has_new_primary)
+        self.members().continues(&previous.members(), is_retry, has_new_primary)
     }
 
     /// Returns the lock key prefixes that proxies have registered on the nodes.
@@ -242,20 +249,13 @@ impl SharedMembershipState {
         self.members().stored_settings()
     }
 
-    /// Returns the cluster-wide settings that this proxy intends to overwrite with its own values.
-    ///
-    /// The nodes store these settings. The proxy overwrites one only when no other proxy uses the
-    /// stored value.
-    pub(crate) fn wanted_changes(&self) -> SettingFlags {
-        self.members().wanted_changes()
-    }
-
     /// Records which of the settings stored on the nodes are no longer used by any running proxy.
     pub(crate) fn on_unused_settings(&self, unused: SettingFlags) {
         self.update(|members| members.on_unused_settings(unused));
     }
 
-    fn since_epoch(&self, now: Instant) -> Duration {
+    /// Converts `now` to the time scale of the membership view.
+    pub(crate) fn since_epoch(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.epoch)
     }
 
@@ -300,6 +300,15 @@ impl SharedMembershipState {
     /// Returns the Unix time in microseconds above which a resumption must restart the tokens.
     pub(crate) fn resumption_time_us(&self, now: Instant) -> u64 {
         self.members().resumption_time_us(self.since_epoch(now))
+    }
+
+    /// Returns the base from which the quorum counter restarts, which is at least `least`.
+    pub(crate) fn choose_token_base(&self, least: u64, now: Instant) -> u64 {
+        let now = self.since_epoch(now);
+        let mut members = self.members();
+        let base = least.max(members.token_floor(now));
+        members.on_token(base, now);
+        base
     }
 
     /// Returns the wait before a token block is reserved. See [`MembershipView::token_block_delay`].
@@ -576,7 +585,11 @@ impl MembershipHandle {
 
         self.update(|view, node| {
             view.on_identity(node, reading, self.elapsed(sent))?;
-            view.revert_unwanted_rollout();
+            if view.revert_unwanted_rollout() {
+                warn!(
+                    "a rollout has stored `resume`, but this proxy relies on `wait`; restoring it"
+                );
+            }
             Ok(())
         })
     }
@@ -631,10 +644,14 @@ impl MembershipHandle {
         let mut members = membership.members();
 
         let needed_clock_samples = members.needs_clock_samples();
-        if let Some(Reply::Replication(replication)) =
-            replies.replies.iter().find(|reply| matches!(reply, Reply::Replication(_)))
-        {
-            members.on_replication(self.node, replication.clone());
+        for reply in &replies.replies {
+            match reply {
+                Reply::Replication(state) => members.on_replication(self.node, state.clone()),
+                Reply::Counted { number }
+                | Reply::HandedOver { number: Some(number), .. }
+                | Reply::Counters { base: number, .. } => members.on_token(*number, received),
+                _ => {}
+            }
         }
 
         // The replies count only if the node could vote in every round trip of the batch.
@@ -673,25 +690,17 @@ impl MembershipHandle {
         self.membership.quorum()
     }
 
-    /// Returns the keys that announce the stored settings on which this proxy relies.
-    pub(super) fn settings_in_use(&self) -> Vec<&'static str> {
+    /// Returns the announcements of the stored settings on which this proxy relies.
+    pub(super) fn settings_in_use(&self) -> SettingsInUse {
         if self.membership.is_read_only() {
-            return Vec::new();
+            return SettingsInUse::default();
         }
 
         let view = self.membership.members();
-        let SettingFlags { nodes, max_ttl } = view.settings_in_use();
-        let mut keys = Vec::new();
-        if nodes {
-            keys.push(NODES_IN_USE_KEY);
-        }
-        if max_ttl {
-            keys.push(MAX_TTL_IN_USE_KEY);
-        }
-        if self.checks_identity() && view.opposes_resume() {
-            keys.push(WAIT_IN_USE_KEY);
-        }
-        keys
+        let mut announcements = view.own_announcements();
+        // The policy is part of the identity.
+        announcements.retain(|it| self.checks_identity() || !it.is_policy());
+        SettingsInUse { announcements, incarnation: view.incarnation(self.node) }
     }
 
     pub(super) fn previous_quorum(&self) -> Option<Quorum> {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use redlockd_engine::membership::{MembershipProof, ReplicationInfo};
+use redlockd_engine::node_identity::EndpointStatus;
 use redlockd_engine::reply::Reply;
 use tokio::time::Instant;
 
@@ -44,7 +45,7 @@ pub mod routing;
 pub mod script_replies;
 mod secret_mask;
 mod server_info;
-pub(crate) mod settings_in_use;
+mod settings_in_use;
 mod slot_commands;
 pub mod socket;
 mod socket_state;
@@ -84,10 +85,17 @@ pub trait Node: Send + Sync + 'static {
     /// Opens a new connection, authenticated and with its database selected.
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>>;
 
-    /// Returns whether an earlier connection's [`Connection::endpoint`] now refuses connections.
+    /// Tries to connect to an earlier connection's [`Connection::endpoint`], without a timeout.
     #[doc(hidden)]
-    fn is_stopped<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, bool> {
-        Box::pin(tcp_connect::is_refused(endpoint))
+    fn test_endpoint<'a>(&'a self, endpoint: &'a str) -> BoxFuture<'a, EndpointStatus> {
+        Box::pin(tcp_connect::test_endpoint(endpoint))
+    }
+
+    /// Probes the node's last server, even if discovery no longer leads to it. Returns `None` after
+    /// an error.
+    #[doc(hidden)]
+    fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {
+        Box::pin(std::future::ready(None))
     }
 
     /// Returns whether every address in the node's URL refuses connections.

@@ -32,7 +32,7 @@ use super::lua_scripts::Scripts;
 use super::resp::format_error;
 use super::secret_mask::SecretMask;
 use super::socket::RedisConnection;
-use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection};
+use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection, ServerInfo};
 use super::{accepted_passwords, stream, tcp_connect};
 pub use crate::hash::sha1;
 
@@ -228,6 +228,16 @@ impl RedisNode {
         Ok(RedisPubSubConnection { client, secrets, messages, task, _end: end })
     }
 
+    async fn open_last_server(&self) -> Option<RedisConnection> {
+        if let Some(discovery) = &self.discovery {
+            return discovery.open_last_primary().await;
+        }
+
+        let tls = self.tls.as_deref().map(NodeTls::config);
+        let timeout = self.tcp_user_timeout();
+        RedisConnection::open(&self.address, tls, timeout, self.scripts.clone(), true).await.ok()
+    }
+
     async fn open_connection(&self) -> Result<Box<dyn Connection>, ConnectionError> {
         let timeout = self.tcp_user_timeout();
         let is_lock_node = self.is_lock_node;
@@ -252,6 +262,10 @@ impl Node for RedisNode {
             Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
             None => Box::pin(self.open_connection()),
         }
+    }
+
+    fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {
+        Box::pin(async { self.open_last_server().await?.read_server_info(false).await.ok() })
     }
 
     fn refuses_connections(&self) -> BoxFuture<'_, bool> {

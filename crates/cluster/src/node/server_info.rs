@@ -122,6 +122,15 @@ pub(super) fn config_value(reply: RespReply) -> Option<Arc<str>> {
     }
 }
 
+/// Returns a string reply or the first entry of a list. Anything else counts as empty.
+pub(super) fn first_text(reply: &RespValue) -> &str {
+    match reply {
+        RespValue::Bytes(text) => str::from_utf8(text).unwrap_or_default(),
+        RespValue::List(entries) => entries.first().map_or("", first_text),
+        _ => "",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::field;

@@ -10,58 +10,71 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlockd_engine::membership::Announcement;
+use redlockd_engine::membership_record::IncarnationId;
+use redlockd_engine::mutant;
 use redlockd_engine::validity::ceil_millis;
 use tokio::time::Instant;
 
 use super::Operation;
+use super::write_probe::PROBE_KEY;
 
-pub(crate) const NODES_IN_USE_KEY: &str = "redlockd:in-use:nodes";
-pub(crate) const MAX_TTL_IN_USE_KEY: &str = "redlockd:in-use:max-ttl";
-pub(crate) const WAIT_IN_USE_KEY: &str = "redlockd:in-use:wait";
+/// The minimum TTL of an announcement. The TTL is longer if probes are infrequent.
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
-/// The minimum TTL of the key that marks a setting as in use.
-///
-/// The TTL is longer if health checks are infrequent.
-pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
-
-/// The ratio of an in-use marker's TTL to its refresh interval.
+/// The ratio of an announcement's TTL to its refresh interval.
 const INTERVAL_DIVISOR: u32 = 4;
+
+/// The announcements that one node must store.
+#[derive(Default, PartialEq)]
+pub(super) struct SettingsInUse {
+    pub announcements: Vec<Announcement>,
+    /// The node's incarnation ID. A new incarnation may lack the announcements.
+    pub incarnation: Option<IncarnationId>,
+}
 
 /// A timer that periodically records on one node which settings this proxy relies on.
 #[derive(Default)]
-pub(super) struct SettingsInUseAnnouncer(Mutex<Option<Announcement>>);
-
-struct Announcement {
-    keys: Vec<&'static str>,
-    sent_at: Instant,
-}
+pub(super) struct SettingsInUseAnnouncer(Mutex<Option<(SettingsInUse, Instant)>>);
 
 impl SettingsInUseAnnouncer {
-    /// Returns the operations that set the in-use markers `keys`, if they are new or due at `now`.
+    /// Returns the operations that announce `settings`, if they are new or due at `now`.
     pub(super) fn due(
         &self,
         now: Instant,
         probe_interval: Duration,
-        keys: Vec<&'static str>,
+        mut settings: SettingsInUse,
     ) -> Vec<Operation> {
+        if mutant!("new-incarnation-gets-no-announcement") {
+            settings.incarnation = None;
+        }
+
         let ttl = ANNOUNCEMENT_TTL.max(INTERVAL_DIVISOR * probe_interval);
         let mut last = self.0.lock();
-        if let Some(last) = &*last
-            && last.keys == keys
-            && now < last.sent_at + ttl / INTERVAL_DIVISOR
+        if let Some((sent, sent_at)) = &*last
+            && *sent == settings
+            && now < *sent_at + ttl / INTERVAL_DIVISOR
         {
             return Vec::new();
         }
 
-        let keys = &last.insert(Announcement { keys, sent_at: now }).keys;
-        let ms = ceil_millis(ttl);
-        keys.iter()
-            .map(|&key| Operation::WriteMetadata {
-                key: key.into(),
-                line: "1".into(),
-                ms,
-                before: None,
-            })
-            .collect()
+        let mut writes =
+            Vec::from_iter(settings.announcements.iter().map(|it| write(it.key(), ttl)));
+        // A full server accepts a deletion, and then all further writes of the same script.
+        if !writes.is_empty() && !mutant!("full-server-gets-no-announcement") {
+            writes.insert(0, write(PROBE_KEY, Duration::ZERO));
+        }
+        *last = Some((settings, now));
+        writes
+    }
+}
+
+/// Returns the operation that sets `key`, or deletes it if `ttl` is zero.
+fn write(key: &str, ttl: Duration) -> Operation {
+    Operation::WriteMetadata {
+        key: key.into(),
+        line: "1".into(),
+        ms: ceil_millis(ttl),
+        before: None,
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use redlockd_engine::node_identity::EndpointStatus;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::sleep;
 
@@ -28,11 +29,18 @@ pub async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> 
     }
 }
 
-/// Returns whether `endpoint`, which is `host:port` with an optional `/database`, refuses connections.
-pub(super) async fn is_refused(endpoint: &str) -> bool {
+/// Tries to connect to `endpoint`, which is `host:port` with an optional `/database`.
+pub(super) async fn test_endpoint(endpoint: &str) -> EndpointStatus {
     let address = endpoint.split('/').next().unwrap_or_default();
-    let result = TcpStream::connect(address).await;
-    result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    match TcpStream::connect(address).await {
+        Ok(_) => EndpointStatus::Accepting,
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => EndpointStatus::Refusing,
+        Err(_) => EndpointStatus::Silent,
+    }
+}
+
+pub(super) async fn is_refused(endpoint: &str) -> bool {
+    test_endpoint(endpoint).await == EndpointStatus::Refusing
 }
 
 async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {

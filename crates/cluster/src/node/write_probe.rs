@@ -15,7 +15,7 @@ use super::{NodeTimestamp, Operation, ReplyMetadata};
 
 /// The Redis key that the proxy writes to test whether a server accepts writes. No lock can use it,
 /// because the `redlockd:` prefix is reserved.
-const PROBE_KEY: &str = "redlockd:trial";
+pub(crate) const PROBE_KEY: &str = "redlockd:trial";
 
 /// The interval between test writes on a healthy server.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(10);

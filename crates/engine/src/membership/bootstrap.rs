@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::MembershipRecordState;
 use super::node::NodeMembership;
-use crate::membership_record::{RecordedRecovery, RecoveryReason};
+use crate::membership_record::{IncarnationId, RecordedRecovery, RecoveryReason};
 use crate::quorum::NodeIndex;
 
 /// The progress of verifying that the cluster is new.
@@ -77,6 +77,16 @@ impl Bootstrap {
     /// Returns whether `joining` is the node's initial recovery in a verified new cluster.
     pub(super) fn covers(&self, node: NodeIndex, joining: &RecordedRecovery) -> bool {
         matches!(&self.state, BootstrapState::Confirmed(ids) if ids[node] == joining.mark)
+    }
+
+    /// Returns whether `id` is the node's first incarnation in a verified new cluster.
+    pub(super) fn has_created(&self, node: NodeIndex, id: IncarnationId) -> bool {
+        if mutant!("bootstrapped-server-is-renamed") {
+            return false;
+        }
+
+        let BootstrapState::Confirmed(ids) = &self.state else { return false };
+        IncarnationId::parse(&ids[node]) == Some(id)
     }
 }
 

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use super::MembershipView;
 use super::known_policy::VersionedPolicy;
+use super::{Announcement, MembershipView};
 use crate::fencing::BLOCK_SIZE;
 use crate::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
@@ -64,37 +64,34 @@ impl MembershipView {
         )
     }
 
-    /// Returns whether this proxy must keep other proxies from storing `resume` by a rollout.
-    #[doc(hidden)]
-    pub fn opposes_resume(&self) -> bool {
-        self.policy.opposes_resume()
-    }
-
     /// Returns whether this proxy stores `resume` once no other proxy opposes it.
     #[doc(hidden)]
     pub fn wants_resume(&self) -> bool {
-        self.policy.wants_resume()
+        self.policy.opposing_announcement() == Some(Announcement::Wait)
     }
 
-    /// Starts storing `resume`, because every running proxy asks for it.
+    /// Starts storing the configured policy if only the `missing` announcement has prevented that.
+    /// Returns whether the policy has changed.
     #[doc(hidden)]
-    pub fn roll_out_resume(&mut self) {
-        if self.wants_resume() {
-            self.advance_policy(DataLossPolicy::Resume);
+    pub fn roll_out_policy(&mut self, missing: Announcement) -> bool {
+        let is_due = self.policy.opposing_announcement() == Some(missing);
+        if is_due {
+            self.learn_policy(Some(self.policy.rolled_out()));
         }
+        is_due
     }
 
-    /// Starts storing `wait` again if a rollout has stored `resume` without this proxy's consent.
+    /// Starts storing `wait` again if a rollout has stored `resume` although this proxy relies on
+    /// `wait`. Returns whether the policy has changed.
     #[doc(hidden)]
-    pub fn revert_unwanted_rollout(&mut self) {
-        if self.policy.must_revert_rollout() {
-            self.advance_policy(DataLossPolicy::Wait);
-        }
+    pub fn revert_unwanted_rollout(&mut self) -> bool {
+        self.policy.must_revert_rollout()
+            && self.may_change_policy()
+            && self.roll_out_policy(Announcement::Resume)
     }
 
-    fn advance_policy(&mut self, policy: DataLossPolicy) {
-        let version = self.policy.version() + 1;
-        self.learn_policy(Some((version, policy)));
+    pub(super) fn may_change_policy(&self) -> bool {
+        !self.options.is_bootstrap_command || mutant!("bootstrap-changes-the-policy")
     }
 
     /// Starts storing an operator's policy on the nodes.

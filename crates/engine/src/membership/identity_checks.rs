@@ -14,8 +14,8 @@ use super::phase::Phase;
 use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 use crate::membership_record::{IncarnationId, STANDBY};
 use crate::node_identity::{
-    ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, NodeIdentity,
-    StartOptions,
+    AddressHash, ClusterId, DataLossPolicy, EndpointStatus, IdentityError, IdentityReading,
+    IdentityUpdate, NodeIdentity, StartOptions,
 };
 use crate::quorum::NodeIndex;
 
@@ -38,8 +38,8 @@ impl MembershipView {
         self.policy.set_explicit(options.is_policy_explicit);
     }
 
-    /// Takes the cluster ID, the policy and the incarnation IDs from the view that this one is to
-    /// replace after a reload.
+    /// Takes the cluster ID, the policy, the highest token and the incarnation IDs from the view
+    /// that this one is to replace after a reload.
     #[doc(hidden)]
     pub fn inherit_identity(&mut self, previous: &Self) {
         if mutant!("reload-forgets-the-cluster") {
@@ -49,6 +49,7 @@ impl MembershipView {
         self.identity.inherit(&previous.identity);
         self.policy.inherit(&previous.policy);
         self.inherit_only_name(previous);
+        self.on_token(previous.highest_token.number, Duration::ZERO);
 
         for (node, name) in self.cluster.nodes.iter().enumerate() {
             let Some(old) = previous.index_of(name) else { continue };
@@ -63,9 +64,15 @@ impl MembershipView {
     ///
     /// `has_new_primary` returns whether a node was discovered on a server that `previous` does not
     /// use. The endpoint cannot show that for a slot, which has the same one in every Redis Cluster.
+    /// `is_retry` is whether the same configuration was rejected before.
     #[doc(hidden)]
-    pub fn continues(&self, previous: &Self, has_new_primary: impl Fn(NodeIndex) -> bool) -> bool {
-        if self.follows_only_node(previous) || !previous.identity.has_accepted_any() {
+    pub fn continues(
+        &self,
+        previous: &Self,
+        is_retry: bool,
+        has_new_primary: impl Fn(NodeIndex) -> bool,
+    ) -> bool {
+        if self.follows_only_node(previous, is_retry) || !previous.identity.has_accepted_any() {
             return true;
         }
 
@@ -74,6 +81,21 @@ impl MembershipView {
             let is_same_server = previous.uses_endpoint(endpoint) && !has_new_primary(node);
             is_same_server || self.is_intact_member_of(node, previous)
         })
+    }
+
+    /// Returns whether the node's server has taken over from a replica whose `master_replid` is
+    /// `replid`.
+    #[doc(hidden)]
+    pub fn is_primary_of(&self, node: NodeIndex, replid: &str) -> bool {
+        if mutant!("any-replica-is-gone") {
+            return true;
+        }
+
+        // Another database of the same server has the replication ID, but not the cluster ID.
+        let has_cluster_id =
+            self.cluster_id().is_some() && self.identity.stored_id(node) == self.cluster_id();
+        let own = &self.nodes[node].process().replication.current().replid;
+        has_cluster_id && !replid.is_empty() && **own == *replid
     }
 
     fn uses_endpoint(&self, endpoint: Option<&Arc<str>>) -> bool {
@@ -153,6 +175,7 @@ impl MembershipView {
         };
         let conditions = FollowConditions {
             takes_any_name: self.options.is_only_node_unnamed && self.resumes(),
+            accepts_silence: self.resumes() || mutant!("silence-counts-under-wait"),
             may_have_valid_leases: self.may_have_valid_leases(now),
         };
 
@@ -209,10 +232,15 @@ impl MembershipView {
         self.identity.endpoint_to_test(node, &self.cluster.nodes)
     }
 
-    /// Records whether the result of [`Self::endpoint_to_test`] refuses connections.
+    /// Records the result of a connection attempt to [`Self::endpoint_to_test`].
     #[doc(hidden)]
-    pub fn on_endpoint_tested(&mut self, endpoint: Arc<str>, is_refused: bool) {
-        self.identity.on_endpoint_tested(endpoint, is_refused);
+    pub fn on_endpoint_tested(
+        &mut self,
+        endpoint: Arc<str>,
+        status: EndpointStatus,
+        now: Duration,
+    ) {
+        self.identity.on_endpoint_tested(endpoint, status, now);
     }
 
     /// Returns the write that gives the node's refused server this node's name, if it is due.
@@ -231,13 +259,11 @@ impl MembershipView {
             cluster = Some(self.identity.propose_id(self.now_ms(node, now)));
         }
 
-        let name = &self.cluster.nodes[node];
-        let is_named = reading.identity.node == *name;
         let new = NodeIdentity {
             cluster,
             policy: self.policy.stored(),
-            named_at: if is_named { reading.identity.named_at } else { Some(reading.address) },
-            node: name.clone(),
+            named_at: self.due_named_at(node, reading),
+            node: self.cluster.nodes[node].clone(),
         };
 
         // A recovery's record names the server, so its hostname is needed before any ID exists.
@@ -255,6 +281,18 @@ impl MembershipView {
             needs_record: self.cluster_id().is_none(),
             ..IdentityUpdate::default()
         }
+    }
+
+    /// Returns the hostname that the server must store, or `None` if no proxy may rename it.
+    fn due_named_at(&self, node: NodeIndex, reading: &IdentityReading) -> Option<AddressHash> {
+        let is_bootstrapped =
+            self.incarnation(node).is_some_and(|id| self.bootstrap.has_created(node, id));
+        if is_bootstrapped || self.identity.has_established_name(node) {
+            return None;
+        }
+
+        let is_named = reading.identity.node == self.cluster.nodes[node];
+        if is_named { reading.identity.named_at } else { Some(reading.address) }
     }
 
     /// Returns whether the server has a membership record that this proxy maintains.

@@ -2,6 +2,7 @@
 //!
 //! See `docs/design/protocol/recovery.md`, "Changing the policy".
 
+use super::Announcement;
 use crate::membership_record::RecoveryReason;
 use crate::node_identity::{DataLossPolicy, IdentityReading};
 
@@ -27,11 +28,18 @@ pub(super) struct KnownPolicy {
     configured: DataLossPolicy,
     /// Whether `nodes.on_data_loss` is set, and not just left at its default.
     is_explicit: bool,
+    /// Whether this proxy has been able to grant leases under `wait`.
+    has_served_under_wait: bool,
 }
 
 impl KnownPolicy {
     pub(super) fn new() -> Self {
-        Self { stored: None, configured: DataLossPolicy::Wait, is_explicit: false }
+        Self {
+            stored: None,
+            configured: DataLossPolicy::Wait,
+            is_explicit: false,
+            has_served_under_wait: false,
+        }
     }
 
     pub(super) fn configure(&mut self, policy: DataLossPolicy) {
@@ -44,6 +52,11 @@ impl KnownPolicy {
 
     pub(super) fn inherit(&mut self, previous: &Self) {
         self.stored = previous.stored;
+        self.has_served_under_wait = previous.has_served_under_wait;
+    }
+
+    pub(super) fn on_voting_quorum(&mut self) {
+        self.has_served_under_wait |= self.in_effect() == DataLossPolicy::Wait;
     }
 
     /// Merges `policy`, and returns whether the known policy has changed.
@@ -111,8 +124,9 @@ impl KnownPolicy {
     /// a server that had kept its data.
     pub(super) fn resumes(&self, has_read_voter: bool) -> bool {
         // The stored `resume` may come from a snapshot that precedes a change to `wait`.
-        let may_be_outdated =
-            !has_read_voter && self.has_unwanted_resume_from(PolicySource::FirstStart);
+        let is_unwanted = self.has_unwanted_resume_from(PolicySource::FirstStart)
+            || self.has_unwanted_resume_from(PolicySource::Rollout);
+        let may_be_outdated = is_unwanted && !has_read_voter;
         if self.has_conflict() || may_be_outdated {
             return false;
         }
@@ -131,29 +145,52 @@ impl KnownPolicy {
         self.is_explicit && self.has_unwanted_resume_from(PolicySource::FirstStart)
     }
 
-    pub(super) fn opposes_resume(&self) -> bool {
-        if mutant!("wait-is-not-announced") {
-            return false;
+    /// Returns the announcement of the policy in effect, if this proxy asks for that policy.
+    pub(super) fn own_announcement(&self) -> Option<Announcement> {
+        match self.announcement()? {
+            Announcement::Wait if mutant!("wait-is-not-announced") => None,
+            Announcement::Resume if mutant!("resume-is-not-announced") => None,
+            announcement => (self.configured == self.in_effect()).then_some(announcement),
         }
-        self.configured == DataLossPolicy::Wait && self.may_roll_out()
     }
 
-    pub(super) fn wants_resume(&self) -> bool {
-        if mutant!("resume-is-not-rolled-out") {
-            return false;
+    /// Returns the announcement of the policy in effect, if this proxy asks for the other policy.
+    pub(super) fn opposing_announcement(&self) -> Option<Announcement> {
+        match self.announcement()? {
+            Announcement::Wait if mutant!("resume-is-not-rolled-out") => None,
+            Announcement::Resume if mutant!("abandoned-resume-stays") => None,
+            announcement => (self.configured != self.in_effect()).then_some(announcement),
         }
-        self.configured == DataLossPolicy::Resume && self.may_roll_out()
     }
 
+    /// Returns the announcement of the policy in effect, or `None` if no rollout may change it.
+    fn announcement(&self) -> Option<Announcement> {
+        match (self.in_effect(), self.source()) {
+            (_, PolicySource::Command) | (DataLossPolicy::Resume, PolicySource::FirstStart) => None,
+            (DataLossPolicy::Resume, PolicySource::Rollout) => Some(Announcement::Resume),
+            (DataLossPolicy::Wait, _) => Some(Announcement::Wait),
+        }
+    }
+
+    /// Returns whether a rollout has stored `resume`, although this proxy relies on `wait`.
     pub(super) fn must_revert_rollout(&self) -> bool {
         if mutant!("rollout-is-final") {
             return false;
         }
-        self.has_unwanted_resume_from(PolicySource::Rollout)
+
+        let mut relies_on_wait = self.is_explicit || self.has_served_under_wait;
+        if mutant!("starting-proxy-reverts-resume") {
+            relies_on_wait = true;
+        }
+        if mutant!("running-proxy-follows-resume") {
+            relies_on_wait = self.is_explicit;
+        }
+        relies_on_wait && self.has_unwanted_resume_from(PolicySource::Rollout)
     }
 
-    fn may_roll_out(&self) -> bool {
-        self.in_effect() == DataLossPolicy::Wait && self.source() != PolicySource::Command
+    /// Returns the configured policy with the next version.
+    pub(super) fn rolled_out(&self) -> VersionedPolicy {
+        (self.version() + 1, self.configured)
     }
 
     /// Returns whether `source` has stored `resume`, although this proxy does not ask for it.

@@ -40,6 +40,7 @@ use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;
 use crate::validity::{DriftFactor, ceil_millis};
 
+mod announcements;
 mod anonymous_server;
 mod bootstrap;
 mod data_loss_policy;
@@ -69,8 +70,11 @@ mod settings;
 mod standby;
 mod stored_list;
 mod stored_max_ttl;
+mod token_floor;
 mod vote_status;
 
+#[doc(hidden)]
+pub use announcements::{Announcement, AnnouncementReading, AnnouncementWatch};
 #[doc(hidden)]
 pub use anonymous_server::AnonymousServerConflict;
 use bootstrap::Bootstrap;
@@ -82,6 +86,7 @@ use known_settings::KnownSettings;
 use node::{NodeMembership, TokenBlock};
 use node_lists::NodeLists;
 use phase::Phase;
+use token_floor::SeenToken;
 
 #[doc(hidden)]
 pub use key_prefixes::listed_key_prefixes;
@@ -233,6 +238,7 @@ pub struct MembershipView {
     others_have_no_table: bool,
     /// The highest token block that any node has reported, even if that node has since lost it.
     latest_block: TokenBlock,
+    highest_token: SeenToken,
     /// The configured address and the `run_id` of the counter server that this proxy relies on.
     counter_in_use: Option<(Arc<str>, Arc<str>)>,
     /// The time of the first contact with any node.
@@ -265,6 +271,7 @@ impl MembershipView {
             routes: Arc::default(),
             others_have_no_table: false,
             latest_block: TokenBlock::default(),
+            highest_token: SeenToken::default(),
             counter_in_use: None,
             began: None,
             needs_broadcast: false,
@@ -441,6 +448,10 @@ impl MembershipView {
 
             let is_settled = self.is_up_to_date(node);
             self.nodes[node].set_settled(is_settled);
+        }
+
+        if self.has_voting_quorum(self.quorum()) {
+            self.policy.on_voting_quorum();
         }
     }
 

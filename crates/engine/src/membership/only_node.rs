@@ -47,7 +47,12 @@ impl MembershipView {
 
     /// Returns whether a reload under `resume` leads from the only node's unusable server to one
     /// with the same cluster ID, such as its promoted replica.
-    pub(super) fn follows_only_node(&self, previous: &Self) -> bool {
+    pub(super) fn follows_only_node(&self, previous: &Self, is_retry: bool) -> bool {
+        // Sooner or later, a retry coincides with a pause of the old server.
+        if is_retry && !mutant!("retry-follows-the-only-node") {
+            return false;
+        }
+
         let [new] = &self.nodes[..] else { return false };
         let [old] = &previous.nodes[..] else { return false };
         self.resumes() && new.is_reachable() && !old.is_reachable() && self.is_cluster_id_stored()

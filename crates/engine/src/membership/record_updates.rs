@@ -210,6 +210,12 @@ impl MembershipView {
     }
 
     pub(super) fn rejoin_delay(&self, node: NodeIndex) -> Duration {
+        // The delay slows two servers that displace each other, which takes another node's record.
+        let is_only_node = self.list_quorum().listed() == 1 && self.previous_quorum().is_none();
+        if is_only_node && !mutant!("only-node-waits-to-rejoin") {
+            return Duration::ZERO;
+        }
+
         let jitter = MIN_REJOIN_DELAY.mul_f64((self.jitter_of(node) % 1_000) as f64 / 1_000.0);
         let backoff = 2_u32.saturating_pow(self.nodes[node].rejoin_count().min(8));
         ((MIN_REJOIN_DELAY + jitter) * backoff).min(MAX_REJOIN_DELAY)

@@ -7,8 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MembershipView;
 use super::next_node_list::ListChangeBlocker;
+use super::{Announcement, MembershipView};
 use crate::lease::Ttl;
 use crate::quorum::{MAX_NODES, Quorum};
 use crate::reconfiguration::{self, is_same};
@@ -20,6 +20,14 @@ pub struct SettingFlags {
     pub nodes: bool,
     /// The flag for `max_ttl`.
     pub max_ttl: bool,
+}
+
+impl SettingFlags {
+    /// Returns the announcements of the flagged settings.
+    pub(super) fn announcements(self) -> impl Iterator<Item = Announcement> {
+        let nodes = self.nodes.then_some(Announcement::NodeList);
+        nodes.into_iter().chain(self.max_ttl.then_some(Announcement::MaxTtl))
+    }
 }
 
 /// The settings that one group's nodes store, as one proxy sees them.

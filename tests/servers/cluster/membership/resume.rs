@@ -125,7 +125,7 @@ async fn wait_for_policy(proxy: &Proxy, policy: &str) {
 }
 
 #[tokio::test]
-async fn a_rollout_stores_resume_until_another_proxy_starts() {
+async fn a_rollout_stores_resume_until_a_proxy_asks_for_wait() {
     let mut cluster = Cluster::start(3);
     let proxy = Proxy::start(&cluster, &RESUME).await;
     cluster.wait_for_id().await;
@@ -134,7 +134,10 @@ async fn a_rollout_stores_resume_until_another_proxy_starts() {
     wait_for_voting(&proxy, 3).await;
     wait_for_policy(&proxy, "resume").await;
 
-    let _default = Proxy::start(&cluster, &[]).await;
+    let default = Proxy::start(&cluster, &[]).await;
+    super::address_reload::wait_for_log(&default, "follows `resume`").await;
+
+    let _explicit = Proxy::start(&cluster, &["--nodes-on-data-loss", "wait"]).await;
     wait_for_policy(&proxy, "wait").await;
 }
 

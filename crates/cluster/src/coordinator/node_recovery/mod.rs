@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join3, try_join3};
+use futures::future::{BoxFuture, join, try_join3};
 use parking_lot::Mutex;
 use redlock_types::text;
-use redlockd_engine::fencing::TokenBlockEnd;
+use redlockd_engine::fencing::{Token, TokenBlockEnd};
 use redlockd_engine::membership::{
     self, FencingCounterKind, RecoveringNode, RecoveryAction, ResumptionDetector,
 };
@@ -27,9 +27,9 @@ use tracing::{info, warn};
 use super::fanout::{ask, latest_time};
 use super::hold_repair::is_denied;
 use super::migration_commit_vote::CommitVoteAction;
+use super::rollout_detection;
 use super::token::counter_sync;
 use super::token::quorum_counter::NodeTokenCounters;
-use super::{policy_rollout, rollout_detection};
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
@@ -126,8 +126,7 @@ impl NodeRecovery {
         // Boxing makes this crate compile the loops, which shortens the build of the last crate.
         Box::pin(async move {
             let rollouts = rollout_detection::run(&self.membership, &self.links, &*self.env);
-            let policy = policy_rollout::run(&self.membership, &self.links, &*self.env);
-            join3(self.recover_nodes(), rollouts, policy).await;
+            join(self.recover_nodes(), rollouts).await;
         })
     }
 
@@ -476,6 +475,10 @@ impl NodeRecovery {
                 counters.base = counters.base.max(metadata.time.micros);
             }
         }
+
+        // An earlier recovery may have used a clock that is ahead of all these.
+        let valid = Token::new(counters.highest()).map_or(counters.base, Token::get);
+        counters.base = self.membership.choose_token_base(valid, self.env.now());
         self.write_counters(recovering, &counters).await
     }
 

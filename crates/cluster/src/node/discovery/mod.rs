@@ -102,6 +102,11 @@ impl Discovery {
         }))
     }
 
+    /// Connects to the node's last primary, without a discovery. Returns `None` after an error.
+    pub(super) async fn open_last_primary(&self) -> Option<RedisConnection> {
+        self.dialer.open(&self.current.last_address()?, &self.login).await.ok()
+    }
+
     /// Opens a pub/sub connection to the same server as the command connection.
     pub(super) async fn listen(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
         self.current

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlockd_engine::mutant;
-use redlockd_engine::node_identity::{IdentityError, IdentityUpdate};
+use redlockd_engine::node_identity::{EndpointStatus, IdentityError, IdentityUpdate};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
 use tokio::time::Instant;
@@ -138,8 +138,12 @@ impl NodeLink {
         let Some(endpoint) = membership.update(|view, node| view.endpoint_to_test(node)) else {
             return;
         };
-        let test = self.call_before_use(async { Ok(self.node.is_stopped(&endpoint).await) }).await;
-        membership.update(|view, _| view.on_endpoint_tested(endpoint, test == Ok(true)));
+        let test =
+            self.call_before_use(async { Ok(self.node.test_endpoint(&endpoint).await) }).await;
+        let status = test.unwrap_or(EndpointStatus::Silent);
+
+        let now = membership.elapsed(self.env.now());
+        membership.update(|view, _| view.on_endpoint_tested(endpoint, status, now));
     }
 
     /// Waits until the check is worth repeating. Fails if the server is the wrong one, so that its

@@ -1,8 +1,10 @@
 //! Opens a link's connection, and checks that its server can be used.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership_record::ANONYMOUS;
+use redlockd_engine::node_identity::EndpointStatus;
 
 use super::NodeLink;
 use crate::node::operation_queue::Reachability;
@@ -68,7 +70,7 @@ impl NodeLink {
         let test = async {
             // The primary can outlive the Sentinels or cluster members in the URL.
             if let Some(primary) = &primary
-                && !self.node.is_stopped(primary).await
+                && self.node.test_endpoint(primary).await != EndpointStatus::Refusing
             {
                 return Ok(false);
             }
@@ -76,6 +78,17 @@ impl NodeLink {
         };
 
         !self.is_up() && self.call_before_use(test).await == Ok(true)
+    }
+
+    /// Returns the `master_replid` of the node's last server, or `None` unless that is a replica.
+    pub(crate) async fn followed_replid(&self) -> Option<Arc<str>> {
+        if self.is_up() {
+            return None;
+        }
+
+        let probe = async { Ok(self.node.probe_last_server().await) };
+        let server = self.call_before_use(probe).await.ok()??;
+        (&*server.role != "master").then_some(server.replication.replid)
     }
 
     fn validate_placement(&self, placement: &DiscoveredPrimary) -> Result<(), Reachability> {

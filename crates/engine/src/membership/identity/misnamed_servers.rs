@@ -3,13 +3,27 @@
 //! See `docs/design/protocol/identity.md`, "Misnamed servers".
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Identity;
 use crate::membership::servers_in_use::IN_USE_TTL;
 use crate::node_identity::{IdentityReading, IdentityUpdate, NodeIdentity};
 use crate::quorum::NodeIndex;
 
+/// The time for which a server can vote under a name that is due to a stale DNS answer.
+const MAX_STALE_DNS_TIME: Duration = Duration::from_secs(600);
+
 impl Identity {
+    /// Returns whether the node's server has voted for so long that its name must be right.
+    pub(crate) fn has_established_name(&self, node: NodeIndex) -> bool {
+        if mutant!("established-server-is-renamed") {
+            return false;
+        }
+
+        let server = &self.servers[node];
+        server.voting_since.is_some_and(|since| server.read_at >= since + MAX_STALE_DNS_TIME)
+    }
+
     /// Returns whether the server got its name through the hostname that this proxy configures for
     /// that name, and the hostname now leads to another server.
     ///

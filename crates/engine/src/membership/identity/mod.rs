@@ -34,6 +34,8 @@ struct ServerIdentity {
     accepted: Option<Arc<str>>,
     /// The incarnation ID that last voted at that endpoint.
     last_voter: Option<IncarnationId>,
+    /// The time since which every accepted reading has shown that incarnation as a voter.
+    voting_since: Option<Duration>,
     /// The endpoint of the last refused server, and the time at which it lost its identity.
     refused: Option<(Arc<str>, Option<Duration>)>,
 }
@@ -57,10 +59,12 @@ impl ServerIdentity {
         checked?;
         self.check_vacancy(reading)?;
 
-        if let Some(record) = voting_record(reading) {
-            self.last_voter = Some(record.id);
-        } else if !self.has_accepted(reading) {
-            self.last_voter = None;
+        let voter = voting_record(reading).map(|record| record.id);
+        if voter != self.last_voter || self.voting_since.is_none() {
+            self.voting_since = voter.and(Some(self.read_at));
+        }
+        if voter.is_some() || !self.has_accepted(reading) {
+            self.last_voter = voter;
         }
         self.accepted = Some(reading.endpoint.clone());
         self.refused = None;

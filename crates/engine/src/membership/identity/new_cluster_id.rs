@@ -5,13 +5,38 @@
 //!
 //! See `docs/design/protocol/identity.md`, "Following a new ID".
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Identity, IdentityContext};
-use crate::node_identity::{ClusterId, IdentityError, IdentityReading, NewIdRemedy};
+use crate::node_identity::{
+    ClusterId, EndpointStatus, IdentityError, IdentityReading, NewIdRemedy,
+};
 use crate::quorum::{NodeIndex, Quorum};
+
+/// The time after which a silent server counts as stopped under `resume`.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The latest consecutive connection attempts to one endpoint that had the same result.
+#[derive(Clone, Copy, Debug)]
+struct EndpointTests {
+    status: EndpointStatus,
+    first_at: Duration,
+    last_at: Duration,
+}
+
+impl EndpointTests {
+    fn show_stopped_server(&self, accepts_silence: bool) -> bool {
+        match self.status {
+            EndpointStatus::Refusing => true,
+            EndpointStatus::Silent if accepts_silence && !mutant!("silence-never-counts") => {
+                self.last_at >= self.first_at + SILENCE_TIMEOUT || mutant!("silence-counts-at-once")
+            }
+            EndpointStatus::Silent | EndpointStatus::Accepting => false,
+        }
+    }
+}
 
 /// The facts that decide whether a proxy may change its cluster ID.
 #[derive(Debug, Default)]
@@ -21,8 +46,8 @@ pub(super) struct ClusterIdHistory {
     confirmed_at: Option<Duration>,
     /// The ID that the proxy had before it followed the current one.
     previous: Option<ClusterId>,
-    /// The endpoints of earlier servers that refuse connections.
-    stopped: BTreeSet<Arc<str>>,
+    /// The connection attempts to earlier servers, by endpoint.
+    tests: BTreeMap<Arc<str>, EndpointTests>,
 }
 
 impl ClusterIdHistory {
@@ -36,6 +61,8 @@ impl ClusterIdHistory {
 pub(crate) struct FollowConditions {
     /// Whether the only node's server may store any name.
     pub takes_any_name: bool,
+    /// Whether an old server that stays silent counts as stopped.
+    pub accepts_silence: bool,
     /// Whether `wait` still protects a lease that this proxy granted under its own ID.
     pub may_have_valid_leases: bool,
 }
@@ -81,7 +108,7 @@ impl Identity {
         let remedy = if self.history.is_configured {
             NewIdRemedy::Reconfigure
         } else if !self.is_newer(stored, context.names)
-            || !self.has_replaced_own_servers(stored, context, conditions.takes_any_name)
+            || !self.has_replaced_own_servers(stored, context, conditions)
         {
             NewIdRemedy::Restart
         } else if conditions.may_have_valid_leases {
@@ -99,7 +126,7 @@ impl Identity {
         let confirmed_at = quorum_time(quorum, read);
 
         self.history.confirmed_at = self.history.confirmed_at.max(Some(confirmed_at));
-        self.history.stopped.clear();
+        self.history.tests.clear();
     }
 
     /// Returns whether `id` was created after a majority last had the proxy's own ID.
@@ -127,19 +154,27 @@ impl Identity {
         &self,
         id: ClusterId,
         context: &IdentityContext<'_>,
-        takes_any_name: bool,
+        conditions: &FollowConditions,
     ) -> bool {
         let successors = self.readings_with(Some(id)).filter(|(node, reading)| {
             let name = &context.names[*node];
-            let has_name = takes_any_name || reading.identity.node == *name;
-            has_name && context.quorum.includes(*node) && self.is_old_server_gone(*node, name, id)
+            let has_name = conditions.takes_any_name || reading.identity.node == *name;
+            has_name
+                && context.quorum.includes(*node)
+                && self.is_old_server_gone(*node, name, id, conditions)
         });
         context.quorum.reached(successors.count())
     }
 
-    /// Returns whether the node's last endpoint refuses connections, has a server with `id`, or now
+    /// Returns whether the node's last endpoint has a stopped server or one with `id`, or now
     /// belongs to another node.
-    fn is_old_server_gone(&self, node: NodeIndex, name: &Arc<str>, id: ClusterId) -> bool {
+    fn is_old_server_gone(
+        &self,
+        node: NodeIndex,
+        name: &Arc<str>,
+        id: ClusterId,
+        conditions: &FollowConditions,
+    ) -> bool {
         // The connections of a reload have no last endpoint.
         let Some(endpoint) = &self.servers[node].accepted else { return false };
         if mutant!("new-id-is-followed-anywhere") {
@@ -151,8 +186,9 @@ impl Identity {
             .readings_with(self.cluster_id)
             .any(|(_, reading)| reading.endpoint == *endpoint && reading.identity.node != *name);
 
+        let tests = self.history.tests.get(endpoint);
         is_other_node
-            || self.history.stopped.contains(endpoint)
+            || tests.is_some_and(|tests| tests.show_stopped_server(conditions.accepts_silence))
             || self.readings_with(Some(id)).any(|(_, reading)| reading.endpoint == *endpoint)
     }
 
@@ -165,13 +201,16 @@ impl Identity {
         if is_new_id && endpoint != reading.endpoint { Some(endpoint) } else { None }
     }
 
-    /// Records whether the result of [`Self::endpoint_to_test`] refuses connections.
-    pub(crate) fn on_endpoint_tested(&mut self, endpoint: Arc<str>, is_refused: bool) {
-        if is_refused {
-            self.history.stopped.insert(endpoint);
-        } else {
-            self.history.stopped.remove(&endpoint);
-        }
+    /// Records the result of a connection attempt to [`Self::endpoint_to_test`].
+    pub(crate) fn on_endpoint_tested(
+        &mut self,
+        endpoint: Arc<str>,
+        status: EndpointStatus,
+        now: Duration,
+    ) {
+        let earlier = self.history.tests.get(&endpoint).filter(|tests| tests.status == status);
+        let first_at = earlier.map_or(now, |tests| tests.first_at);
+        self.history.tests.insert(endpoint, EndpointTests { status, first_at, last_at: now });
     }
 
     /// Returns whether the proxy has used the server, and has stored an ID on it that lost a race.
