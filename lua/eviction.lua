@@ -20,7 +20,7 @@ if type(stats) ~= 'string' then return nil end
 local evicted = string.match(stats, '\nevicted_keys:(%d+)')
 local owner, baseline = string.match(redis.call('GET', baseline_key) or '', '^(%S+) (%d+)$')
 if owner ~= run_id then baseline = ARGV[2] end
--- A proxy that stores identities omits the baseline only for a count of zero, or under `resume`.
+-- A proxy that stores identities omits the baseline only if the count started at zero.
 if owner ~= run_id and redis.call('GET', KEYS[4]) then baseline = '0' end
 
 local commands = string.match(stats, '\ntotal_commands_processed:(%d+)') or '0'

@@ -1,5 +1,5 @@
 -- Compares and swaps the node's membership record (M), which holds its own incarnation ID and those
--- of the other nodes.
+-- of the other nodes. A server's first record also gets an eviction baseline.
 --
 -- KEYS   the record key
 -- ARGV   the expected record (empty: none), the new record, the token ceiling as other nodes store
@@ -16,6 +16,12 @@ operations.M = function(key, expected, new, given)
   if (read(key) or '') ~= expected then return 0 end
   if given ~= '' then raise_ceiling(given) end
   call('SET', key, new)
+  -- A server without redlockd's keys has evicted no lock so far (see eviction.lua).
+  if expected == '' and not read('redlockd:identity') and not read('redlockd:evictions') then
+    local stats = try('INFO', 'stats')
+    local evicted = type(stats) == 'string' and string.match(stats, '\nevicted_keys:([1-9]%d*)')
+    if evicted then call('SET', 'redlockd:evictions', run_id .. ' ' .. evicted) end
+  end
   record = new
   return 1
 end

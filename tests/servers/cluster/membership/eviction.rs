@@ -87,6 +87,24 @@ async fn evictions_from_before_an_upgrade_cause_no_recovery() {
 }
 
 #[tokio::test]
+async fn a_change_to_wait_counts_only_the_evictions_since_the_first_start() {
+    let node = Redis::start(&EVICTING);
+    node.cli(&["SET", "cached", "1", "EX", "300"]);
+    evict(&node);
+    let proxy = Proxy::start_without_counter_server(&[node.url()], &RESUME).await;
+    proxy.ready().await;
+    let set_policy = |policy| assert_eq!(run(&proxy, &["nodes", "on-data-loss", policy]).code, 0);
+
+    set_policy("wait");
+    granted(&mut proxy.client().await, long_lease("job")).await;
+
+    set_policy("resume");
+    evict(&node);
+    set_policy("wait");
+    wait_for_quarantine(&proxy, 0).await;
+}
+
+#[tokio::test]
 async fn allow_unsafe_disables_the_check() {
     let cluster = with_managed_node();
     let proxy = Proxy::start_all_voting(&cluster, &["--allow-unsafe", "eviction"]).await;
