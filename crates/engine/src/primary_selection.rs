@@ -9,6 +9,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::membership_record::{EVICTED, MembershipRecord};
+
 /// How long a Sentinel's report of the primary stays valid, counted from when it was requested.
 pub const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 
@@ -16,19 +18,44 @@ pub const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 /// [`CONFIRMATION_VALIDITY`].
 pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 
+/// The server on which a slot's membership record was written, from the most preferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum RecordOrigin {
+    /// The slot's primary, so the slot needs no recovery.
+    ThisServer,
+    /// The primary before a failover, so the slot needs no recovery if that was lossless.
+    PreviousPrimary,
+    /// Any other server, or the slot has no valid record.
+    Other,
+}
+
+impl RecordOrigin {
+    /// Compares the text of a record with the primary's `run_id` and `master_replid2`.
+    pub fn of(record: &str, run_id: &str, previous_replid: Option<&str>) -> Self {
+        let Some(record) = MembershipRecord::parse(record) else { return Self::Other };
+        if *record.run_id == *run_id {
+            return Self::ThisServer;
+        }
+        if mutant!("failover-changes-the-voting-slot") {
+            return Self::Other;
+        }
+
+        let is_inherited = previous_replid == Some(&*record.replid) && *record.run_id != *EVICTED;
+        if is_inherited { Self::PreviousPrimary } else { Self::Other }
+    }
+}
+
 /// Chooses the one hash slot that votes for a Redis Cluster primary.
 ///
-/// A primary can own several configured slots, but may vote only once.
-///
-/// Each entry of `owned` is a slot number and a flag that is `true` if the slot's membership record
-/// has this server's `run_id`. A flagged slot needs no recovery, so it is preferred.
-pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> {
+/// A primary can own several configured slots, but may vote only once. Each entry of `owned` starts
+/// with a slot number.
+pub fn voting_slot(owned: impl IntoIterator<Item = (u16, RecordOrigin)>) -> Option<u16> {
     if mutant!("lowest-slot-always-votes") {
         return owned.into_iter().map(|(slot, _)| slot).min();
     }
 
-    let (slot, _) =
-        owned.into_iter().min_by_key(|&(slot, has_own_record)| (!has_own_record, slot))?;
+    let (slot, _) = owned.into_iter().min_by_key(|&(slot, origin)| (origin, slot))?;
     Some(slot)
 }
 
@@ -91,13 +118,16 @@ fn count_sentinels<'a, Address: 'a>(
 
 #[cfg(test)]
 mod tests {
+    use super::RecordOrigin::{Other, PreviousPrimary, ThisServer};
     use super::*;
 
     #[test]
     fn the_slot_with_a_matching_record_votes_and_otherwise_the_lowest() {
-        assert_eq!(voting_slot([(9, false), (5, false)]), Some(5));
-        assert_eq!(voting_slot([(5, false), (9, true)]), Some(9));
-        assert_eq!(voting_slot([(9, true), (7, true), (5, false)]), Some(7));
+        assert_eq!(voting_slot([(9, Other), (5, Other)]), Some(5));
+        assert_eq!(voting_slot([(5, Other), (9, ThisServer)]), Some(9));
+        assert_eq!(voting_slot([(9, ThisServer), (7, ThisServer), (5, Other)]), Some(7));
+        assert_eq!(voting_slot([(5, Other), (9, PreviousPrimary)]), Some(9));
+        assert_eq!(voting_slot([(5, PreviousPrimary), (9, ThisServer)]), Some(9));
         assert_eq!(voting_slot([]), None);
     }
 

@@ -137,6 +137,24 @@ async fn a_starting_proxy_prefers_the_slot_that_needs_no_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_shared_primary_keeps_its_voting_slot_in_a_planned_failover() {
+    let cluster = start_cluster(3, 1);
+    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let lease = granted(&mut proxy.client().await, long_lease("job")).await;
+    cluster.move_slot(SLOTS[0], 1).unwrap();
+    cluster.wait_until_stable().unwrap();
+    wait_for_node(&proxy, 0, "the remedy", |node| node.detail.contains("leave slot 10500")).await;
+
+    let old_primary = proxy.node(1).await.primary;
+    cluster.fail_over(SLOTS[1]).unwrap();
+    wait_for_node(&proxy, 1, "the same slot to vote on the new primary", |node| {
+        node.primary != old_primary && node.state() == NodeState::Up
+    })
+    .await;
+    assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_seed_that_leads_to_another_cluster_is_ignored() {
     let (ours, theirs) = (start_cluster(3, 0), start_cluster(1, 0));
     let seed = fault_gate::FaultGate::in_front_of(ours.members()[0].address().port()).await;

@@ -6,7 +6,7 @@ use std::process::Command;
 use redlockd_engine::mutants::ON_REAL_SERVERS;
 
 /// Each mutant, with the test that must catch it.
-const CATCHERS: [(&str, &str); 13] = [
+const CATCHERS: [(&str, &str); 14] = [
     ("batch-spans-groups", "a_batch_of_several_groups_is_rejected"),
     ("slot-scans-keep-the-prefix", "a_lock_survives_a_killed_primary"),
     ("migrating-slot-is-used", "a_migrating_slot_fails_every_call"),
@@ -14,6 +14,7 @@ const CATCHERS: [(&str, &str); 13] = [
     ("redirects-are-ignored", "a_moved_slot_fails_every_call"),
     ("each-slot-votes", "a_primary_with_two_slots_votes_once"),
     ("lowest-slot-always-votes", "a_starting_proxy_prefers_the_slot"),
+    ("failover-changes-the-voting-slot", "a_shared_primary_keeps_its_voting_slot"),
     ("slot-events-are-broadcast", "watch_reports_no_grant_for_a_refused_attempt"),
     ("subscription-outlives-connection", "watch_reports_a_gap_and_follows_its_slot"),
     ("one-sentinel-decides", "the_primary_of_a_minority_is_never_written_to"),

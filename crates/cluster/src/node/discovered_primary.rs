@@ -52,7 +52,10 @@ pub enum HashSlotProblem {
     #[error("the Redis Cluster is down and refuses commands")]
     ClusterDown,
     /// Another configured hash slot is on the same server, and each server has only one vote.
-    #[error("the slot has the same primary as slot {voting_slot}; each server has only one vote")]
+    #[error(
+        "the slot has the same primary as slot {voting_slot}; each server has only one vote, so \
+         move this slot and leave slot {voting_slot} in place"
+    )]
     SharedPrimary {
         /// The configured hash slot on that server whose vote is counted instead.
         voting_slot: u16,

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlockd_engine::membership_record::MembershipRecord;
 use redlockd_engine::mutant;
-use redlockd_engine::primary_selection::voting_slot;
+use redlockd_engine::primary_selection::{RecordOrigin, voting_slot};
 
 use super::cluster_members::{ClusterMembers, SlotMap};
 use super::dialer::{Dialer, ServerEndpoint};
@@ -17,7 +16,7 @@ use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::{RECORD_KEY, RespValue, Scripts};
 use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
-use crate::node::server_info::{config_value, field};
+use crate::node::server_info::{config_value, field, first_text};
 use crate::node::slot_commands::{ABSENT_KEY, SlotAccess, SlotCommandRewriter, slot_prefix};
 use crate::node::socket::RedisConnection;
 use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem};
@@ -207,25 +206,30 @@ impl SlotNode {
             placement.keys_per_scan = keys.and_then(|keys| keys.parse().ok()).unwrap_or_default();
         }
 
-        let run_id = field(&info, "run_id").unwrap_or_default();
-        placement.problem = self.ownership_problem(replies, run_id)?;
+        placement.problem = self.ownership_problem(replies, &info)?;
         self.invalidate_after_migration(socket, placement.problem.is_none()).await?;
         Ok(placement)
     }
 
     /// Returns the problem that excludes this hash slot from the quorum, if there is one.
     ///
-    /// `run_id` identifies the connected server. `records` has one reply per configured hash slot,
+    /// `info` is the connected server's `INFO`. `records` has one reply per configured hash slot,
     /// from reading that slot's membership record on the server.
     fn ownership_problem(
         &self,
         records: impl Iterator<Item = RespReply>,
-        run_id: &str,
+        info: &str,
     ) -> Result<Option<HashSlotProblem>, ConnectionError> {
+        let run_id = field(info, "run_id").unwrap_or_default();
+        let previous_replid = field(info, "master_replid2");
+
         let mut owned = Vec::new();
         for ((slot, _), reply) in self.slots.iter().zip(records) {
             match reply {
-                Ok(values) => owned.push((*slot, has_run_id(&values, run_id))),
+                Ok(values) => {
+                    let origin = RecordOrigin::of(first_text(&values), run_id, previous_replid);
+                    owned.push((*slot, origin));
+                }
                 Err(_) if *slot != self.slot => {}
                 Err(error) => {
                     return match HashSlotError::of(error.as_bytes()) {
@@ -274,14 +278,6 @@ impl SlotNode {
         }
         Ok(())
     }
-}
-
-/// Returns whether an `MGET` reply starts with a membership record that has this `run_id`.
-fn has_run_id(values: &RespValue, run_id: &str) -> bool {
-    let RespValue::List(values) = values else { return false };
-    let Some(RespValue::Bytes(text)) = values.first() else { return false };
-    MembershipRecord::parse(&String::from_utf8_lossy(text))
-        .is_some_and(|record| *record.run_id == *run_id)
 }
 
 fn closed(why: impl ToString) -> ConnectionError {
