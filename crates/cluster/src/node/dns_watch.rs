@@ -7,9 +7,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_engine::membership_record::ANONYMOUS;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
+use super::pipeline::CommandTransport;
+use super::resp;
+use super::server_info::first_text;
+use super::write_probe::PROBE_KEY;
 use super::{Connection, ConnectionError};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -17,13 +22,13 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits until `host` no longer resolves to `peer`, and leads to another usable Redis process than
-/// the one with `run_id`. `open` connects to the hostname.
+/// that of `current`, which has `run_id`. `open` connects to the hostname.
 ///
-/// A failed lookup changes nothing, and neither does another address of the same server. A server
-/// without a `run_id` cannot be recognized, so each new address counts as another server.
-pub(super) async fn moved<Server: Connection, Opening>(
+/// A failed lookup changes nothing, and neither does another address of the same server.
+pub(super) async fn moved<Server: Connection + CommandTransport, Opening>(
     host: &str,
     peer: SocketAddr,
+    current: &impl CommandTransport,
     run_id: impl Fn() -> Option<Arc<str>>,
     open: impl Fn() -> Opening,
 ) where
@@ -37,11 +42,35 @@ pub(super) async fn moved<Server: Connection, Opening>(
         }
 
         let opening = open();
-        if let Ok(Ok(server)) = timeout(PROBE_TIMEOUT, async { opening.await?.probe().await }).await
-            && server.unusable_reason().is_none()
-            && Some(server.run_id) != run_id()
-        {
+        let probe = async {
+            let new = opening.await?;
+            new.probe().await.map(|info| (new, info))
+        };
+        let Ok(Ok((new, info))) = timeout(PROBE_TIMEOUT, probe).await else { continue };
+        if info.unusable_reason().is_some() {
+            continue;
+        }
+
+        let is_same_server = if *info.run_id == *ANONYMOUS {
+            timeout(PROBE_TIMEOUT, shares_data(current, &new)).await == Ok(Ok(true))
+        } else {
+            Some(info.run_id) == run_id()
+        };
+        if !is_same_server {
             return;
         }
     }
+}
+
+/// Returns whether `new` can read a random key that is written through `current`.
+async fn shares_data(
+    current: &impl CommandTransport,
+    new: &impl CommandTransport,
+) -> Result<bool, ConnectionError> {
+    let key = format!("{PROBE_KEY}:{:032x}", rand::random::<u128>());
+    let ttl_ms = PROBE_TIMEOUT.as_millis().to_string();
+    current.exchange(1, |out| resp::write_command(out, &["SET", &key, "1", "PX", &ttl_ms])).await?;
+
+    let replies = new.exchange(1, |out| resp::write_command(out, &["GET", &key])).await?;
+    Ok(matches!(&replies[..], [Ok(value)] if first_text(value) == "1"))
 }

@@ -103,8 +103,8 @@ impl RedisConnection {
         let info = self.info.clone();
         let state = self.state.clone();
         self.dns_watch = Some(AbortOnDropHandle::new(spawn_boxed(async move {
-            dns_watch::moved(&host, peer, || field(info.get()?, "run_id").map(Arc::from), open)
-                .await;
+            let run_id = || field(info.get()?, "run_id").map(Arc::from);
+            dns_watch::moved(&host, peer, &state, run_id, open).await;
             state.lock().close(format!("{host} now resolves to another server than {peer}").into());
         })));
     }

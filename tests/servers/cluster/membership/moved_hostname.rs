@@ -1,5 +1,6 @@
 //! Tests a node whose hostname is pointed at another address while its server keeps running.
 
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -67,4 +68,61 @@ async fn a_restart_joins_a_new_cluster_while_the_old_server_still_runs() {
     proxy.restart().await;
     wait_for_voting(&proxy, 1).await;
     hold_on_first(1, &new, &proxy, "job").await;
+}
+
+/// Like [`forward`], but hides the server's `run_id`.
+async fn forward_anonymously(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
+    let listener = TcpListener::bind((ip, port)).await.unwrap();
+    let target = server.address();
+
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            client.set_nodelay(true).unwrap();
+            let (mut requests, mut to_client) = client.into_split();
+            let (replies, mut to_server) = TcpStream::connect(&target).await.unwrap().into_split();
+
+            tokio::spawn(async move { tokio::io::copy(&mut requests, &mut to_server).await });
+            tokio::spawn(async move {
+                let mut replies = BufReader::new(replies);
+                let mut line = String::new();
+                while replies.read_line(&mut line).await? > 0 {
+                    to_client.write_all(line.replace("run_id:", "hidden:").as_bytes()).await?;
+                    line.clear();
+                }
+                std::io::Result::Ok(())
+            });
+        }
+    }))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proxy_leaves_an_anonymous_server_only_for_another_server() {
+    let server = Redis::start(&[]);
+    let other = Redis::start(&[]);
+    let port = free_port();
+    let _relays = [
+        forward_anonymously("127.0.0.1", port, &server).await,
+        forward_anonymously("127.0.0.2", port, &server).await,
+        forward_anonymously("127.0.0.3", port, &other).await,
+    ];
+
+    let url = format!("redis://localhost:{port}");
+    let mut proxy = Proxy::start_without_counter_server(&[url], &RESUME).await;
+    let resolver = FakeResolver::new();
+    resolver.set_address("127.0.0.1");
+    proxy.process.kill();
+    proxy.environment = resolver.environment();
+    proxy.restart().await;
+    wait_for_voting(&proxy, 1).await;
+
+    resolver.set_address("127.0.0.2");
+    let test_keys = || server.cli(&["KEYS", "redlockd:trial:*"]);
+    let first =
+        until("a comparison", || async { Some(test_keys()).filter(|it| !it.is_empty()) }).await;
+    let has_new_key = || test_keys().lines().any(|key| !first.contains(key));
+    until("the next comparison", || async { has_new_key().then_some(()) }).await;
+    assert!(!proxy.log().contains("resolves to another server"));
+
+    resolver.set_address("127.0.0.3");
+    until("the move", || async { record(&other) }).await;
 }
