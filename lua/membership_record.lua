@@ -14,8 +14,13 @@
 arity.M = 3
 operations.M = function(key, expected, new, given)
   if (read(key) or '') ~= expected then return 0 end
-  if given ~= '' then raise_ceiling(given) end
-  call('SET', key, new)
+  local function write()
+    if given ~= '' then raise_ceiling(given) end
+    call('SET', key, new)
+  end
+  -- A server that restarts with its data can be full, and its leases need its vote.
+  if expected ~= '' and string.find(expected .. new, ' joining=', 1, true) then even_if_full(write) else write() end
+
   -- A server without redlockd's keys has evicted no lock so far (see eviction.lua).
   if expected == '' and not read('redlockd:identity') and not read('redlockd:evictions') then
     local stats = try('INFO', 'stats')

@@ -38,7 +38,11 @@ operations.b = function(key, request)
   end
   local ballot = own .. ' ' .. own_commit .. ' ' .. own_abort
   local after = ballot .. ' ' .. string.format('%.0f', since)
-  if after ~= before and action ~= 'read' then call('SET', key, after) end
+  if after ~= before and action == 'resync' then
+    even_if_full(call, 'SET', key, after)
+  elseif after ~= before and action ~= 'read' then
+    call('SET', key, after)
+  end
   return {ballot, since + 0 > 0 and math.max(now - since, 0) or 0}
 end
 

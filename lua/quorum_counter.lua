@@ -94,7 +94,7 @@ operations.V = function(_, recovery_id, least, numbers)
   if recovery_id ~= '' and not is_joining(recovery_id) then return 0 end
   -- A new base must not hide that a voting node has lost its counters.
   stored_base()
-  raise_bucket('base', least)
-  for bucket, number in string.gmatch(numbers, '(%d+)=(%d+)') do raise_bucket(bucket, number) end
+  even_if_full(raise_bucket, 'base', least)
+  for bucket, number in string.gmatch(numbers, '(%d+)=(%d+)') do even_if_full(raise_bucket, bucket, number) end
   return 1
 end

@@ -148,6 +148,7 @@ mod chosen {
             ("repair-ignores-tombstones", "if not has_ended(key, value) and call", "if call"),
             ("repair-adds-a-second-version", "if copy == value then copy = nil end", "copy = nil"),
             ("renewal-ignores-tombstones", "if not has_tombstones then", "if true then"),
+            ("full-server-cannot-recover", "even_if_full(write) else", "write() else"),
             ("late-copy-is-accepted", "not is_migrating() or ", ""),
             ("hold-tombstone-expires", "if hold_ms then", "if false then"),
             (

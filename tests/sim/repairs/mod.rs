@@ -1,6 +1,7 @@
 //! Scripted scenarios in which an automatic repair must wait for evidence, and act once it has it.
 
 mod addresses;
+mod full_server;
 mod rollouts;
 mod token_floor;
 
@@ -20,7 +21,13 @@ const MAX_TTL_MS: u64 = 2_000;
 type Script = fn(ScenarioDriver) -> BoxFuture<'static, ()>;
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
-    [rollouts::scenarios(), addresses::scenarios(), token_floor::scenarios()].concat()
+    [
+        rollouts::scenarios(),
+        addresses::scenarios(),
+        token_floor::scenarios(),
+        full_server::scenarios(),
+    ]
+    .concat()
 }
 
 /// Returns a scenario on a newly bootstrapped cluster, with the quorum counter.

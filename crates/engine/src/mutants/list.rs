@@ -426,6 +426,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a restored only node waits for other nodes"),
     ("seen-tokens-are-forgotten",
      "a recovery restarts the quorum counter below a token that its proxy has seen"),
+    ("full-server-cannot-recover",
+     "a full server that restarts with its data does not vote again"),
     ("leftover-flag-ends-a-quarantine",
      "a proxy that restarts with `--nodes-bootstrap now` ends the quarantine of a used cluster"),
     ("new-id-is-refused",
