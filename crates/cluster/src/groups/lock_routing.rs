@@ -251,7 +251,8 @@ impl NodeGroupRouter {
                 }
                 _ => return Err(failure),
             };
-            if self.now() >= retry_until {
+            // An attempt under an outdated table can spend all its time on an unresponsive group.
+            if self.now() >= retry_until && self.routing.changes() == changes {
                 return Err(failure);
             }
 
