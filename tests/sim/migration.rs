@@ -9,12 +9,15 @@ use redlockd_cluster::coordinator::revoke::RevokeMode;
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
+use crate::partial::is_lease_traffic;
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::client::{Client, Outcome};
 use crate::world::proxy::LockRequest;
 use crate::world::{EU, WorldConfig};
 
 const LONGEST_MS: u64 = 3_000;
+
+const DESTINATION: [usize; 3] = [4, 5, 6];
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let size = WorldConfig {
@@ -113,10 +116,10 @@ async fn check_during_migration(stage: ScenarioDriver) {
     let (proxy, ttl) = (stage.world.proxy(0), Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap());
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(2_500).await;
-    (4..7).for_each(|site| stage.set_out_of_memory(site, true));
+    stage.drop_requests(0, &DESTINATION, Some(is_lease_traffic));
     stage.require("half a renewal", proxy.renew(&held.granted.id, ttl).await.is_err());
     stage.wait(20).await;
-    (4..7).for_each(|site| stage.set_out_of_memory(site, false));
+    stage.drop_requests(0, &DESTINATION, None);
     let left = proxy.check(&held.granted.id).await.ok().and_then(|lease| lease.validity);
     stage.require("time for ann", left.is_some_and(|left| left.as_millis() > 300));
     stage.wait(left.map_or(0, |left| left.as_millis()).saturating_sub(20)).await;
@@ -125,7 +128,7 @@ async fn check_during_migration(stage: ScenarioDriver) {
 
 /// Revokes one of Ann's two names during a migration. Her adoption fails but reports a remaining
 /// validity, which must outlast the end of her old session and of the migration.
-async fn partial_adoption(stage: ScenarioDriver, new_group_is_full: bool) {
+async fn partial_adoption(stage: ScenarioDriver, new_group_fails: bool) {
     stage.wait_for_voters(0, 3).await;
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(2_500).await;
@@ -143,11 +146,13 @@ async fn partial_adoption(stage: ScenarioDriver, new_group_is_full: bool) {
         "the revocation",
         groups.revoke(&revoked, None, RevokeMode::RunsOut).await.is_ok(),
     );
-    (4..7).for_each(|site| stage.set_out_of_memory(site, new_group_is_full));
+    if new_group_fails {
+        stage.drop_requests(0, &DESTINATION, Some(is_lease_traffic));
+    }
     let response = groups.adopt(&mut groups.adoption(id.clone(), both.ttl, 1), groups.now()).await;
     let has_time = response.ok().filter(|lease| !lease.held).map(|lease| lease.validity.is_some());
-    stage.require("time for ann if both groups keep it", has_time == Some(!new_group_is_full));
-    if !new_group_is_full {
+    stage.require("time for ann if both groups keep it", has_time == Some(!new_group_fails));
+    if !new_group_fails {
         drop(groups.release_unless_revoked(id).await);
         stage.wait(2_000).await;
         stage.require("no lock for bob", stage.try_acquire("bob", 1, LONGEST_MS).await.is_none());
