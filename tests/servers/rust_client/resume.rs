@@ -18,7 +18,8 @@ async fn cause_reconnects(cluster: &Cluster, client: &Client, gate: &FaultGate) 
 
     let refusals = async {
         loop {
-            client.lock("refused").acquire().await.unwrap_err();
+            // A full server grants a lock whose batch has already made another write.
+            drop(client.lock("refused").acquire().await);
         }
     };
     tokio::select! {

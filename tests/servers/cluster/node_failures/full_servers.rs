@@ -55,8 +55,8 @@ async fn every_type_of_lease_is_renewed_adopted_and_released() {
         proxy.idle().await;
         for node in &cluster.nodes {
             node.cli(&["CONFIG", "SET", "maxmemory", "1"]);
+            assert_contains(&node.cli(&["SET", "cache", "x"]), &["OOM"]);
         }
-        assert_unavailable(&acquire_error(&mut client, request_for("new")).await, &["OOM"]);
 
         let downgrade = proto::RenewRequest { lock_id: writer, downgrade: true, ttl: seconds(280) };
         client.renew(downgrade).await.unwrap();
