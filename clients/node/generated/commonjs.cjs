@@ -195,9 +195,9 @@ get(`${task?.name}:${date.toISOString()}`)}async#isOnHold(name){try{if(await thi
 release().catch(()=>{});return false}catch(error){if(error instanceof import_error_classes.Contended)return error.holdLeft!==null;if(error instanceof import_error_classes.NotAllowed)
 return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.
 has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
-now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){const firstTtl=Math.
-max(duration,MIN_TTL);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,and,ttl:firstTtl,atMostEvery:0}:
-{...common,ttl:MIN_TTL,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){
+const firstTtl=Math.max(duration,MIN_TTL);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,
+and,ttl:firstTtl,atMostEvery:0}:{...common,ttl:MIN_TTL,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
 ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
@@ -206,10 +206,10 @@ const expiry=await this.#stored.renew(ttl,retryUntil);this.#storedUntil=Math.max
 splice(0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
 if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
 push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
-const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),now()).then(()=>void 0,error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof
-import_error_classes.Lost)this.#lose("it expired or was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){
-this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().
-catch(()=>{});this.#observer.onEnded()}};var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),retryUntil).then(()=>void 0,error2=>error2);
+if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or was revoked");else
+this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){
+this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
@@ -302,65 +302,73 @@ const held2=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held2))
 this.#locks.isAvailable=value}client(options={}){return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const locks=this.#locks;
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
-covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto2=require("node:crypto");var import_promises3=require("node:timers/promises");var import_node_buffer=require("node:buffer");var import_node_crypto=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto.createHash)(
+covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto2=require("node:crypto");var import_promises3=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
+()=>clearTimeout(timer))})}var import_node_buffer=require("node:buffer");var import_node_crypto=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto.createHash)(
 "sha256").update(data).digest("hex");var toBytes=key=>Buffer.isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[
 ...clients].map(({isCluster,options})=>({db:isCluster?0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.
 compare(other.prefix));return resource=>{const key=Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPlain=key.length<=MAX_KEY_BYTES&&
 (0,import_node_buffer.isUtf8)(key)&&!new RegExp("\\p{Cc}","u").test(text)&&!text.startsWith(HASH_PREFIX);return`${namespace}/${db}/${isPlain?text:HASH_PREFIX+sha256(
-key)}`}}var held=new Map;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;async function acquireLease(client2,identity,{
-duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity;const key=keyOf(identity);let hasEnded=false;const observer={onLost(reason){
-const lock2=held.get(key)?.lock;if(lock2)lock2.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=true;held.delete(key)}};const spec=fixedSpec(
-names,duration,wait,ownerLabel(owner,ownerSuffix(value)));const handle=await backend.lockFixed(spec,observer).catch(error=>{if(!(error instanceof import_error_classes.Invalid)||
-names.length===1)throw error;throw new import_error_classes.Invalid(`${error.message}; lock at most 64 resources together, for at most \`limits.max_ttl\`, and the\
-n call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity){const lease=held.get(keyOf(identity));if(lease)
-return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity.names[0])}; to extend a lock in another process, use \`detac\
-h\` and \`attach\``)}var isHeldHere=identity=>held.has(keyOf(identity));async function releaseLease(client2,identity){const key=keyOf(identity);const lease=held.
-get(key);held.delete(key);const revocation={reason:"released with the lock's value",ownerSuffix:ownerSuffix(identity.value)};const releases=lease?[lease.handle.
-release()]:identity.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));if((await Promise.all(releases)).includes(false))throw lostError(
-identity.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
+key)}`}}var held=new Map;var FAILOVER_TIMEOUT=100;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;
+async function acquireLease(client2,identity,{duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity;const key=keyOf(identity);
+let hasEnded=false;const observer={onLost(reason){const lock2=held.get(key)?.lock;if(lock2)lock2.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=
+true;held.delete(key)}};const spec=fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value)));const handle=await backend.lockFixed(spec,observer).catch(
+error=>{if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(`${error.message}; lock at most\
+ 64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity){
+const lease=held.get(keyOf(identity));if(lease)return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity.names[0])}; \
+to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){try{const holder=value===void 0?{}:{ownerSuffix:ownerSuffix(
+value)};return await client2[INTERNALS]().backend.revoke({name,reason:"released by name",retryFor:FAILOVER_TIMEOUT,...holder})}catch{return false}}async function releaseLease(client2,identity){
+const key=keyOf(identity);const lease=held.get(key);held.delete(key);const revocation={reason:"released with the lock's value",ownerSuffix:ownerSuffix(identity.
+value)};const releases=lease?[lease.handle.release()]:identity.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));if((await Promise.all(
+releases)).includes(false))throw lostError(identity.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
 const{stage=process.env.REDLOCKD_STAGE?.trim(),namespace=process.env.REDLOCKD_NAMESPACE?.trim(),client:client2}=settings;if(!STAGES.includes(stage)){throw new import_error_classes.Invalid(
 `the stage is ${describe(stage)}; set \`stage\` or REDLOCKD_STAGE to one of ${STAGES.join(", ")}`)}if(typeof namespace!=="string"||!NAMESPACE.test(namespace)){throw new import_error_classes.Invalid(
 `the namespace is ${describe(namespace)}; set \`namespace\` or REDLOCKD_NAMESPACE to 1 to 64 letters, digits, ".", "_" or "-"`)}if(client2!==void 0&&!client2?.[INTERNALS])
 throw new import_error_classes.Invalid("`client` must be a redlockd client, such as `new Client()`");if(stage!=="redis"&&Object.values(scripts).some(script=>typeof script===
 "function")){throw new import_error_classes.Invalid("redlockd cannot run custom Lua scripts; remove them, or use the options of `Client.lock`")}return{stage,namespace,
-client:client2}}var WATCHER2=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var meanDelay=({retryDelay,retryJitter})=>Math.max(retryDelay||0,retryJitter/
-4||0,1);var waitLimit=settings=>settings.retryCount===-1?Infinity:Math.max(settings.retryCount||0,0)*meanDelay(settings);function defineRedlock(library){if(!library.
-ExecutionError)throw new import_error_classes.Invalid("redlockd/redlock requires version 5 of the package `redlock`; upgrade it, or use `Client`");return class Redlock extends library.
-default{#stage;#nameOf;#ownClient;constructor(clients,settings={},scripts={}){super(clients,settings,scripts);const{stage,namespace,client:client2}=migrationSettings(
-settings,scripts);this.#stage=stage;this.#nameOf=nameMapping(namespace,this.clients);this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){
-if(this.#isLibraryCall(resources,duration))return super.acquire(resources,duration,overrides);this.#checkDuration(duration);const settings={...this.settings,...overrides};
-const unique=[...new Map([...resources].map(resource=>[this.#nameOf(resource),resource])).values()];if(this.#stage==="both")return this.#acquireBoth(unique,duration,
-settings);const lock2=new library.Lock(this,unique,(0,import_node_crypto2.randomBytes)(16).toString("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(
+client:client2}}var WATCHER2=Symbol("watcher");var NO_RETRIES={retryCount:0};var EXTEND_FAILURE_DELAY=50;var UNUSED_REDIS_TIMEOUT=2e3;var acquiredHere=new WeakSet;function markAcquired(lock2){
+acquiredHere.add(lock2);return lock2}var succeeds=async call=>await waitAtMost(call.then(Boolean,()=>false),UNUSED_REDIS_TIMEOUT)===true;var meanDelay=({retryDelay,
+retryJitter})=>Math.max(retryDelay||0,retryJitter/4||0,1);var waitLimit=settings=>settings.retryCount===-1?Infinity:Math.max(settings.retryCount||0,0)*meanDelay(
+settings);function defineRedlock(library){if(!library.ExecutionError)throw new import_error_classes.Invalid("redlockd/redlock requires version 5 of the package \
+`redlock`; upgrade it, or use `Client`");return class Redlock extends library.default{#stage;#nameOf;#ownClient;constructor(clients,settings={},scripts={}){super(
+clients,settings,scripts);const{stage,namespace,client:client2}=migrationSettings(settings,scripts);this.#stage=stage;this.#nameOf=nameMapping(namespace,this.clients);
+this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){if(this.#isLibraryCall(resources,duration))
+return markAcquired(await super.acquire(resources,duration,overrides));this.#checkDuration(duration);const settings={...this.settings,...overrides};const unique=[
+...new Map([...resources].map(resource=>[this.#nameOf(resource),resource])).values()];if(this.#stage==="both")return this.#acquireBoth(unique,duration,settings);
+const lock2=new library.Lock(this,unique,(0,import_node_crypto2.randomBytes)(16).toString("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(
 lock2,duration,waitLimit(settings),settings),duration,settings)}async extend(existing,duration,settings){const{resources,value,expiration}=existing;if(this.#isLibraryCall(
-resources,duration)||expiration<Date.now())return super.extend(existing,duration,settings);this.#checkDuration(duration);const copy=new library.Lock(this,resources,
-value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(existing));await lease.handle.extend(duration);const lock2=this.#stage===
-"both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(lock2,lease,duration,settings)}catch(error){existing.expiration=Math.
-min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises3.setTimeout)(Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-
-Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);const identity=this.#identify(
-lock2);const needsOnlyOne=this.#stage==="both"&&!isHeldHere(identity);lock2.expiration=0;const failure=await releaseLease(this.#client,identity).then(()=>void 0,
-error=>error);const released={attempts:this.#attempts()};if(needsOnlyOne&&!failure)return super.release(lock2,NO_RETRIES).catch(()=>released);const result=this.#stage===
-"both"?await super.release(lock2,settings):released;if(failure&&!(needsOnlyOne&&failure instanceof import_error_classes.Lost))throw this.#libraryError(failure);
-return result}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??settingsOrRoutine;if(this.#stage==="redis"||typeof routine!==
-"function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;const signal=controller.signal;const watcher={
-abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},inner=>{inner.
-addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
-const lease=this.#stage!=="redis"&&this.#client.forceRelease(this.#nameOf(resource));await Promise.allSettled([lease]);const keys=this.#stage==="redlockd"?[]:[...this.
-clients].map(redis=>redis.del(resource));return(await Promise.all([lease,...keys])).some(Boolean)}#needsLease(resources){return this.#stage!=="redis"&&resources.
-length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<
-Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({resources,value}){return{
-names:[...new Set([...resources].map(this.#nameOf))],value}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.
-max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/meanDelay(settings))){const first=await super.acquire(resources,duration,
-{...settings,retryCount});const lease=await this.#acquireLease(first,duration,timeLeft(),settings).catch(async error=>{await super.release(first,NO_RETRIES).catch(
-()=>{});throw error});try{first.expiration=(await this.#restart(first,duration,settings)).expiration;return this.#bind(first,lease,duration,settings)}catch(error){
-await releaseLease(this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({resources,value},duration,settings){const once={
-...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,once)}catch{return super.acquire.call(Object.
-create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER2]:watcher}){const onLost=cause=>{const error=this.#libraryError(
-cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,wait,onLost});if(watcher)watcher.fencingToken=lease.
-handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*(1-(settings?.driftFactor??this.
-settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),this.#validity(duration,settings));
-lease.lock=lock2;return Object.assign(lock2,{expiration:Math.min(lock2.expiration,leaseEnd),fencingToken:lease.handle.token})}#attempts(error){const clients=[...this.
-clients];return[Promise.resolve({membershipSize:clients.length,quorumSize:Math.floor(clients.length/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(
-error&&clients.map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;
-const vote=cause instanceof import_error_classes.Contended||cause instanceof import_error_classes.Lost?new library.ResourceLockedError(cause.message):cause;this.
-emit("error",vote);const message="The operation was unable to achieve a quorum during its retry window.";return Object.assign(new library.ExecutionError(message,
-this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});
+resources,duration)||expiration<Date.now()){const lock2=await super.extend(existing,duration,settings);return acquiredHere.has(existing)?markAcquired(lock2):lock2}
+this.#checkDuration(duration);const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(
+existing));await lease.handle.extend(duration);const lock2=this.#stage==="both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(
+lock2,lease,duration,settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises3.setTimeout)(
+Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!acquiredHere.has(lock2)&&
+lock2.resources.length>0)return this.#releaseByValue(lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage===
+"both")acquiredHere.delete(lock2);lock2.expiration=0;const failure=await releaseLease(this.#client,this.#identify(lock2)).then(()=>void 0,error=>error);const result=this.#stage===
+"both"?await super.release(lock2,settings):{attempts:this.#attempts()};if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
+const identity=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){await Promise.all(identity.names.map(name=>tryRevoke(this.#client,name,lock2.value)));
+return super.release(lock2,settings)}const failure=await releaseLease(this.#client,identity).then(()=>void 0,error=>error);const release=super.release(lock2,this.#stage===
+"both"&&failure?settings:NO_RETRIES);const hadKey=await(this.#stage==="both"?release.then(()=>true,()=>false):succeeds(release));if(failure&&!(hadKey&&failure instanceof
+import_error_classes.Lost))throw this.#libraryError(failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??
+settingsOrRoutine;if(this.#stage==="redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;
+const signal=controller.signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,
+[WATCHER2]:watcher},inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
+const name=this.#nameOf(resource);const lease=this.#stage==="redis"?tryRevoke(this.#client,name):this.#client.forceRelease(name);await Promise.allSettled([lease]);
+const keys=[...this.clients].map(async redis=>redis.del(resource));return(await Promise.all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).some(Boolean)}#needsLease(resources){
+return this.#stage!=="redis"&&resources.length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){
+if(duration>0&&duration<Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({
+resources,value}){return{names:[...new Set([...resources].map(this.#nameOf))],value}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(
+settings);const timeLeft=()=>Math.max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/meanDelay(settings))){const first=await super.
+acquire(resources,duration,{...settings,retryCount});const lease=await this.#acquireLease(first,duration,0,settings).catch(async error=>{await super.release(first,
+NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||error.cause instanceof import_error_classes.Unavailable;if(!isTemporary||
+timeLeft()===0)throw error;return this.#acquireLease(first,duration,timeLeft(),settings)});try{first.expiration=(await this.#restart(first,duration,settings)).expiration;
+return this.#bind(first,lease,duration,settings)}catch(error){await releaseLease(this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({
+resources,value},duration,settings){const once={...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,
+once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER2]:watcher}){
+const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,
+wait,onLost});if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.
+floor(duration*(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.
+handle.validFor()),this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,{expiration:Math.min(lock2.expiration,leaseEnd),
+fencingToken:lease.handle.token})}#attempts(error){const clients=[...this.clients];return[Promise.resolve({membershipSize:clients.length,quorumSize:Math.floor(clients.
+length/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(error&&clients.map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid||
+cause instanceof library.ExecutionError)return cause;const vote=cause instanceof import_error_classes.Contended||cause instanceof import_error_classes.Lost?new library.
+ResourceLockedError(cause.message):cause;this.emit("error",vote);const message="The operation was unable to achieve a quorum during its retry window.";return Object.
+assign(new library.ExecutionError(message,this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});

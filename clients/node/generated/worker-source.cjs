@@ -243,7 +243,7 @@ source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(s
 return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.
 stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)
 return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.
-load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
 ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
@@ -252,19 +252,19 @@ const expiry=await this.#stored.renew(ttl,retryUntil);this.#storedUntil=Math.max
 splice(0))cancel2()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
 if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
 push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
-const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),now()).then(()=>void 0,error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof
-import_error_classes.Lost)this.#lose("it expired or was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){
-this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().
-catch(()=>{});this.#observer.onEnded()}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
+const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),retryUntil).then(()=>void 0,error2=>error2);
+if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or was revoked");else
+this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){
+this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
 using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var unpackSpec=([name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,reason])=>({name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,
 atMostFor,shared,and,subtree,reason});var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
 2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
-child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_EARLY_FRACTION=1/12;function splitIntoBatches(leases){const batches=[];for(const lease of leases){if(!batches.at(-1)?.tryAdd(lease,lease.renewalBytes))batches.
-push(new Batch(lease,lease.renewalBytes))}return batches.map(({items})=>items)}function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(
-()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(()=>clearTimeout(timer))})}var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
+()=>clearTimeout(timer))})}var MAX_EARLY_FRACTION=1/12;function splitIntoBatches(leases){const batches=[];for(const lease of leases){if(!batches.at(-1)?.tryAdd(lease,lease.renewalBytes))batches.
+push(new Batch(lease,lease.renewalBytes))}return batches.map(({items})=>items)}var RenewalScheduler=class{#context;#scheduled=new Heap;#rejections;constructor(context2){
 this.#context=context2;this.#rejections=new BatchRejections(context2.clock)}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());
 const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,{lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){
 return this.#context.timers.at(instant,()=>this.#renew([lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){
@@ -302,18 +302,21 @@ e it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);th
 onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=
 true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,
 ()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximu\\
-m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix}){const options={semaphore:semaphores2.calls,until:clock2.
-now()+RETRY_TIMEOUT};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("Get",{name}),options)).response;if(!held2?.lease||!held2.
-owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{let isUnanswered=false;const onUnanswered=late=>{
+m hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}};async function revoke({clock:clock2,proxies:proxies2,semaphores:semaphores2},{name,reason,ownerSuffix,retryFor=RETRY_TIMEOUT}){const options={semaphore:semaphores2.
+calls,until:clock2.now()+retryFor};let ifLease;if(ownerSuffix){const{held:held2}=(await proxies2.retry(proxy=>proxy.call("Get",{name}),options)).response;if(!held2?.
+lease||!held2.owner?.endsWith(ownerSuffix))return false;ifLease=held2.lease}const outcome=await proxies2.retry(async proxy=>{let isUnanswered=false;const onUnanswered=late=>{
 isUnanswered=true;late.catch(()=>{})};try{const{deleted,free}=(await proxy.call("Revoke",{name,reason,ifLease,now:true},{onUnanswered})).response;if(deleted||free)
 return Boolean(deleted);throw new import_error_classes.Unavailable("the revocation response has no outcome; check that the address is a redlockd proxy")}catch(error){
 const{field,isUnavailable:isUnavailable2}=failureDetails(error);if(ifLease&&error instanceof import_error_classes.Invalid&&!field)return false;if(ifLease||!(isUnanswered||
 isUnavailable2))throw error;proxies2.markFailed(proxy);return new import_error_classes.Unavailable(\`the lock may or may not have been released: \${describeFailure(
-proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_TTL=36e5;function storedLease(context2,{name,lockId,expiry,holdEnd}){const{clock:clock2,timers:timers2,proxies:proxies2,semaphores:semaphores2}=context2;
-return{expiry:holdEnd??expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.at(instant,callback),release:storedUntil=>release(context2,
-{name,lockId,expiry:storedUntil}),renew:(ttl,until)=>proxies2.retry(async proxy=>{const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(Math.
-min(ttl,MAX_TTL))});if(response.lost)throw lostError(name,"it expired or was revoked",0);if(!response.renewed)throw new import_error_classes.Unavailable("the re\\
-newal response has no outcome; check that the address is a redlockd proxy");return leaseExpiry(clock2,sent,response.renewed)},{semaphore:semaphores2.renewals,until})}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+proxy,error)}\`)}},options);if(outcome instanceof Error)throw outcome;return outcome}var MAX_TTL=36e5;var MIN_ATTEMPT_TIME=20;function storedLease(context2,{name,lockId,expiry,holdEnd}){const{clock:clock2,timers:timers2,proxies:proxies2,semaphores:semaphores2}=context2;
+async function renewAt(proxy,ttl,onStart){const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(Math.min(ttl,MAX_TTL))},{onStart});if(response.
+lost)throw lostError(name,"it expired or was revoked",0);if(!response.renewed)throw new import_error_classes.Unavailable("the renewal response has no outcome; c\\
+heck that the address is a redlockd proxy");return leaseExpiry(clock2,sent,response.renewed)}function renew(ttl,until){const calls=[];return proxies2.retry(async proxy=>{
+let reportTimeout=()=>{};const call=renewAt(proxy,ttl,report=>{reportTimeout=report});calls.push(call);const timeout=Math.max((until-clock2.now())/2,MIN_ATTEMPT_TIME);
+const result=await waitAtMost(Promise.race([call,Promise.any(calls)]),timeout);if(result!=="overdue")return result;reportTimeout();throw new import_error_classes.Unavailable(
+"the renewal got no response in time")},{semaphore:semaphores2.renewals,until})}return{expiry:holdEnd??expiry,isHold:holdEnd!==void 0,now:()=>clock2.now(),at:(instant,callback)=>timers2.
+at(instant,callback),release:storedUntil=>release(context2,{name,lockId,expiry:storedUntil}),renew}}var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var MAX_MESSAGES_PER_EVENT=IS_BUN_OR_DENO?0:256;var port=import_node_worker_threads.parentPort;var{servers,credentials,batching,reportsRenewalErrors}=import_node_worker_threads.workerData;

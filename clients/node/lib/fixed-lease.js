@@ -15,6 +15,8 @@ const MIN_TTL = 100;
 const NOTICE = 500;
 /** The delay before a failed background renewal is repeated, in milliseconds. */
 const RETRY_DELAY = 250;
+/** How long one round of background renewals lasts at most, in milliseconds. */
+const RENEWAL_TIMEOUT = 2_000;
 
 /**
  * Returns the part of a duration on which a holder may rely despite clock drift, in milliseconds.
@@ -122,7 +124,8 @@ export class FixedLease {
   async #renewInBackground() {
     const { at, now } = this.#stored;
     const generation = this.#generation;
-    const error = await this.#renew(Math.max(this.#end - now(), MIN_TTL), now()).then(() => undefined, (error) => error);
+    const retryUntil = Math.min(now() + RENEWAL_TIMEOUT, this.#storedUntil);
+    const error = await this.#renew(Math.max(this.#end - now(), MIN_TTL), retryUntil).then(() => undefined, (error) => error);
     if (generation !== this.#generation) return;
 
     if (!error) this.#schedule();

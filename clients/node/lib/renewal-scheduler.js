@@ -3,6 +3,7 @@
 
 import { Batch, BatchRejections } from "./batch.js";
 import { Heap } from "./heap.js";
+import { waitAtMost } from "./wait-at-most.js";
 
 /** @import { CallOptions, RedlockProxy } from "./proxy.js" */
 /** @import { LeaseRenewer } from "./renewer.js" */
@@ -22,17 +23,6 @@ function splitIntoBatches(leases) {
     if (!batches.at(-1)?.tryAdd(lease, lease.renewalBytes)) batches.push(new Batch(lease, lease.renewalBytes));
   }
   return batches.map(({ items }) => items);
-}
-
-/**
- * Resolves to the result of `promise`, or to "overdue" after `timeout` milliseconds.
- * @type {<T>(promise: Promise<T>, timeout: number) => Promise<T | "overdue">}
- */
-function waitAtMost(promise, timeout) {
-  return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => resolve("overdue"), timeout);
-    promise.then(resolve, reject).finally(() => clearTimeout(timer));
-  });
 }
 
 export class RenewalScheduler {

@@ -10,8 +10,8 @@ import { failureDetails } from "./response.js";
  * Deletes the lease or hold on a name, and resolves to whether there was one.
  * @type {(context: Context, revocation: Revocation) => Promise<boolean>}
  */
-export async function revoke({ clock, proxies, semaphores }, { name, reason, ownerSuffix }) {
-  const options = { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT };
+export async function revoke({ clock, proxies, semaphores }, { name, reason, ownerSuffix, retryFor = RETRY_TIMEOUT }) {
+  const options = { semaphore: semaphores.calls, until: clock.now() + retryFor };
   /** @type {string | undefined} */
   let ifLease;
   if (ownerSuffix) {

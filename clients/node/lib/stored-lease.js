@@ -4,26 +4,54 @@ import { leaseExpiry } from "./deadline.js";
 import { Unavailable, lostError } from "./errors.js";
 import { release } from "./release.js";
 import { formatDuration } from "./response.js";
+import { waitAtMost } from "./wait-at-most.js";
 
 /** @import { Context, Grant, StoredLease } from "./types.js" */
 
 /** The longest TTL that any proxy allows, in milliseconds. */
 const MAX_TTL = 3_600_000;
+/** The shortest wait for a renewal before the next proxy is tried, in milliseconds. */
+const MIN_ATTEMPT_TIME = 20;
 
 /** @type {(context: Context, grant: Grant) => StoredLease} */
 export function storedLease(context, { name, lockId, expiry, holdEnd }) {
   const { clock, timers, proxies, semaphores } = context;
+
+  /** @type {(proxy: import("./proxy.js").RedlockProxy, ttl: number, onStart: (report: () => void) => void) => Promise<number>} */
+  async function renewAt(proxy, ttl, onStart) {
+    const { sent, response } = await proxy.call("Renew", { lockId, ttl: formatDuration(Math.min(ttl, MAX_TTL)) }, { onStart });
+    if (response.lost) throw lostError(name, "it expired or was revoked", 0);
+    if (!response.renewed) throw new Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy");
+    return leaseExpiry(clock, sent, response.renewed);
+  }
+
+  /**
+   * Gives each proxy half of the remaining time, so that a hung one delays neither the failover nor
+   * the report of a failure beyond `until`. A late response to an earlier attempt still counts.
+   * @type {StoredLease["renew"]}
+   */
+  function renew(ttl, until) {
+    /** @type {Promise<number>[]} */
+    const calls = [];
+    return proxies.retry(async (proxy) => {
+      let reportTimeout = () => {};
+      const call = renewAt(proxy, ttl, (report) => { reportTimeout = report; });
+      calls.push(call);
+
+      const timeout = Math.max((until - clock.now()) / 2, MIN_ATTEMPT_TIME);
+      const result = await waitAtMost(Promise.race([call, Promise.any(calls)]), timeout);
+      if (result !== "overdue") return result;
+      reportTimeout();
+      throw new Unavailable("the renewal got no response in time");
+    }, { semaphore: semaphores.renewals, until });
+  }
+
   return {
     expiry: holdEnd ?? expiry,
     isHold: holdEnd !== undefined,
     now: () => clock.now(),
     at: (instant, callback) => timers.at(instant, callback),
     release: (storedUntil) => release(context, { name, lockId, expiry: storedUntil }),
-    renew: (ttl, until) => proxies.retry(async (proxy) => {
-      const { sent, response } = await proxy.call("Renew", { lockId, ttl: formatDuration(Math.min(ttl, MAX_TTL)) });
-      if (response.lost) throw lostError(name, "it expired or was revoked", 0);
-      if (!response.renewed) throw new Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy");
-      return leaseExpiry(clock, sent, response.renewed);
-    }, { semaphore: semaphores.renewals, until }),
+    renew,
   };
 }

@@ -109,6 +109,8 @@ export interface Revocation {
   reason: string;
   /** If set, only a holder whose owner label ends with this text is affected. */
   ownerSuffix?: string;
+  /** How long failed requests are repeated, in milliseconds. */
+  retryFor?: number;
 }
 
 /** The source of a client's leases: the worker thread, or the in-memory test double. */

@@ -114,13 +114,39 @@ test("the drop-in", { concurrency: 5, timeout: 300_000 }, async (t) => {
     });
   }
 
+  for (const stage of ["redis", "redlockd"]) {
+    add(`${stage}: a release by name or by value frees both locks of a worker in both`, async (key) => {
+      const redlock = inStage(stage);
+      for (const release of [() => redlock.forceRelease(key), ({ value }) => new Lock(redlock, [key], value, [], 0).release()]) {
+        const lock = await inStage("both").acquire([key], HOUR);
+        await assert.rejects(new Lock(redlock, [key], "another value", [], 0).release(), ExecutionError);
+        assert.deepEqual([await redis.exists(key), await hasLease(key)], [1, true]);
+
+        assert(await release(lock));
+        assert.deepEqual([await redis.exists(key), await hasLease(key)], [0, false]);
+      }
+    });
+  }
+
+  add("a release by name does not need the server of another stage", async (key) => {
+    const service = new FakeService();
+    service.isAvailable = false;
+    const hungRedis = { del: () => new Promise(() => {}) };
+
+    for (const redlock of [inStage("redis", service.client()), new Redlock([hungRedis], { stage: "redlockd", namespace: "shop", client: locks })]) {
+      await redlock.acquire([key], HOUR);
+      assert.equal(await redlock.forceRelease(key), true);
+    }
+  });
+
   for (const isTaken of [false, true]) {
-    add(`both: the key ${isTaken ? "is taken" : "expires"} during the wait for the lease`, async (key) => {
+    add(`both: the key ${isTaken ? "is taken" : "is free"} during the wait for the lease`, async (key) => {
       const blocker = await inStage("redlockd").acquire([key], HOUR);
       const redlock = inStage("both");
       const waiting = redlock.acquire([key], HOUR, WAIT);
-      await until("the key", () => redis.exists(key));
-      await (isTaken ? redis.set(key, "another holder") : redis.del(key));
+      await once(redlock, "error");
+      await until("the release of the key", async () => !await redis.exists(key));
+      if (isTaken) await redis.set(key, "another holder");
 
       await Promise.all([once(redlock, "error"), blocker.release()]);
       if (isTaken) {

@@ -80,6 +80,24 @@ for (const [name, response, lostAt] of [["an outage", refused(503, "unavailable"
   }));
 }
 
+test("an extension passes over a hung proxy before the lock expires", simulated(async (sim) => {
+  const lock = await dropIn({ client: await sim.start(CAPPED, CAPPED) }).acquire(["a"], 9_000);
+  await sim.sleep(8_400);
+  const responses = [HANG];
+  for (const handlers of sim.handlers) handlers.Renew = () => responses.pop() ?? { renewed: { validity: "9s" } };
+
+  await lock.extend(9_000);
+  assert(sim.now < 9_000, `extended at ${sim.now}`);
+}));
+
+test("an extension at a hung proxy fails when the lock expires", simulated(async (sim) => {
+  const lock = await dropIn({ client: await sim.start({ ...CAPPED, Renew: () => HANG }) }).acquire(["a"], 9_000);
+  await sim.sleep(8_400);
+
+  await assert.rejects(lock.extend(9_000), ExecutionError);
+  assert(sim.now < 9_100, `failed at ${sim.now}`);
+}));
+
 test("closing the client signals `using`, and leaves its lock to expire", async () => {
   const service = new FakeService();
   const client = service.client();

@@ -4,8 +4,9 @@ import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { defaultClient } from "../client.js";
-import { Contended, Invalid, Lost } from "../errors.js";
-import { acquireLease, isHeldHere, releaseLease, requireLease } from "./leases.js";
+import { Contended, Invalid, Lost, Unavailable } from "../errors.js";
+import { waitAtMost } from "../wait-at-most.js";
+import { acquireLease, releaseLease, requireLease, tryRevoke } from "./leases.js";
 import { nameMapping } from "./names.js";
 import { migrationSettings } from "./settings.js";
 
@@ -17,6 +18,23 @@ const WATCHER = Symbol("watcher");
 const NO_RETRIES = { retryCount: 0 };
 /** The delay before a failed extension is reported, in milliseconds. */
 const EXTEND_FAILURE_DELAY = 50;
+/** How long the stage `redlockd` waits for Redis, which it does not depend on, in milliseconds. */
+const UNUSED_REDIS_TIMEOUT = 2_000;
+
+/** The `Lock` objects that this process has acquired. Any other may come from a neighbouring stage. */
+const acquiredHere = new WeakSet();
+
+/** @param {Lock} lock */
+function markAcquired(lock) {
+  acquiredHere.add(lock);
+  return lock;
+}
+
+/**
+ * Resolves to whether a call of Redis has a truthy result in time. It never rejects.
+ * @param {Promise<unknown>} call
+ */
+const succeeds = async (call) => await waitAtMost(call.then(Boolean, () => false), UNUSED_REDIS_TIMEOUT) === true;
 
 /** @typedef {{ fencingToken?: number, abort(error?: Error): void }} Watcher */
 /** @typedef {Partial<Settings> & { [WATCHER]?: Watcher }} CallSettings */
@@ -56,7 +74,7 @@ export function defineRedlock(library) {
 
     /** @type {(resources: string[], duration: number, overrides?: CallSettings) => Promise<Lock>} */
     async acquire(resources, duration, overrides) {
-      if (this.#isLibraryCall(resources, duration)) return super.acquire(resources, duration, overrides);
+      if (this.#isLibraryCall(resources, duration)) return markAcquired(await super.acquire(resources, duration, overrides));
       this.#checkDuration(duration);
       const settings = { ...this.settings, ...overrides };
       const unique = [...new Map([...resources].map((resource) => [this.#nameOf(resource), resource])).values()];
@@ -69,7 +87,10 @@ export function defineRedlock(library) {
     /** @type {(existing: Lock, duration: number, settings?: CallSettings) => Promise<Lock>} */
     async extend(existing, duration, settings) {
       const { resources, value, expiration } = existing;
-      if (this.#isLibraryCall(resources, duration) || expiration < Date.now()) return super.extend(existing, duration, settings);
+      if (this.#isLibraryCall(resources, duration) || expiration < Date.now()) {
+        const lock = await super.extend(existing, duration, settings);
+        return acquiredHere.has(existing) ? markAcquired(lock) : lock;
+      }
       this.#checkDuration(duration);
 
       // The library would refuse a lock whose expiration passes while redlockd extends it.
@@ -92,19 +113,35 @@ export function defineRedlock(library) {
 
     /** @type {(lock: Lock, settings?: CallSettings) => Promise<import("redlock").ExecutionResult>} */
     async release(lock, settings) {
+      if (!acquiredHere.has(lock) && lock.resources.length > 0) return this.#releaseByValue(lock, settings);
       if (!this.#needsLease(lock.resources)) return super.release(lock, settings);
-      const identity = this.#identify(lock);
-      // Another process may have taken the lock in a stage with only one of the two locks.
-      const needsOnlyOne = this.#stage === "both" && !isHeldHere(identity);
+      // An earlier call that failed may have released either lock.
+      if (this.#stage === "both") acquiredHere.delete(lock);
       lock.expiration = 0;
 
-      const failure = await releaseLease(this.#client, identity).then(() => undefined, (error) => error);
-      const released = { attempts: this.#attempts() };
-      if (needsOnlyOne && !failure) return super.release(lock, NO_RETRIES).catch(() => released);
-
-      const result = this.#stage === "both" ? await super.release(lock, settings) : released;
-      if (failure && !(needsOnlyOne && failure instanceof Lost)) throw this.#libraryError(failure);
+      const failure = await releaseLease(this.#client, this.#identify(lock)).then(() => undefined, (error) => error);
+      const result = this.#stage === "both" ? await super.release(lock, settings) : { attempts: this.#attempts() };
+      if (failure) throw this.#libraryError(failure);
       return result;
+    }
+
+    /**
+     * Releases whichever of the two locks exist, because the holder may be in another stage.
+     * @type {(lock: Lock, settings?: CallSettings) => Promise<import("redlock").ExecutionResult>}
+     */
+    async #releaseByValue(lock, settings) {
+      const identity = this.#identify(lock);
+      lock.expiration = 0;
+      if (this.#stage === "redis") {
+        await Promise.all(identity.names.map((name) => tryRevoke(this.#client, name, lock.value)));
+        return super.release(lock, settings);
+      }
+
+      const failure = await releaseLease(this.#client, identity).then(() => undefined, (error) => error);
+      const release = super.release(lock, this.#stage === "both" && failure ? settings : NO_RETRIES);
+      const hadKey = await (this.#stage === "both" ? release.then(() => true, () => false) : succeeds(release));
+      if (failure && !(hadKey && failure instanceof Lost)) throw this.#libraryError(failure);
+      return { attempts: this.#attempts() };
     }
 
     /**
@@ -133,11 +170,13 @@ export function defineRedlock(library) {
 
     /** @param {string} resource */
     async forceRelease(resource) {
-      const lease = this.#stage !== "redis" && this.#client.forceRelease(this.#nameOf(resource));
+      const name = this.#nameOf(resource);
+      // The holder may be in the stage `both`, so every stage tries both locks.
+      const lease = this.#stage === "redis" ? tryRevoke(this.#client, name) : this.#client.forceRelease(name);
       // Free redlockd's lock first, so that the next holder of the key does not lose its new lease.
       await Promise.allSettled([lease]);
-      const keys = this.#stage === "redlockd" ? [] : [...this.clients].map((redis) => redis.del(resource));
-      return (await Promise.all([lease, ...keys])).some(Boolean);
+      const keys = [...this.clients].map(async (redis) => redis.del(resource));
+      return (await Promise.all([lease, ...(this.#stage === "redlockd" ? keys.map(succeeds) : keys)])).some(Boolean);
     }
 
     /** @param {string[]} resources */
@@ -173,9 +212,12 @@ export function defineRedlock(library) {
       const timeLeft = () => Math.max(deadline - Date.now(), 0);
       for (let { retryCount } = settings; ; retryCount = Math.floor(timeLeft() / meanDelay(settings))) {
         const first = await super.acquire(resources, duration, { ...settings, retryCount });
-        const lease = await this.#acquireLease(first, duration, timeLeft(), settings).catch(async (error) => {
+        const lease = await this.#acquireLease(first, duration, 0, settings).catch(async (error) => {
+          // Wait without the key, which a killed process would leave for its whole duration.
           await super.release(first, NO_RETRIES).catch(() => {});
-          throw error;
+          const isTemporary = error.cause instanceof Contended || error.cause instanceof Unavailable;
+          if (!isTemporary || timeLeft() === 0) throw error;
+          return this.#acquireLease(first, duration, timeLeft(), settings);
         });
 
         try {
@@ -189,7 +231,7 @@ export function defineRedlock(library) {
     }
 
     /**
-     * Resets the timeout of the library's lock, or takes it again if it expired during the wait.
+     * Resets the timeout of the library's lock, or takes it again if it has ended.
      * @type {(lock: Lock, duration: number, settings: Settings) => Promise<Lock>}
      */
     async #restart({ resources, value }, duration, settings) {
@@ -228,7 +270,7 @@ export function defineRedlock(library) {
      */
     #bind(lock, lease, duration, settings) {
       const leaseEnd = Date.now() + Math.min(Math.floor(lease.handle.validFor()), this.#validity(duration, settings));
-      lease.lock = lock;
+      lease.lock = markAcquired(lock);
       return Object.assign(lock, { expiration: Math.min(lock.expiration, leaseEnd), fencingToken: lease.handle.token });
     }
 

@@ -23,6 +23,9 @@ import { sha256 } from "./names.js";
  */
 const held = new Map();
 
+/** The time that suffices to pass over proxies that refuse connections, in milliseconds. */
+const FAILOVER_TIMEOUT = 100;
+
 /** @param {LockIdentity} identity */
 const keyOf = ({ names, value }) => [value, ...[...names].sort()].join("\n");
 
@@ -74,8 +77,19 @@ export function requireLease(identity) {
   throw new Lost(`this process holds no lease of ${sanitize(identity.names[0])}; to extend a lock in another process, use \`detach\` and \`attach\``);
 }
 
-/** @param {LockIdentity} identity */
-export const isHeldHere = (identity) => held.has(keyOf(identity));
+/**
+ * Ends the lease of `value`, or any lease, for a stage that must also work without a proxy.
+ * Resolves to whether it did, and never rejects.
+ * @type {(client: Client, name: string, value?: string) => Promise<boolean>}
+ */
+export async function tryRevoke(client, name, value) {
+  try {
+    const holder = value === undefined ? {} : { ownerSuffix: ownerSuffix(value) };
+    return await client[INTERNALS]().backend.revoke({ name, reason: "released by name", retryFor: FAILOVER_TIMEOUT, ...holder });
+  } catch {
+    return false;
+  }
+}
 
 /**
  * Releases a lease of this or another process. Rejects with `Lost` if it had ended.
