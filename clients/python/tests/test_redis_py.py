@@ -18,6 +18,7 @@ from redis_servers import Deployment, redis
 import redlockd
 from redlockd import clock, redis_py
 from redlockd.redis_py.settings import lock_name
+from redlockd.redis_py.timed_lease import TimedLease
 from redlockd.testing import FakeService
 
 LockError = redis.exceptions.LockError
@@ -233,7 +234,25 @@ class Failures(DropInCase):
                 self.assertRaises(LockNotOwnedError, getattr(lock, notice))
                 self.assertFalse(lock.locked())
 
-    def test_a_key_that_ends_during_the_wait_is_taken_again(self):
+    def test_a_key_that_ends_before_the_grant_is_taken_again_unless_a_rival_has_it(self):
+        acquire = TimedLease.acquire
+        for timeout in (60, None):
+            for rival in (False, True):
+
+                def acquire_late(*arguments, rival=rival):
+                    self.redis.delete(self.key)
+                    if rival:
+                        self.redis.set(self.key, "rival")
+                    return acquire(*arguments)
+
+                lock = self.lock("both", timeout=timeout)
+                with patch.object(TimedLease, "acquire", acquire_late):
+                    self.assertIs(lock.acquire(blocking=False), not rival)
+                self.assertIs(self.lock().locked(), not rival)
+                self.assertEqual(self.redis.get(self.key), b"rival" if rival else lock.local.token)
+                lock.force_release()
+
+    def test_a_waiter_has_no_key_until_it_has_the_lease(self):
         for timeout in (60, None):
             for rival in (False, True):
                 self.service.hold(self.name)
@@ -241,6 +260,7 @@ class Failures(DropInCase):
                 with ThreadPoolExecutor() as threads:
                     acquire = threads.submit(lock.acquire)
                     until("the waiter", lambda: self.service._table._queue)
+                    self.assertFalse(self.redis.exists(self.key))
                     if rival:
                         self.redis.set(self.key, "rival")
                         self.service.free(self.name)
@@ -248,7 +268,6 @@ class Failures(DropInCase):
                         self.assertFalse(acquire.done())
                         self.redis.delete(self.key)
                     else:
-                        self.redis.delete(self.key)
                         self.service.free(self.name)
 
                 self.assertTrue(acquire.result())

@@ -109,18 +109,33 @@ class StagedLock:
         owner = process + self._owner_suffix(token)
         lease = TimedLease(self._settings.client, self._name)
         has_key = False
-        try:
-            if self._settings.uses_redis:
-                has_key = await self._take_key(token)
-                if not has_key:
-                    return None
 
-            wait = max(attempt.deadline - clock.now(), 0.0)
-            if await self._driver.proxy(lease.engine, lease.acquire(owner, timeout, wait), must_finish=False):
-                if not has_key or await self._refresh_key(token):
+        async def take_lease(deadline: float) -> bool:
+            acquire = lease.acquire(owner, timeout, max(deadline - clock.now(), 0.0))
+            return await self._driver.proxy(lease.engine, acquire, must_finish=False)
+
+        try:
+            if not self._settings.uses_redis:
+                return lease if await take_lease(attempt.deadline) else None
+
+            has_key = await self._take_key(token)
+            if not has_key:
+                return None
+
+            if await take_lease(clock.now()):
+                if await self._refresh_key(token):
                     return lease
-                await self._driver.proxy(lease.engine, lease.release())
-            if has_key:
+            else:
+                # A waiter that is killed must not leave a key, which may have no timeout.
+                await self._release_key(token)
+                has_key = False
+                if clock.now() >= attempt.deadline or not await take_lease(attempt.deadline):
+                    return None
+                if await self._take_key(token):
+                    return lease
+
+            await self._driver.proxy(lease.engine, lease.release())
+            if has_key:  # A lagging replica may have hidden it.
                 await self._release_key(token)
             return None
         except BaseException as error:
@@ -136,7 +151,7 @@ class StagedLock:
         return bool(await self._driver.redis(self._original.do_acquire(self._lock, token)))
 
     async def _refresh_key(self, token: object) -> bool:
-        """Resets the key's timeout after the wait for the lease, or retakes a key that has ended."""
+        """Resets the key's timeout after the request for the lease, or retakes a key that has ended."""
         lock = self._lock
         if lock.timeout:
             call = lock.lua_reacquire(keys=[lock.name], args=[token, int(lock.timeout * 1000)], client=lock.redis)
