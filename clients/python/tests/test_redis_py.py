@@ -293,6 +293,21 @@ class Failures(DropInCase):
         asyncio.run(cancel())
         until("both releases", lambda: not self.lock("both").locked())
 
+    def test_a_slow_release_keeps_the_token_of_the_next_task(self):
+        class Overtaken(redis_py.AsyncLock.configured(stage="redlockd", namespace="shop", client=self.locks)):
+            async def do_release(self, token):
+                await super().do_release(token)
+                await asyncio.create_task(self.acquire())
+
+        async def is_owned_after_a_handover():
+            async with self.deployment.connect(module=redis.asyncio) as client:
+                lock = Overtaken(client, self.key, timeout=60)
+                await lock.acquire()
+                await lock.release()
+                return await lock.owned()
+
+        self.assertTrue(asyncio.run(is_owned_after_a_handover()))
+
     def test_an_extension_adds_to_the_remaining_time_or_replaces_it(self):
         now = clock.now
         for seconds, replace_ttl, end in ((100, False, 200), (250, True, 250), (50, True, 50)):

@@ -38,6 +38,7 @@ _INSTALLED = (
     "force_release",
     "locked",
     "owned",
+    "release",
 )
 
 # A direct call of `do_acquire` does not wait.
@@ -137,6 +138,21 @@ class AsyncLock(_Additions, redis.asyncio.lock.Lock):
     async def owned(self) -> bool:
         """Returns whether this object's token holds the lock."""
         return await _staged(self, _ASYNCIO).owned()
+
+    # Older versions have a plain function, which clears the token before the release.
+    if inspect.iscoroutinefunction(_ASYNCIO.original.release):
+
+        async def release(self) -> None:
+            """Releases the lock, and keeps the token of a task that has acquired it meanwhile."""
+            staged = _staged(self, _ASYNCIO)
+            released = staged.last_grant
+            try:
+                await _ASYNCIO.original.release(self)
+            finally:
+                # redis-py 7.4 clears any token, and a queued waiter can overtake the release's response.
+                grant = staged.last_grant
+                if grant is not None and grant is not released and not grant.is_settled:
+                    self.local.token = grant.token
 
     async def do_release(self, expected_token: str | bytes) -> None:
         """Releases the lock of a token, which may come from another process."""

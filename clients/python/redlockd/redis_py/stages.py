@@ -75,8 +75,13 @@ class StagedLock:
         grant = self._find_grant(self._token)
         return None if grant is None else grant.lease
 
+    @property
+    def last_grant(self) -> Grant | None:
+        """The last successful acquire of this lock object, if any."""
+        return getattr(self._lock.local, "redlockd_grant", None)
+
     def _find_grant(self, token: object) -> Grant | None:
-        grant: Grant | None = getattr(self._lock.local, "redlockd_grant", None)
+        grant = self.last_grant
         if grant is None or grant.is_settled or token is None or grant.token != library.encode(self._lock, token):
             return None
         return grant
