@@ -90,8 +90,10 @@ func TestHoldUntilReleasedRejectsOptionsThatCannotBeStored(t *testing.T) {
 	})
 }
 
-func TestForceReleaseFailsOverUnlessItsResponseWasLost(t *testing.T) {
-	for retries, handler := range []http.HandlerFunc{hangs, noQuorum} {
+func TestForceReleaseFailsOverUnlessItMayHaveRun(t *testing.T) {
+	rejected := respondWith(http.StatusTooManyRequests, `{"code": "resource_exhausted"}`)
+	for index, handler := range []http.HandlerFunc{hangs, noQuorum, rejected} {
+		retries := []int{0, 0, 1}[index]
 		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
 			first.on("Revoke", handler)
 			second.on("Revoke", respondOK(`{"deleted": {}}`))

@@ -14,25 +14,25 @@ const revokeMethod = "redlock.v1.OperatorService/Revoke"
 // A holder that is still running finds the loss only at its next renewal, so the lock can have two
 // holders until then. To release a lock safely in another process, use [Lease.Detach].
 //
-// The error is an *Unavailable, *NotAllowed or *Invalid, or ctx.Err(). A request whose response is
-// lost may have freed the lock. It is not repeated, because that could end the next holder's lease.
+// The error is an *Unavailable, *NotAllowed or *Invalid, or ctx.Err(). A failed request that may have
+// freed the lock is not repeated, because that could end the next holder's lease.
 func (c *Client) ForceRelease(ctx context.Context, name string) (wasHeld bool, err error) {
 	if err := (Options{}).check(name); err != nil {
 		return false, err
 	}
 
-	var unanswered error
+	var inDoubt error
 	err = c.callAnyProxy(ctx, c.first.Load(), retryTimeout, func(via *proxy) (err error) {
 		wasHeld, err = via.revokeNow(ctx, name)
-		if failed, ok := err.(*Unavailable); ok && !failed.hadNoEffect && !failed.isProxyResponse && ctx.Err() == nil {
+		if failed, ok := err.(*Unavailable); ok && !failed.hadNoEffect && ctx.Err() == nil {
 			c.passOver(via)
-			unanswered = failed
+			inDoubt = failed
 			return nil
 		}
 		return err
 	})
-	if unanswered != nil {
-		return false, unanswered
+	if inDoubt != nil {
+		return false, inDoubt
 	}
 	return wasHeld, err
 }

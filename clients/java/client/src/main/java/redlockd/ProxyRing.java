@@ -176,9 +176,9 @@ final class ProxyRing {
       return result;
     }
 
-    /** Returns false for a Revoke without a response, whose retry could end the next lease. */
+    /** Returns false for a Revoke that may have run, whose retry could end the next lease. */
     private boolean isSafeToRetry(UnavailableException error) {
-      return error.hadNoEffect || error.isFromProxy || !(request.get() instanceof RevokeRequest);
+      return error.hadNoEffect || !(request.get() instanceof RevokeRequest);
     }
 
     private void retry(Proxy failed, UnavailableException error) {

@@ -51,7 +51,7 @@ class ProtocolTest {
   }
 
   @Test
-  void forceReleaseFailsOverUnlessItsResponseWasLost() throws Exception {
+  void forceReleaseFailsOverUnlessItMayHaveRun() throws Exception {
     locks.hold("a", "other");
     first.reject = request -> ScriptedProxy.brokenConnection();
     assertThatThrownBy(() -> client.forceRelease("a")).isInstanceOf(UnavailableException.class);
@@ -59,8 +59,12 @@ class ProtocolTest {
 
     first.reject = request -> null;
     second.reject = request -> ScriptedProxy.noQuorum();
+    assertThatThrownBy(() -> client.forceRelease("a")).isInstanceOf(UnavailableException.class);
+
+    first.reject = request -> Status.RESOURCE_EXHAUSTED.asRuntimeException();
+    second.reject = request -> null;
     assertThat(client.forceRelease("a")).isTrue();
-    assertThat(second.requests(Object.class)).hasSize(1);
+    assertThat(second.requests(Object.class)).hasSize(2);
   }
 
   @Test
