@@ -20,17 +20,17 @@ pub(super) fn scenarios() -> Vec<ScriptedScenario> {
 }
 
 /// Erases two nodes, and returns the token of the next grant.
-async fn lose_majority(stage: &ScenarioDriver) -> Option<u64> {
+async fn lose_majority(stage: &ScenarioDriver) -> u64 {
     stage.restart_empty(0).await;
     stage.restart_empty(1).await;
 
     let Job { client, held } = Job::start(&stage.world, 0, "job").await;
     client.release(&held).await;
-    stage.world.shared.state().history.leases[held.granted.lease].token
+    stage.world.shared.state().history.leases[held.granted.lease].token.expect("a token")
 }
 
 /// Returns a token from the clock of [`AHEAD`], and stops that node.
-async fn take_early_token(stage: &ScenarioDriver, policy: DataLossPolicy) -> Option<u64> {
+async fn take_early_token(stage: &ScenarioDriver, policy: DataLossPolicy) -> u64 {
     stage.set_policy(policy).await;
     stage.world.shared.state().sites[AHEAD].clock.offset_us += 60_000_000;
     stage.restart_empty(AHEAD).await;

@@ -509,7 +509,7 @@ impl SimConnection {
         let state = &mut *self.shared.state();
         let clock = state.sites[self.wire.site].wall_clock(now);
         for op in batch {
-            let restart = state.seen_tokens.find_restart(self.wire.proxy, op, clock);
+            let restart = state.seen_tokens.find_restart(self.wire.proxy, op, clock, now);
             state.history.uninformed_restarts.extend(restart);
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use redlockd_cluster::node::{NodeTimestamp, Op};
 use redlockd_engine::reply::Reply;
 
-use crate::oracle::history::UninformedRestart;
+use crate::oracle::history::{RunTime, UninformedRestart};
 
 /// The age up to which a base counts as a reading of its server's clock, in microseconds.
 const MAX_CLOCK_AGE_US: u64 = 2_000_000;
@@ -43,13 +43,18 @@ impl SeenTokens {
         proxy: usize,
         op: &Op,
         clock: NodeTimestamp,
+        at: RunTime,
     ) -> Option<UninformedRestart> {
-        let Op::LiftCounters { base, .. } = *op else { return None };
+        let Op::LiftCounters { base, ref mark, .. } = *op else { return None };
         let seen = self.by_proxy.get(&proxy).copied().unwrap_or_default();
         let least = seen.max(clock.micros - MAX_CLOCK_AGE_US);
 
         let highest_token = self.highest_token;
         let is_uninformed = (least..highest_token).contains(&base);
-        is_uninformed.then_some(UninformedRestart { base, highest_token })
+        let is_recovery = !mark.is_empty();
+        let is_clock_behind = clock.micros < highest_token;
+
+        let is_excused = is_recovery && is_clock_behind && is_uninformed;
+        is_excused.then_some(UninformedRestart { at, base, highest_token })
     }
 }

@@ -255,6 +255,7 @@ pub struct Fault {
 /// seen no higher value (`docs/design/protocol/tokens.md`, "Restoring counters after data loss").
 #[derive(Clone, Copy, Debug)]
 pub struct UninformedRestart {
+    pub at: RunTime,
     pub base: u64,
     /// The highest token that any proxy had seen.
     pub highest_token: u64,

@@ -24,7 +24,9 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             let newer = earliest
                 .get(&seen)
                 .filter(|(_, holder)| lease.granted_by < holder.not_before)
-                .filter(|(last, _)| !may_decrease(history, write.token, last.token));
+                .filter(|(last, holder)| {
+                    !may_decrease(history, write.token, last.token, holder.granted_by)
+                });
             found.extend(
                 newer.map(|(last, holder)| violation(write, lease, last, holder, STALE_ACCEPTED)),
             );
@@ -32,7 +34,9 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             let older = latest
                 .get(&seen)
                 .filter(|(_, holder)| holder.granted_by < lease.not_before)
-                .filter(|(last, _)| !may_decrease(history, last.token, write.token));
+                .filter(|(last, _)| {
+                    !may_decrease(history, last.token, write.token, lease.granted_by)
+                });
             found.extend(older.map(|(last, holder)| {
                 violation(write, lease, last, holder, "refused, though newer")
             }));

@@ -289,11 +289,14 @@ fn validity_beyond_the_key_expiry_is_rejected() {
 
 #[test]
 fn an_uninformed_restart_excuses_only_the_tokens_that_it_has_missed() {
-    for (base, highest_token, violations) in [(10, 50, 0), (10, 49, 2), (11, 50, 2)] {
+    for (at_ms, base, highest_token, violations) in
+        [(105, 10, 50, 0), (105, 10, 49, 2), (105, 11, 50, 2), (300, 10, 50, 2)]
+    {
+        let at = Duration::from_millis(at_ms);
         let history = History {
             leases: vec![lease("one", 50, 10, 100), lease("two", 11, 110, 200)],
             writes: vec![write(0, 50, 50, true), write(1, 11, 150, false)],
-            uninformed_restarts: vec![UninformedRestart { base, highest_token }],
+            uninformed_restarts: vec![UninformedRestart { at, base, highest_token }],
             ..History::default()
         };
 

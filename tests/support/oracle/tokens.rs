@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::Violation;
-use super::history::{History, Lease};
+use super::history::{History, Lease, RunTime};
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
     let locks = history.locks();
@@ -26,9 +26,9 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         .collect()
 }
 
-/// Returns whether a restart of the counter explains that `later` does not exceed `earlier`.
-pub(super) fn may_decrease(history: &History, earlier: u64, later: u64) -> bool {
-    let mut restarts = history.uninformed_restarts.iter();
+/// Returns whether a restart before `at` explains that `later` does not exceed `earlier`.
+pub(super) fn may_decrease(history: &History, earlier: u64, later: u64, at: RunTime) -> bool {
+    let mut restarts = history.uninformed_restarts.iter().filter(|it| it.at <= at);
     later <= earlier && restarts.any(|it| it.base < later && earlier <= it.highest_token)
 }
 
@@ -40,7 +40,7 @@ fn repeated<'a>(
     let twice = grants.iter().filter(move |(token, lease)| {
         let before = seen.insert(*token, lease.shared);
         before.is_some_and(|was_shared| !(was_shared && lease.shared))
-            && !may_decrease(history, *token, *token)
+            && !may_decrease(history, *token, *token, lease.granted_by)
     });
     twice.map(|(token, lease)| Violation {
         invariant: "tokens",
@@ -72,7 +72,7 @@ fn decreasing(history: &History, grants: &[(u64, &Lease)]) -> Vec<Violation> {
         }
         if let Some((most, earlier)) =
             highest[usize::from(lease.shared)].filter(|(most, _)| token < *most)
-            && !may_decrease(history, most, token)
+            && !may_decrease(history, most, token, lease.granted_by)
         {
             let what = format!(
                 "{}: {} got token {token} at {:?}, after {} had got {most} at {:?}",
