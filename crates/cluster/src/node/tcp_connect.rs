@@ -32,10 +32,15 @@ pub async fn resolve_reachable(host: &str, port: u16) -> io::Result<SocketAddr> 
 /// Tries to connect to `endpoint`, which is `host:port` with an optional `/database`.
 pub(super) async fn test_endpoint(endpoint: &str) -> EndpointStatus {
     let address = endpoint.split('/').next().unwrap_or_default();
-    match TcpStream::connect(address).await {
-        Ok(_) => EndpointStatus::Accepting,
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => EndpointStatus::Refusing,
-        Err(_) => EndpointStatus::Silent,
+    match TcpStream::connect(address).await.map_err(|error| error.kind()) {
+        Err(io::ErrorKind::ConnectionRefused) => EndpointStatus::Refusing,
+        Err(
+            io::ErrorKind::TimedOut
+            | io::ErrorKind::HostUnreachable
+            | io::ErrorKind::NetworkUnreachable,
+        ) => EndpointStatus::Silent,
+        // A local error, such as too many open files, is no evidence that the server is gone.
+        _ => EndpointStatus::Accepting,
     }
 }
 
