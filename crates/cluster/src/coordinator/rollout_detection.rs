@@ -135,7 +135,8 @@ fn start_watch(announcement: Announcement) -> AnnouncementWatch {
     if announcement == Announcement::Resume {
         warn!(
             "this proxy does not set nodes.on_data_loss, and follows `resume` while another proxy \
-             asks for it; to keep that policy, run `redlockd nodes on-data-loss resume`"
+             asks for it, or Redis is full or evicts keys; to choose a policy, run `redlockd nodes \
+             on-data-loss resume` or `wait`"
         );
     }
     AnnouncementWatch::new(announcement)

@@ -164,8 +164,8 @@ impl fmt::Display for VoteStatus {
             ),
 
             Self::Raising => f.write_str(
-                "the requested TTL exceeds the max_ttl recorded on the nodes; raising it requires \
-                 all nodes to be reachable at the same time",
+                "the requested TTL exceeds the max_ttl recorded on the nodes; raise it with \
+                 `redlockd limits set`, which requires all nodes to be reachable at the same time",
             ),
             Self::Listing => f.write_str(
                 "reconfiguring: waiting for a quorum of the previous nodes to store the new node \
