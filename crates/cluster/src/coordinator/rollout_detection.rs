@@ -21,8 +21,8 @@ use crate::node::Operation;
 use crate::node::link::NodeLink;
 use crate::node::lua_scripts::RECORD_KEY;
 use crate::node::membership::SharedMembershipState;
+use crate::node::reserved_keys::PROBE_KEY;
 use crate::node::time_and_random::Env;
-use crate::node::write_probe::PROBE_KEY;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -12,9 +12,9 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::pipeline::CommandTransport;
+use super::reserved_keys::PROBE_KEY;
 use super::resp;
 use super::server_info::first_text;
-use super::write_probe::PROBE_KEY;
 use super::{Connection, ConnectionError};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);

@@ -27,5 +27,9 @@ pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
 /// The key of the hold index (see `redlockd_engine::long_hold`).
 pub(crate) const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
+/// The Redis key that the proxy writes to test whether a server accepts writes. No lock can use it,
+/// because the `redlockd:` prefix is reserved.
+pub(crate) const PROBE_KEY: &str = "redlockd:trial";
+
 /// The start of the keys of turn requests and their indexes.
 pub(crate) const TURN_PREFIX: &str = "redlockd:turn:";

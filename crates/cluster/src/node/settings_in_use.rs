@@ -17,7 +17,7 @@ use redlockd_engine::validity::ceil_millis;
 use tokio::time::Instant;
 
 use super::Operation;
-use super::write_probe::PROBE_KEY;
+use super::reserved_keys::PROBE_KEY;
 
 /// The minimum TTL of an announcement. The TTL is longer if probes are infrequent.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);

@@ -11,11 +11,8 @@ use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 
 use super::operation_queue::ReplyHandler;
+use super::reserved_keys::PROBE_KEY;
 use super::{NodeTimestamp, Operation, ReplyMetadata};
-
-/// The Redis key that the proxy writes to test whether a server accepts writes. No lock can use it,
-/// because the `redlockd:` prefix is reserved.
-pub(crate) const PROBE_KEY: &str = "redlockd:trial";
 
 /// The interval between test writes on a healthy server.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(10);
