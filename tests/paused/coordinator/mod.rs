@@ -434,7 +434,7 @@ async fn timeouts_do_not_count_as_refusals_and_are_cleaned_up() {
     world.set_delays(&[10, 10, 5_000, 5_000, 5_000]);
     let start = Instant::now();
     let failure = world.acquire(spec(300_000)).await.err().unwrap();
-    assert_eq!(ms_since(start), 1_000, "the nodes' time-out");
+    assert_eq!(ms_since(start), 3_500, "the wait for a late reply");
     let AcquireFailure::NoQuorum(no_quorum) = failure else { panic!("{failure:?}") };
     assert_eq!(no_quorum.needed, 3);
     assert_eq!(

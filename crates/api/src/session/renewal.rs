@@ -333,19 +333,20 @@ impl Session {
     }
 
     /// Returns the replies to the last failed renewal. Without one, the renewal may still wait for
-    /// late replies, so this returns the nodes that have timed out.
+    /// late replies, so this returns the nodes that are not up.
     fn renewal_diagnostics(&self) -> Vec<NodeDiagnostic> {
         if let Some(error) = &self.last_renewal_error {
             return error.nodes.clone();
         }
 
-        let mut overdue = Vec::new();
+        let mut failed = Vec::new();
         for node in self.coordinator.iter().flat_map(NodeGroup::nodes) {
-            if let (ServerHealth::Silent, problem) = node.condition() {
-                overdue.push(NodeDiagnostic::new(node.address, problem));
+            let (health, problem) = node.condition();
+            if health != ServerHealth::Up {
+                failed.push(NodeDiagnostic::new(node.address, problem));
             }
         }
-        overdue
+        failed
     }
 
     /// Cancels pending acquires and discards the events that have not been sent to the client.
