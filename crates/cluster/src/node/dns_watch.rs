@@ -15,6 +15,7 @@ use super::pipeline::CommandTransport;
 use super::reserved_keys::PROBE_KEY;
 use super::resp;
 use super::server_info::first_text;
+use super::time_and_random::{Env as _, SystemEnv};
 use super::{Connection, ConnectionError};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -67,7 +68,7 @@ async fn shares_data(
     current: &impl CommandTransport,
     new: &impl CommandTransport,
 ) -> Result<bool, ConnectionError> {
-    let key = format!("{PROBE_KEY}:{:032x}", rand::random::<u128>());
+    let key = format!("{PROBE_KEY}:{:032x}", SystemEnv.secret());
     let ttl_ms = PROBE_TIMEOUT.as_millis().to_string();
     current.exchange(1, |out| resp::write_command(out, &["SET", &key, "1", "PX", &ttl_ms])).await?;
 
