@@ -270,7 +270,7 @@ async fn competing_removals(stage: ScenarioDriver) {
         stage.stall_requests(proxy, &other_half, Some(changes_list));
         proxy
     });
-    stage.wait(10_000).await;
+    stage.wait(20_000).await;
     for round in 0..80 {
         if round == 45 {
             stage.stall_requests(second, &[3], None);
