@@ -67,7 +67,8 @@ for (const atMostEvery of [60_000, DAY]) {
   };
 }
 
-for (const options of [{}, { shared: true }, { slots: 2 }, { atMostEvery: DAY }, { and: ["*/other"] }]) {
+// A semaphore is not comparable, because a proxy may choose a slot that has another name.
+for (const options of [{}, { shared: true }, { atMostEvery: DAY }, { and: ["*/other"] }]) {
   SCRIPTS[`a forced release of ${JSON.stringify(options)}`] = async (client, unique) => {
     const name = unique("*");
     const lock = await client.lock(name, { ...options, and: options.and?.map(unique), ttl: 120_000 });
