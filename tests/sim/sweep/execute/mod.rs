@@ -276,8 +276,8 @@ impl<'a> Run<'a> {
         }
         let paused = self.paused_acquire.insert(tokio::spawn(acquire()));
         self.cluster.sleep_ms(10).await;
-        // The stalled replies can delay the response until the node timeout.
-        self.origin.proxy.extend_deadlines(self.cluster.world.size.node_timeout);
+        // The stalled replies can delay the response until the wait for a late reply ends.
+        self.origin.proxy.extend_deadlines(self.cluster.world.size.node_timeout.mul_f64(3.5));
         // The proxy must not learn of the event before the delayed replies arrive.
         self.origin.stall(NodeSet::EMPTY, |_| true);
         require(!paused.is_finished(), "the acquire does not pause")
