@@ -91,8 +91,8 @@ end
 
 local function read_hold_page(key, from)
   from = '(' .. string.format('%.0f', math.max(tonumber(from), now))
-  local to = call('ZRANGE', key, from, '+inf', 'BYSCORE', 'LIMIT', hold_page_size - 1, 1, 'WITHSCORES')[2]
-  local page = call('ZRANGE', key, from, to or '+inf', 'BYSCORE', 'WITHSCORES')
+  local to = range_by_score(key, from, '+inf', 'LIMIT', hold_page_size - 1, 1)[2]
+  local page = range_by_score(key, from, to or '+inf')
   for at = 2, #page, 2 do page[at] = page[at] - now end
   page[#page + 1], page[#page + 2] = to or '0', 0
   return page

@@ -9,17 +9,19 @@
 
 arity.p = 1
 operations.p = function(key, has_quorum_counter)
+  local function fail(name, problem)
+    try('DEL', key)
+    error(error_text(problem) .. ' (' .. name .. ' in a script)', 0)
+  end
+
   local function test(name, ...)
     local result = try(string.match(name, '%u+'), ...)
-    if type(result) ~= 'table' or not result.err then return end
-    try('DEL', key)
-    error(result.err .. ' (' .. name .. ' in a script)', 0)
+    if type(result) == 'table' and result.err then fail(name, result) end
   end
 
   -- A user who may not delete the key fails here, before the first write.
   test('DEL', key)
   test('SET', key, 1, 'NX', 'PX', 1000)
-  test('SET with PXAT', key, 1, 'PXAT', now + 1000)
   test('SET with KEEPTTL', key, 1, 'KEEPTTL')
   test('GET', key)
   test('GET of an undeclared key', key .. ':undeclared')
@@ -33,7 +35,9 @@ operations.p = function(key, has_quorum_counter)
   test('ZINCRBY', key, 1, 'test')
   test('ZCARD', key)
   test('ZSCORE', key, 'test')
-  test('ZRANGE with BYSCORE', key, '(0', '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
+  test('ZRANGE', key, 0, 0)
+  local ok, problem = pcall(range_by_score, key, '(0', '+inf', 'LIMIT', 0, 1)
+  if not ok then fail('ZRANGEBYSCORE', problem) end
   test('ZREVRANGE', key, 0, 0, 'WITHSCORES')
   test('ZREMRANGEBYSCORE', key, '-inf', 0)
   test('ZREM', key, 'test')

@@ -8,11 +8,21 @@
 -- The expiry is absolute, so a repair that arrives late cannot revive an expired lease. This is a
 -- script so that the tombstone check and the write are atomic. Safe to repeat.
 
+-- Sets a missing key that expires at `ends_at`. Returns false if the key exists.
+local function set_until(key, value, ends_at)
+  local result = try('SET', key, value, 'NX', 'PXAT', ends_at)
+  if not (result and result.err) then return result end
+  if not string.find(result.err, 'syntax error', 1, true) then error(result.err, 0) end
+
+  -- Redis 6.0 lacks the option. The oldest ACL rules forbid PEXPIREAT, so this is only a fallback.
+  return call('SET', key, value, 'NX', 'PX', math.max(ends_at - now, 1)) and call('PEXPIREAT', key, ends_at)
+end
+
 arity.H = 2
 operations.H = function(key, value, ends_at)
   -- See `is_taken` in acquire.lua.
   if is_opaque and read(key) ~= nil then return 0 end
-  if not has_ended(key, value) and call('SET', key, value, 'NX', 'PXAT', ends_at) then return 1 end
+  if not has_ended(key, value) and set_until(key, value, ends_at) then return 1 end
   return 0
 end
 

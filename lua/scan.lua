@@ -34,6 +34,17 @@ local function scan(prefix, cursor)
   return call('SCAN', cursor, 'MATCH', pattern, 'COUNT', key_page_size)
 end
 
+-- Returns the members of a sorted set with scores between `from` and `to`, each before its score.
+local function range_by_score(key, from, to, ...)
+  local range = try('ZRANGE', key, from, to, 'BYSCORE', 'WITHSCORES', ...)
+  if not range.err then return range end
+
+  -- Redis 6.0 knows only ranks. Released ACL rules forbid the older command, so it is only a fallback.
+  local lacks_option = string.find(range.err, 'not an integer', 1, true) or string.find(range.err, 'syntax error', 1, true)
+  if not lacks_option then error(range.err, 0) end
+  return call('ZRANGEBYSCORE', key, from, to, 'WITHSCORES', ...)
+end
+
 local function append_entry(locks, key, value, left, holders)
   local count = #locks
   locks[count + 1], locks[count + 2], locks[count + 3], locks[count + 4] = key, value, left, holders
@@ -44,8 +55,8 @@ end
 local function append_holders(locks, key, from, limit)
   local now, count, to = now_ms(), call('ZCARD', key), nil
   from = '(' .. string.format('%.0f', math.max(from, now))
-  if limit > 0 and count > limit then to = call('ZRANGE', key, from, '+inf', 'BYSCORE', 'LIMIT', limit - 1, 1, 'WITHSCORES')[2] end
-  local holders = call('ZRANGE', key, from, to or '+inf', 'BYSCORE', 'WITHSCORES')
+  if limit > 0 and count > limit then to = range_by_score(key, from, '+inf', 'LIMIT', limit - 1, 1)[2] end
+  local holders = range_by_score(key, from, to or '+inf')
   for at = 1, #holders, 2 do append_entry(locks, key, holders[at], holders[at + 1] - now, count) end
   return to
 end

@@ -21,7 +21,7 @@ do
 
   -- The commands whose first argument is their only key.
   local has_one_key = ' GET SET PTTL HINCRBY HGET HSET HSCAN PEXPIRE PEXPIREAT ZADD ZCARD ZINCRBY ZRANGE ZREM'
-    .. ' ZREMRANGEBYSCORE ZREVRANGE ZSCORE '
+    .. ' ZRANGEBYSCORE ZREMRANGEBYSCORE ZREVRANGE ZSCORE '
 
   local function prefixed(...)
     local names = {...}

@@ -13,7 +13,7 @@
 arity.y = 2
 operations.y = function(_, key, has_quorum_counter)
   -- The expiry is in the past, so no key is left.
-  call('SET', key, 1, 'NX', 'PXAT', 1)
+  set_until(key, 1, 1)
   read(key)
   if has_quorum_counter ~= '1' then return 1 end
   local stored = stored_base()

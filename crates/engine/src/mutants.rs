@@ -145,7 +145,7 @@ mod chosen {
                 "return least and {tonumber(call('HGET', counters, bucket) or least + 1)} or 1",
             ),
             ("renewal-shortens", "if left >= 0 and left < tonumber(ttl) then", "if left >= 0 then"),
-            ("repair-ignores-tombstones", "if not has_ended(key, value) and call", "if call"),
+            ("repair-ignores-tombstones", "not has_ended(key, value) and set_until", "set_until"),
             ("repair-adds-a-second-version", "if copy == value then copy = nil end", "copy = nil"),
             ("renewal-ignores-tombstones", "if not has_tombstones then", "if true then"),
             ("full-server-cannot-recover", "even_if_full(write) else", "write() else"),
