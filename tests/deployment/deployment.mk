@@ -1,0 +1,59 @@
+# Deployments
+
+## test-compose: Start docker-compose.yml and take a lock through it
+test-compose:
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	tests/deployment/compose/run $(BUILT)/redlockd
+
+## test-production: Run docs/production.md as written, on real servers
+test-production:
+	@tools/need openssl=openssl redis-server=redis-server redis-cli=redis-tools
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
+	tests/deployment/production/run $(BUILT)/redlockd
+
+## test-systemd: Run a proxy under the system call filter of the systemd unit
+test-systemd:
+	@tools/need openssl=openssl redis-server=redis-server scmp_sys_resolver=seccomp systemd-analyze=systemd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	tests/deployment/systemd/run $(BUILT)/redlockd
+
+# The earlier name of `test-systemd`.
+test-unit: test-systemd
+
+## test-kubernetes: Check the Kubernetes manifests against the binary
+test-kubernetes: $(VENV)/ready target/kustomize/ready
+	@tools/need openssl=openssl redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	PATH="$$PATH:$(CURDIR)/target/kustomize/bin" $(VENV)/bin/python tests/deployment/kubernetes/run $(BUILT)/redlockd
+
+OPERATIONS = PATH="$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin:$$PATH" \
+  REDLOCKD=$(BUILT)/redlockd PYTHONPATH=tests/deployment $(VENV)/bin/python -B -m unittest
+
+## test-operations: Test the Helm chart, the memory limits, and the alerts on recorded series
+test-operations: $(VENV)/ready target/helm/ready
+	@tools/need openssl=openssl promtool=prometheus redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(OPERATIONS) discover --start-directory tests/deployment/operations --top-level-directory tests/deployment
+
+## prove-memory: Measure the memory per waiter for each transport (WAITERS=300)
+prove-memory: $(VENV)/ready
+	@tools/need openssl=openssl redis-server=redis-server
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	WAITERS=$(or $(WAITERS),300) $(OPERATIONS) operations.test_memory -k every_transport
+
+## prove-kubernetes: Apply the chart and the manifests to a Kubernetes API server and scheduler
+prove-kubernetes: $(VENV)/ready target/helm/ready target/kubernetes/ready
+	@tools/need etcd=etcd-server openssl=openssl
+	$(OPERATIONS) operations.prove_kubernetes
+
+## test-packages: Install the Debian package and run one cron job on two hosts
+# Builds the package as `make deb` does, but uncompressed and from a binary that is faster to compile.
+test-packages:
+	@tools/need cc=gcc curl=curl dh=debhelper mmdebstrap=mmdebstrap redis-server=redis-server systemd-analyze=systemd
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd --bin redlockd-bench
+	rm -rf target/deb/test
+	DPKG_DEB_COMPRESSOR_TYPE=none tools/deb $(BUILT)/redlockd target/deb/test
+	tests/deployment/packages/run target/deb/test/redlockd_*.deb
+
+.PHONY: test-compose test-production test-systemd test-unit test-kubernetes test-operations
+.PHONY: prove-memory prove-kubernetes test-packages

@@ -1,0 +1,125 @@
+# Long checks on real servers
+
+# $(call prove,FILTER,VARIABLES,OPTIONS) runs the tests on real servers that FILTER selects.
+prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(3))
+
+$(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis
+
+## prove-tokens: Check token order over 50,000 grants while servers restart
+prove-tokens:
+	$(call prove,node_failures::tokens,GRANTS=50000)
+
+## prove-counter: Check 100,000 tokens while the designated counter loses its data
+prove-counter:
+	$(call prove,membership::counter::no_loss,TOKENS=100000)
+
+## prove-replace: Replace every node with an empty server under load (ROLLS=3)
+prove-replace:
+	$(call prove,rolling::replace,ROLLS=$(or $(ROLLS),3))
+
+## prove-rolling: Restart proxies and nodes one at a time under load (ROLLS=5)
+prove-rolling:
+	$(call prove,rolling::rolling_restarts,ROLLS=$(or $(ROLLS),5),--test-threads 1)
+
+## prove-failover: Check that 1,000 leases survive the failure of their proxy
+prove-failover:
+	$(call prove,rust_client::failover,LEASES=$(or $(LEASES),1000),--test-threads 1)
+
+## prove-run: Check that `redlockd run` stops its command before the lease expires
+prove-run:
+	$(call prove,cli::run::a_proxy_that_stops,TRIALS=$(or $(TRIALS),100))
+
+## prove-jobs: Fire jobs in three regions during restarts and outages (PERIODS=1000)
+prove-jobs:
+	$(call prove,jobs::a_job_runs_once,PERIODS=$(or $(PERIODS),1000))
+
+## prove-groups: Migrate prefixes while nodes and proxies restart (DURATION=30m)
+prove-groups:
+	$(call prove,rolling::groups,DURATION=$(DURATION))
+
+## prove-regions: Measure latency with nodes in one, two and three regions
+prove-regions:
+	$(call prove,groups::regions,,--ignored)
+
+## prove-client: Build an external program against redlock-client and take a lock
+# Tests a git dependency on the last commit, and crates packaged from the working tree.
+prove-client:
+	$(call prove,compatibility::dependent,,--ignored)
+
+## prove-restarts: Check exclusion over 500 restarts of nodes without persistence
+# Restarts one node at a time with 10,000 locks held, then with a million. Then erases majorities,
+# and repeats that run with the quarantine disabled to show that the check can fail.
+prove-restarts: export RESTARTS_SEED := $(or $(RESTARTS_SEED),1)
+prove-restarts:
+	$(call prove,restarts::resync,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
+	$(call prove,restarts::resync,RESTARTS=5 LOCKS=1000000)
+	$(call prove,restarts::a_majority,RESTARTS=100)
+	RESTARTS=100 MUTANT=quarantine-ignored $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
+
+## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c')
+# Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
+# checks that both versions serve each other's leases, and compares their Redis command counts.
+prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c)
+prove-upgrade:
+	@set -e; for from in $(FROM); do \
+	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \
+	  echo "== upgrade from $$commit"; \
+	  $(MAKE) --no-print-directory target/upgrade/$$commit/redlockd; \
+	  ROLLS=1 OLD_COMMIT=$$commit OLD=$(CURDIR)/target/upgrade/$$commit/redlockd \
+	    $(LONG_TEST) --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types once_per::versions; \
+	done
+
+# Builds each commit once. All commits use the same options and, through the example, the same
+# dependency features, so that cargo can reuse the dependencies.
+target/upgrade/%/redlockd:
+	CARGO="$(CARGO)" CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_LTO=off \
+	  CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_CODEGEN_UNITS=16 \
+	  tools/cargo-at $* $(@D) build --locked --workspace --bin redlockd --example leader
+	cp $(@D)/source/docs/operations.md $(@D)
+	cp $(@D)/output/debug/redlockd $@
+
+## prove-greed: Measure how one greedy client affects another client's latency
+# Runs each kind of greedy client against the same proxy and against another one.
+prove-greed:
+	$(CARGO) build --release --locked --workspace --bin redlockd
+	$(call prove,neighbour,GREED_MS=$(or $(GREED_MS),5000) GREED_AT=$(abspath $(TARGET))/release/redlockd)
+
+## prove-access: Measure the cost of authentication and access control
+prove-access:
+	$(CARGO) build --release --locked --workspace --bin redlockd
+	$(call prove,access::overhead,ACCESS_MS=$(or $(ACCESS_MS),3000) ACCESS_AT=$(abspath $(TARGET))/release/redlockd)
+
+## prove-page: Measure the status page with a million locks and 10,000 waiters
+# Measures a release build. PROFILE=dist selects the packaged build.
+prove-page:
+	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
+	$(call prove,monitoring::status_page_load,PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) \
+	  PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd)
+
+## prove-cluster: Test Redis Cluster and Sentinel, then fail over and reshard under load (DURATION=30m)
+# Runs the tests on three versions, then with each mutant, and then the long run with faults.
+prove-cluster: need-redis target/servers/ready
+	@for server in redis-server $(CURDIR)/target/servers/{redis-8.8/bin/redis,valkey-9.1/bin/valkey}-server; do \
+	  echo "== $$server"; \
+	  TOPOLOGY_SERVER=$$server RUST_TEST_THREADS=$(TEST_THREADS) $(LONG_TEST) --test topologies || exit 1; \
+	done
+	$(LONG_TEST) --features redlockd/mutants --test topologies mutants -- --ignored --nocapture
+	DURATION=$(DURATION) $(LONG_TEST) --test topologies soak -- --nocapture
+
+## prove-maintenance: Measure how long Redis restarts and failovers pause locking
+prove-maintenance: need-redis
+	$(LONG_TEST) --test topologies outages::print_the_table -- --ignored --nocapture
+
+## test-matrix: Compare the simulated node with Redis 6.2 to 8.8 and Valkey 9.1
+# Fails if a server version is missing. The first test prints the versions that it used.
+test-matrix: $(VENV)/ready target/servers/ready need-redis
+	CONTRACT=all $(CARGO_TEST) --test servers node_operations::calls::the_servers_have -- --nocapture
+	CONTRACT=all $(CARGO_TEST) --test servers node_operations::
+
+## soak: Inject faults into real servers (DURATION=30m); report in target/faults
+soak: need-redis
+	DURATION=$(DURATION) $(LONG_TEST) --test servers faults::random::run:: -- --nocapture --test-threads 1
+
+.PHONY: prove-tokens prove-counter prove-replace prove-rolling prove-failover prove-run prove-jobs
+.PHONY: prove-groups prove-regions prove-client prove-restarts prove-upgrade prove-greed
+.PHONY: prove-access prove-page prove-cluster prove-maintenance test-matrix soak

@@ -1,0 +1,32 @@
+# Static checks
+
+## lint-tools: Lint and type-check the Python code in tools/ and tests/
+lint-tools: $(VENV)/ready
+	$(VENV)/bin/ruff format --no-cache --check tools tests/tools tests/deployment/production/run tests/deployment/operations tests/external/{parity,services}
+	$(VENV)/bin/ruff check --no-cache tools tests/tools tests/deployment/production/run tests/deployment/operations tests/external/{parity,services}
+	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py tests/deployment/operations
+	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools --exclude test_services tests/external/{parity,services}
+
+## lint-lua: Lint the Lua files that .luacheckrc does not exclude
+lint-lua:
+	@tools/need luacheck=lua-check
+	find . \( -name .git -o -name node_modules -o -name target \) -prune -o -name '*.lua' -exec luacheck --no-color {} +
+
+## lint-shell: Lint the shell scripts that make and CI run
+lint-shell:
+	@tools/need shellcheck=shellcheck
+	shellcheck .ci/run tools/need tools/rustc-quick-tests
+
+clippy:
+	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
+
+# The example and --all-features select the dependency features that `clippy` has already checked.
+doc:
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(CARGO_FLAGS) --workspace --no-deps --all-features --lib --bin redlockd-bench --example leader
+
+## record-api: Record the public API of COMMIT=.. in all five languages
+record-api:
+	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
+
+.PHONY: lint-tools lint-lua lint-shell clippy doc record-api

@@ -1,0 +1,66 @@
+# Installs the programs that other targets need.
+
+# The argument of tools/need for a target that works with either server.
+REDIS_OR_VALKEY = $(if $(shell command -v valkey-server),,redis-server=redis-server)
+
+need-redis:
+	@tools/need redis-server=redis-server
+
+# The toolchains of the clients. Each check prints the steps that it has to skip.
+NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
+  nginx=nginx node=nodejs npm=npm php=php-cli ruby=ruby
+
+# Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
+test-programs: target/servers/default $(VENV)/ready
+	@$(NEED_CLIENTS) curl=curl etcd=etcd-server promtool=prometheus redis-server=redis-server \
+	  $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql)
+
+# Installs the oldest and newest supported servers from conda-forge. `ready` adds two in between.
+target/servers/default: SERVERS := redis-server=6.2 valkey-server=9.1
+target/servers/ready: SERVERS := redis-server=7.2 redis-server=8.8
+target/servers/ready: target/servers/default
+target/servers/default target/servers/ready: tools/programs.mk
+	@mkdir -p $(@D)
+	@if command -v micromamba > /dev/null; then \
+	  for server in $(SERVERS); do \
+	    folder=$(@D)/$${server%-server=*}-$${server#*=}; \
+	    [ -x $$folder/bin/$${server%=*} ] || micromamba create --quiet --yes --prefix $$folder --channel conda-forge $$server > /dev/null || exit 1; \
+	  done; touch $@; \
+	else echo "micromamba is not installed: testing only this system's Redis version"; fi
+
+# Installs the Python test dependencies, including a Redlock library and a generic gRPC client.
+$(VENV)/ready: tests/requirements.txt
+	@$(PYTHON) -c 'import ensurepip' 2> /dev/null || tools/need ensurepip=python3-venv
+	$(PYTHON) -m venv $(VENV)
+	$(VENV)/bin/pip install --quiet --disable-pip-version-check --requirement tests/requirements.txt
+	touch $@
+
+# Debian does not package kustomize.
+target/kustomize/ready:
+	@mkdir -p $(@D)
+	@command -v kustomize kubectl > /dev/null || \
+	  micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge kustomize > /dev/null || \
+	  { echo "install kustomize or kubectl" >&2; exit 1; }
+	@touch $@
+
+target/helm/ready: PACKAGES := kubernetes-helm kustomize
+target/kubernetes/ready: PACKAGES := kubernetes-client kubernetes-server
+target/kvrocks/ready: PACKAGES := kvrocks=2.14
+target/helm/ready target/kubernetes/ready target/kvrocks/ready:
+	micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge $(PACKAGES) > /dev/null
+	@touch $@
+
+# Cargo plugins, pinned to versions that build with our minimum Rust version. They are installed
+# under target/, so that they do not replace globally installed ones.
+TOOLS := $(abspath $(TARGET))/tools
+AUDITABLE := $(TOOLS)/cargo-auditable-0.7.7/bin/cargo-auditable
+CYCLONEDX := $(TOOLS)/cargo-cyclonedx-0.5.10/bin/cargo-cyclonedx
+DENY := $(TOOLS)/cargo-deny-0.20.0/bin/cargo-deny
+# An exception: this version needs Rust 1.91.
+CARGO_FUZZ := $(TOOLS)/cargo-fuzz-0.13.2/bin/cargo-fuzz
+
+# Each directory is named PROGRAM-VERSION.
+$(AUDITABLE) $(CYCLONEDX) $(DENY) $(CARGO_FUZZ):
+	$(CARGO) install --locked --root $(patsubst %/bin,%,$(@D)) $(@F)@$(patsubst $(TOOLS)/$(@F)-%/bin,%,$(@D))
+
+.PHONY: need-redis test-programs
