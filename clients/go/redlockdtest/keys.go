@@ -13,7 +13,7 @@ const (
 )
 
 // key is one of the locks that make up a lease. See "Keys of paths and subtrees" in
-// docs/lock-types.md.
+// docs/design/protocol/lock-types.md.
 type key struct {
 	name     string
 	isShared bool
