@@ -61,3 +61,4 @@ include tests/external/external.mk
 include tests/fuzz/fuzz.mk
 include bench/bench.mk
 include deploy/packaging.mk
+include deploy/release.mk
