@@ -1,0 +1,1 @@
+"""Tests the release files with the commands in docs/installation.md."""

@@ -1,0 +1,3 @@
+import * as redlockd from "redlockd";
+
+await redlockd.using("orders/42", (lease) => console.log(`token ${lease.token}`));
