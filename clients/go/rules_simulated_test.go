@@ -13,8 +13,8 @@ import (
 	"redlockd/clients/go/internal/testcluster"
 )
 
-// Tests of the numbered rules in clients/README.md that inspect each request. They run on a virtual
-// clock, because a timeout on a busy machine would add requests.
+// Tests of the numbered rules in docs/design/protocol/clients.md that inspect each request.
+// They run on a virtual clock, because a timeout on a busy machine would add requests.
 
 func TestRule1OnlyASuccessfulRenewalExtendsTheLease(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, other *mock) {

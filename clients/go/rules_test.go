@@ -14,7 +14,7 @@ import (
 	"redlockd/clients/go/internal/testcluster"
 )
 
-// Tests of the numbered rules in clients/README.md that need real sockets.
+// Tests of the numbered rules in docs/design/protocol/clients.md that need real sockets.
 
 func mustLock(t testing.TB, client *Client, options Options) (context.Context, *Lease) {
 	t.Helper()

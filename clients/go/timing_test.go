@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// The timing rules of clients/README.md, checked on a virtual clock.
+// The timing rules of docs/design/protocol/clients.md, checked on a virtual clock.
 
 var noQuorum = respondWith(503, `{"code": "unavailable", "message": "no quorum"}`)
 

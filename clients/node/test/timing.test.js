@@ -1,4 +1,4 @@
-// The timing rules of ../../README.md, checked on a virtual clock.
+// The timing rules of docs/design/protocol/clients.md, checked on a virtual clock.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";

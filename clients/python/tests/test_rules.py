@@ -1,4 +1,4 @@
-"""The rules of clients/README.md, checked against a mock proxy."""
+"""The rules of docs/design/protocol/clients.md, checked against a mock proxy."""
 
 import asyncio
 import base64

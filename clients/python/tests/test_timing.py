@@ -1,4 +1,4 @@
-"""The timing rules of clients/README.md, checked on a virtual clock."""
+"""The timing rules of docs/design/protocol/clients.md, checked on a virtual clock."""
 
 from __future__ import annotations
 

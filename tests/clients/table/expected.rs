@@ -1,4 +1,4 @@
-//! The expected result of each case, by the rules in `clients/README.md`.
+//! The expected result of each case, by the rules in `docs/design/protocol/clients.md`.
 
 use super::case::{Case, Fault, Lock, Proxies, Step, Work};
 
