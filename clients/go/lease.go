@@ -21,7 +21,7 @@ type Lease struct {
 func (l *Lease) Name() string { return l.name }
 
 // Token returns the fencing token. It is higher than that of every earlier holder, except holders
-// that share the lock or use another slot. Send it with every write to the protected resource,
+// that share the lock or use another slot. Send it with every access to the protected resource,
 // which should reject lower tokens.
 func (l *Lease) Token() uint64 { return l.token }
 

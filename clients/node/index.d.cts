@@ -86,7 +86,7 @@ export interface Lease extends AsyncDisposable {
   /** The lock name, or the first name of a multi-key lease. */
   readonly name: string;
   /**
-   * The fencing token. Send it to the protected resource with every write. It is higher than that
+   * The fencing token. Send it to the protected resource with every access. It is higher than that
    * of every earlier holder, except holders that share the lock or use another slot.
    */
   readonly token: number;

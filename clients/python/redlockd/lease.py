@@ -67,7 +67,7 @@ class BaseLease:
 
     @property
     def token(self) -> int:
-        """The fencing token. Send it to the protected resource with every write.
+        """The fencing token. Send it to the protected resource with every access.
 
         The token is higher than that of every earlier holder, except holders that share the lock or
         use another slot.

@@ -41,7 +41,7 @@ public final class Lease implements AutoCloseable {
   }
 
   /**
-   * Returns the fencing token. Send it with every write to the protected resource, which should
+   * Returns the fencing token. Send it with every access to the protected resource, which should
    * reject tokens below the highest that it has seen.
    */
   public long token() {
