@@ -5,10 +5,10 @@ The events of the two runs differ slightly in length, so each is measured agains
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from . import verdict
-from .first_attempts import refused_attempts
+from .first_attempts import first_attempts, refused_attempts
 from .history import History
 
 
@@ -26,7 +26,19 @@ def _missed_grants(history: History) -> int:
 
 
 def _added_pause(history: History) -> float:
-    return round(verdict.longest_pause(history.redlockd) - verdict.longest_pause(history.redis_py), 1)
+    added = verdict.longest_pause(history.redlockd) - verdict.longest_pause(history.redis_py)
+    # A full Redis grants a lock by chance if the script has just deleted a key. That halves the pause.
+    return max(0.0, round(added, 1))
+
+
+def _with_comparable_attempts(history: History, other: History) -> History:
+    """Drops the first attempts that the other run does not count, because both of its sides failed."""
+    plain, proxied = (
+        {job.name for job in first_attempts(jobs) if job.granted_at is None}
+        for jobs in (other.redis_py, other.redlockd)
+    )
+    uncounted = plain & proxied
+    return replace(history, redlockd=[job for job in history.redlockd if job.name not in uncounted])
 
 
 COSTS = (
@@ -47,8 +59,8 @@ def find_regressions(current: History, previous: History) -> list[str]:
     if current.errors and not previous.errors:
         regressions.append("only the previous release completed the row")
     for cost in COSTS:
-        now = cost.measure(current)
-        before = cost.measure(previous)
+        now = cost.measure(_with_comparable_attempts(current, previous))
+        before = cost.measure(_with_comparable_attempts(previous, current))
         if now > before + cost.tolerance:
             regressions.append(f"{now} {cost.description}, and {before} with the previous release")
     return regressions

@@ -33,6 +33,18 @@ class RegressionsTest(unittest.TestCase):
             add_attempt(self.bad, start, 0.5, is_granted=False)
         self.assert_worse("4 first attempts")
 
+    def test_equal_refusals_are_equal_whatever_redis_py_did(self) -> None:
+        for start in range(4):
+            add_attempt(self.bad, start, 0.5, is_granted=False)
+            add_attempt(self.good, start, 0.5, is_granted=False)
+            self.good.redis_py[-1].granted_at = None
+        self.assertEqual(find_regressions(self.bad, self.good), [])
+
+    def test_the_pause_of_redis_py_is_never_worse(self) -> None:
+        for jobs in (self.bad.redis_py, self.bad.redlockd, self.good.redis_py):
+            del jobs[55:80]
+        self.assertEqual(find_regressions(self.bad, self.good), [])
+
     def test_a_slower_recovery_from_an_outage(self) -> None:
         self.bad.outages.append(Interval(5, 6))
         del self.bad.redlockd[55:80]
