@@ -8,13 +8,16 @@ use std::sync::Arc;
 
 use crate::node::{ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary};
 
+/// The marker of a refused login. It counts only as a whole word, which no `host:port` can be.
 const LOGIN: &str = "auth:";
 const PRIMARY: &str = "primary ";
 
 impl ConnectionFailure {
     /// Decodes the message of a [`ConnectionError`].
     pub fn decode(message: &str) -> Self {
-        let step = if message.starts_with(LOGIN) {
+        let login_position = message.split([' ', '(']).position(|word| word == LOGIN);
+
+        let step = if login_position == Some(0) {
             ConnectionStep::Login
         } else if message.starts_with(PRIMARY) {
             ConnectionStep::AnnouncedPrimary
@@ -24,7 +27,7 @@ impl ConnectionFailure {
             ConnectionStep::Other
         };
 
-        Self { step, is_login_refused: message.contains(LOGIN) }
+        Self { step, is_login_refused: login_position.is_some() }
     }
 
     pub(crate) fn login_message(reply: &str) -> Arc<str> {
@@ -52,6 +55,18 @@ impl ConnectionError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_is_not_a_refused_login() {
+        for address in ["redis-auth:6379", "auth:6379", "/run/auth"] {
+            let failure = ConnectionFailure::decode(&format!("{address}: Connection refused"));
+            assert_eq!(failure.step, ConnectionStep::Other, "{address}");
+            assert!(!failure.is_login_refused, "{address}");
+
+            let login = ConnectionFailure::login_message("WRONGPASS");
+            assert!(ConnectionError::at_primary(address, login).failure().is_login_refused);
+        }
+    }
 
     #[test]
     fn each_step_survives_its_message() {
