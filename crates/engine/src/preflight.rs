@@ -174,8 +174,8 @@ pub const UNSAFE_FINDINGS: [&str; 8] = [
 /// The name of the check that fails if clients' access tokens would cross the network unencrypted.
 pub const PLAINTEXT_TOKENS: &str = "plaintext-tokens";
 
-/// The oldest supported Redis version, as major and minor. The scripts need `SET .. PXAT`.
-const MIN_REDIS_VERSION: [u64; 2] = [6, 2];
+/// The oldest supported Redis version, as major and minor. The scripts need `SET .. KEEPTTL`.
+const MIN_REDIS_VERSION: [u64; 2] = [6, 0];
 
 /// The largest difference between a server's clock and the proxy's that causes no warning, in
 /// microseconds.
@@ -624,7 +624,7 @@ fn host_of_a_quorum(nodes: &[&ServerProbe]) -> Option<String> {
     None
 }
 
-/// Returns whether a version such as `redis 6.0.16` is older than the scripts need.
+/// Returns whether a version such as `redis 5.0.14` is older than the scripts need.
 fn too_old(version: &str) -> bool {
     let Some(numbers) = version.strip_prefix("redis ") else { return false };
     let mut parts = numbers.split('.').map_while(|part| part.parse().ok());
@@ -690,11 +690,11 @@ mod tests {
             [("eviction", Unsafe)]
         );
         assert_eq!(found(|server| server.version = "redis 4.0.0".into()), []);
-        let lacks_pxat = |server: &mut ServerProperties| {
-            server.version = "redis 6.0.16".into();
-            server.refused.push("ERR syntax error (SET with PXAT in a script)".into());
+        let lacks_option = |server: &mut ServerProperties| {
+            server.version = "redis 5.0.14".into();
+            server.refused.push("ERR syntax error (SET with KEEPTTL in a script)".into());
         };
-        assert_eq!(found(lacks_pxat), [("version", Unsafe), ("capability", Warning)]);
+        assert_eq!(found(lacks_option), [("version", Unsafe), ("capability", Warning)]);
         assert_eq!(found(|server| server.has_replicas = true), [("replicas", Warning)]);
         assert_eq!(
             found(|server| server.clock_offset_us = -2_000_000),
@@ -846,9 +846,9 @@ mod tests {
 
     #[test]
     fn newer_versions_and_other_servers_are_accepted() {
-        for version in ["redis 6.2.0", "redis 7.0.15", "redis 10.1", "valkey 8.1.0", "memory"] {
+        for version in ["redis 6.0.0", "redis 7.0.15", "redis 10.1", "valkey 8.1.0", "memory"] {
             assert!(!too_old(version), "{version}");
         }
-        assert!(too_old("redis 5.0.14") && too_old("redis 6.0.20"));
+        assert!(too_old("redis 5.0.14") && too_old("redis 4.0.14"));
     }
 }

@@ -133,6 +133,9 @@ class Gateway:
     def _call(self, upstream: Upstream, script_keys: Command, command: Command) -> Reply:
         if command[0] in self._profile.refused:
             return Error(b"ERR unknown command '%s'" % command[0])
+        for option, error in self._profile.unknown_options.items():
+            if option in command:
+                return Error(error)
         if self._spans_shards(script_keys + keys_of(command)):
             return CROSS_SLOT
 

@@ -15,6 +15,8 @@ class Profile:
     lua: str | None = None
     #: The commands and options that scripts cannot use.
     refused_in_scripts: tuple[bytes, ...] = ()
+    #: The options that the version lacks, each with the error that it causes.
+    unknown_options: dict[bytes, bytes] = field(default_factory=dict)
     #: The start of a script that may use undeclared keys, or `None` if no script may.
     undeclared_keys_flag: bytes | None = b""
     set_ignores_other_types: bool = False
@@ -44,6 +46,19 @@ ENTERPRISE = Profile(
     hides_failovers=True,
 )
 
+SYNTAX = b"ERR syntax error"
+REDIS_6_0 = Profile(
+    settings=EVICTING,
+    info={**without("server_time_usec"), "redis_version": "6.0.14"},
+    refused=(b"CONFIG", b"ACL"),
+    lua="lua51",
+    unknown_options={
+        b"PXAT": SYNTAX,
+        b"BYSCORE": b"ERR value is not an integer or out of range",
+        b"MYID": b"ERR Unknown sentinel subcommand 'MYID'",
+    },
+)
+
 IMITATIONS = {
     "elasticache": Profile(settings=EVICTING, refused=(b"CONFIG",)),
     "memorystore": Profile(settings=EVICTING, refused=(b"CONFIG", b"CLIENT", b"ACL")),
@@ -64,8 +79,9 @@ IMITATIONS = {
         refused_in_scripts=(b"PUBSUB",),
         set_ignores_other_types=True,
     ),
-    "redis_6_0": Profile(
-        info={"redis_version": "6.0.14"}, lua="lua51", refused_in_scripts=(b"PXAT",), problem="SET with PXAT"
+    "azure_cache_for_redis": REDIS_6_0,
+    "redis_5": replace(
+        REDIS_6_0, info={"redis_version": "5.0.14"}, unknown_options={b"KEEPTTL": SYNTAX}, problem="Redis 6.0 or newer"
     ),
     "no_time_in_scripts": Profile(lua="lua51", refused_in_scripts=(b"TIME",), problem="TIME in a script"),
     "only_declared_keys": Profile(lua="lua51", undeclared_keys_flag=None, problem="GET of an undeclared key"),

@@ -17,15 +17,21 @@ from functools import partial, partialmethod
 from itertools import pairwise
 from pathlib import Path
 
+import redis
 from parity.sandbox import LOCALHOST, HarnessError, Sandbox, wait_until
 from parity.server import Server
 
-from .profiles import ENTERPRISE, IMITATIONS, Profile
+from .gateway import Gateway
+from .profiles import ENTERPRISE, IMITATIONS, REDIS_6_0, Profile
 from .service import REDLOCKD, RESUME, TIMEOUT, Service, ServiceProxy, check, redlockd, start_server
 
+#: The real servers, by the name of the directory above `bin`.
 REAL = {
-    f"real_{Path(program).name}": Profile(program=program) for program in os.environ.get("REAL_SERVERS", "").split()
+    re.sub(r"\W", "_", f"real_{Path(program).parent.parent.name}"): Profile(program=program)
+    for program in os.environ.get("REAL_SERVERS", "").split()
 }
+
+OLDEST = REAL.get("real_redis_6_0", replace(REDIS_6_0, settings=()))
 
 #: A time zone in which no day ends during the tests.
 MIDDAY_ZONE = f"Etc/GMT{time.gmtime().tm_hour - 12:+}"
@@ -268,6 +274,78 @@ class Guards(ServiceTest):
 
         wait_until(lambda: "cannot vote until it has recovered" in self.log(), "the proxy detects the eviction")
         self.succeeds(proxy.run("acquire", "lock", "--wait", "60s"))
+
+
+class OldestRedis(ServiceTest):
+    """Tests the operations that use other commands on Redis 6.0, on the real server if it is listed."""
+
+    def setUp(self):
+        super().setUp()
+        self.nodes = [Service(self.sandbox, OLDEST) for _ in range(3)]
+
+        urls = ",".join(node.url for node in self.nodes)
+        self.succeeds(redlockd("bootstrap", "--nodes-urls", urls, *TIMEOUT))
+        self.proxy = self.serve(urls)
+
+    def wait_for_copies(self, *names):
+        keys = [f"lock:{name}" for name in names]
+        wait_until(lambda: all(node.admin.exists(*keys) == len(keys) for node in self.nodes), "all nodes have the keys")
+
+    def test_a_renewal_repairs_a_lease(self):
+        lease = self.granted(self.proxy, "repaired")
+        admin = self.nodes[0].admin
+
+        def is_stored_after_renewal():
+            self.succeeds(self.proxy.run("renew", lease["lock_id"], "--ttl", "3m"))
+            return all(node.admin.exists("lock:repaired") for node in self.nodes)
+
+        wait_until(is_stored_after_renewal, "all nodes have the lease")
+        admin.delete("lock:repaired")
+
+        wait_until(is_stored_after_renewal, "the lease is repaired")
+        self.assertIn(admin.ttl("lock:repaired"), range(1, 182))
+
+    def test_holds_and_shared_locks_are_listed_and_survive_a_flush(self):
+        wait_until(lambda: self.proxy.run("nodes", "-o", "json").stdout.count('"up"') == 3, "every node votes")
+        self.succeeds(self.proxy.run("hold", "frozen", "--for", "1h", "--reason", "audit"))
+        for _ in range(2):
+            self.granted(self.proxy, "catalog", "--shared")
+        self.wait_for_copies("frozen", "catalog")
+
+        self.nodes[0].admin.flushall()
+        self.wait_for_copies("frozen", "catalog")
+        wait_until(lambda: self.nodes[0].admin.zcard("lock:catalog") == 2, "both holders are restored")
+
+        listed = self.succeeds(self.proxy.run("list"))
+        for name in ("frozen", "catalog"):
+            self.assertIn(name, listed)
+            self.assertEqual(self.proxy.acquire(name)["outcome"], "contended")
+
+
+class OldestSentinel(ServiceTest):
+    def start_sentinel(self, primary_port):
+        port = self.sandbox.reserve_port()
+        config = self.sandbox.directory / f"sentinel-{port}.conf"
+        config.write_text(f"bind {LOCALHOST}\nport {port}\nsentinel monitor main {LOCALHOST} {primary_port} 2\n")
+
+        self.sandbox.spawn("sentinel", [OLDEST.program, config, "--sentinel"])
+        wait_until(self.enterContext(redis.Redis(LOCALHOST, port)).ping, "the Sentinel starts")
+        return port
+
+    def url(self, sentinel_ports):
+        addresses = []
+        for sentinel_port in sentinel_ports:
+            port = self.sandbox.reserve_port()
+            self.sandbox.callback(Gateway(OLDEST, port, sentinel_port, None).close)
+            addresses.append(f"{LOCALHOST}:{port}")
+        return f"redis+sentinel://{','.join(addresses)}/main"
+
+    def test_sentinels_are_distinguished_without_myid(self):
+        primary_port, _ = start_server(self.sandbox, OLDEST)
+        ports = [self.start_sentinel(primary_port) for _ in range(3)]
+
+        self.assertIn("is the same as", check(self.url([ports[0]] * 3), *RESUME).stdout)
+        self.token(self.serve(self.url(ports), *RESUME))
 
 
 class SeveralNodesWithSlots(ServiceTest):

@@ -50,7 +50,8 @@ const SCRIPTS: [&str; 72] = [
     "redis.call('set', 'a', 'x', 'px', 5000, 'nx') return redis.call('pttl', 'a') > 4000",
     "redis.call('SET', 'a', 'x', 'PX', 5000) redis.call('SET', 'a', 'y', 'KEEPTTL') return redis.call('PTTL', 'a') > 4000",
     "redis.call('SET', 'a', 'x', 'PX', 5000) redis.call('SET', 'a', 'y') return redis.call('PTTL', 'a')",
-    "redis.call('SET', 'a', 'x') redis.call('SET', 'a', 'y', 'PXAT', 1) return redis.call('GET', 'a')",
+    // Redis 6.0 lacks the option.
+    "redis.call('SET', 'a', 'x') if redis.pcall('SET', 'a', 'y', 'PXAT', 1).err then redis.call('PEXPIREAT', 'a', 1) end return redis.call('GET', 'a')",
     "return redis.call('SET', 'a', 'x', 'XX')",
     "return redis.call('SET', 'list', 'x')",
     "return redis.call('PEXPIRE', 'nothing', 1)",

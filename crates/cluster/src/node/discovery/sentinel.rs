@@ -18,6 +18,7 @@ use crate::node::address::{Password, RedisAddress};
 use crate::node::lua_scripts::RespValue;
 use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
+use crate::node::server_info;
 use crate::node::socket::RedisConnection;
 use crate::node::time_and_random::{Env, SystemEnv};
 use crate::node::{ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary};
@@ -228,9 +229,16 @@ impl SentinelQueries {
             resp::write_command(out, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", &self.service]);
             resp::write_command(out, &["SENTINEL", "MASTER", &self.service]);
         });
-        let mut replies =
-            replies.await.map_err(|error| error.to_string())?.into_iter().map(strings);
-        let id = replies.next().transpose()?.unwrap_or_default().concat();
+        let mut replies = replies.await.map_err(|error| error.to_string())?.into_iter();
+        let id = match replies.next() {
+            // Released ACL rules forbid `INFO`, so it is only a fallback for Redis 6.0.
+            Some(Err(error)) if error.starts_with("ERR Unknown sentinel subcommand") => {
+                read_run_id(socket).await?
+            }
+            reply => reply.map(strings).transpose()?.unwrap_or_default().concat(),
+        };
+
+        let mut replies = replies.map(strings);
         let address = replies.next().transpose()?.unwrap_or_default();
         let details = replies.next().and_then(Result::ok).unwrap_or_default();
 
@@ -248,6 +256,19 @@ impl SentinelQueries {
             error: None,
         })
     }
+}
+
+/// Reads the ID of a Sentinel's process.
+async fn read_run_id(socket: &RedisConnection) -> Result<String, String> {
+    let replies = socket.exchange(1, |out| resp::write_command(out, &["INFO", "server"]));
+    let reply = replies.await.map_err(|error| error.to_string())?.pop();
+
+    let info = match &reply {
+        Some(Ok(RespValue::Bytes(info))) => String::from_utf8_lossy(info),
+        _ => "".into(),
+    };
+    let run_id = server_info::field(&info, "run_id");
+    Ok(run_id.ok_or("the Sentinel reports its ID neither in SENTINEL MYID nor in INFO")?.to_owned())
 }
 
 /// Parses the value of `name` in a list of alternating names and values.
