@@ -12,6 +12,7 @@
 )]
 
 use std::sync::OnceLock;
+#[cfg(any(target_os = "linux", test))]
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -92,9 +93,25 @@ fn start_suspend_monitor() {
 }
 
 fn poll_clock() {
+    let mut previous = now();
     loop {
         std::thread::sleep(SUSPEND_POLL_INTERVAL);
-        now();
+
+        // On Linux, reading the clock already detects a suspend.
+        let current = now();
+        if !cfg!(target_os = "linux") {
+            wake_after_gap(current - previous, &RESUMED);
+        }
+        previous = current;
+    }
+}
+
+/// Wakes the `sleepers` if the time between two polls suggests that the host was suspended.
+///
+/// A busy host causes such a gap too. The sleepers then only restart their timers.
+fn wake_after_gap(gap: Duration, sleepers: &Notify) {
+    if gap > 2 * SUSPEND_POLL_INTERVAL {
+        sleepers.notify_waiters();
     }
 }
 
@@ -137,7 +154,7 @@ mod system {
     use nix::libc::CLOCK_MONOTONIC_RAW;
     use nix::time::{ClockId, clock_gettime};
 
-    pub fn now() -> Duration {
+    pub(super) fn now() -> Duration {
         Duration::from(
             clock_gettime(ClockId::from_raw(CLOCK_MONOTONIC_RAW))
                 .expect("clock_gettime must support CLOCK_MONOTONIC_RAW"),
@@ -153,7 +170,7 @@ mod system {
 
     static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-    pub fn now() -> Duration {
+    pub(super) fn now() -> Duration {
         EPOCH.elapsed()
     }
 }
@@ -162,6 +179,7 @@ mod system {
 ///
 /// No single one is sufficient, because each either stops during a suspend or is slewed by NTP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg(any(target_os = "linux", test))]
 enum LinuxClock {
     /// `CLOCK_MONOTONIC_RAW`: not slewed, but stops during a suspend.
     Raw,
@@ -180,6 +198,7 @@ enum LinuxClock {
 ///
 /// The two clocks cannot be read atomically, so they are compared only when `CLOCK_BOOTTIME` has
 /// shifted relative to `CLOCK_MONOTONIC_RAW`.
+#[cfg(any(target_os = "linux", test))]
 struct SuspendTracker {
     total: AtomicU64,
     /// `CLOCK_BOOTTIME` minus `CLOCK_MONOTONIC_RAW` at the last measurement, in nanoseconds.
@@ -190,6 +209,7 @@ struct SuspendTracker {
     last_coarse: AtomicU64,
 }
 
+#[cfg(any(target_os = "linux", test))]
 impl SuspendTracker {
     /// Smallest clock jump that is treated as a possible host suspend, in nanoseconds.
     ///
@@ -266,6 +286,18 @@ mod tests {
     use super::*;
 
     const MS: u64 = 1_000_000;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_gap_between_polls_wakes_the_sleepers() {
+        for (gap, is_suspend) in [(SUSPEND_POLL_INTERVAL, false), (Duration::from_secs(1), true)] {
+            let sleepers = Notify::new();
+            let woken = sleepers.notified();
+
+            wake_after_gap(gap, &sleepers);
+
+            assert_eq!(tokio::time::timeout(gap, woken).await.is_ok(), is_suspend);
+        }
+    }
 
     /// Simulated host on which time advances during each clock read.
     struct FakeHost {
