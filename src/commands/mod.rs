@@ -22,6 +22,7 @@ pub mod dev;
 mod help;
 pub mod man_and_completions;
 mod password_files;
+mod platform;
 pub mod preflight;
 mod proxy_process;
 mod reassign;

@@ -4,8 +4,8 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use redlockd_cli::output::{self, WriteOutcome};
 use redlockd_cluster::task::spawn_boxed;
 use serde_json::json;
@@ -19,6 +19,7 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
 use super::config_reload::{ConfigReloader, ConfigSource};
+use super::platform::raise_file_limit;
 use super::{UNAVAILABLE, runtime};
 use crate::commands::preflight;
 use crate::config::{Config, Layers, LogFormat, ProxyConfig};
@@ -26,11 +27,8 @@ use crate::dev::{self, Cluster};
 use crate::proxy;
 use redlockd_api::build_profile::IS_OPTIMIZED;
 
-/// The highest value to which the proxy raises its open file limit.
-///
-/// Each client and node connection uses one file descriptor. The cap keeps the descriptor table
-/// small if the system's hard limit is unlimited.
-const MAX_OPEN_FILES: u64 = 1 << 20;
+/// How long `redlockd dev` waits to become ready before each run of the preflight checks.
+const DEV_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 const UNOPTIMIZED_NOTICE: &str =
     "this build is unoptimized; use `make install` for production and benchmarks";
@@ -121,7 +119,7 @@ impl ProxyProcess {
             config_reloader.as_ref().map(|it| [it.requested.clone(), reload_files.clone()]);
         spawn_boxed(handle_signals(signals, shutdown.clone(), on_hangup));
 
-        let (ready, is_ready) = tokio::sync::oneshot::channel();
+        let (ready, mut is_ready) = tokio::sync::oneshot::channel();
         match dev_servers {
             None => {
                 preflight::must_be_safe_to_serve(&config).await?;
@@ -133,7 +131,11 @@ impl ProxyProcess {
                 let config = config.clone();
                 spawn_boxed(dev::watch(dev_servers, shutdown.clone()));
                 spawn_boxed(async move {
-                    if is_ready.await.is_ok() {
+                    let outcome = tokio::select! {
+                        outcome = &mut is_ready => outcome,
+                        () = explain_slow_start(&config) => is_ready.await,
+                    };
+                    if outcome.is_ok() {
                         announce(addresses, &config);
                         print_next_steps(addresses, &config);
                     }
@@ -189,12 +191,19 @@ fn filter(config: &Config) -> Targets {
     configured.clone().with_targets(limits)
 }
 
-/// Raises the soft limit on open files towards the hard limit. Shells and service managers usually
-/// set a low soft limit.
-fn raise_file_limit() {
-    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        // On failure the current limit stays in effect.
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(MAX_OPEN_FILES)), hard);
+/// Logs why the servers of `redlockd dev` cannot grant locks, as soon as the preflight checks find
+/// a reason. A normal start is over before the first check.
+async fn explain_slow_start(config: &ProxyConfig) {
+    loop {
+        tokio::time::sleep(DEV_CHECK_INTERVAL).await;
+
+        let obstacles = preflight::obstacles(config).await;
+        for finding in &obstacles {
+            error!("cannot grant locks: {finding}");
+        }
+        if !obstacles.is_empty() {
+            return error!("to use another Redis server program, pass it with --redis-server");
+        }
     }
 }
 

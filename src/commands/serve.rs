@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use redlockd_cli::output;
 
 use super::config_reload::ConfigSource;
+use super::platform::disable_huge_pages;
 use super::proxy_process::ProxyProcess;
 use super::{check_files, output_exit_code, report_config_errors};
 use crate::commands::args::ServeArgs;
@@ -43,13 +44,4 @@ pub fn run(args: ServeArgs) -> ExitCode {
             ProxyProcess::new(config, layers, Some(source)).serve(None)
         }
     }
-}
-
-/// Disables transparent huge pages for this process.
-///
-/// The allocator requests huge pages, which grow a 10 MB proxy to 40 MB without making it faster.
-/// `redlockd run` and `redlockd dev` do not call this, because their child processes would inherit
-/// the setting. A failure only increases memory use.
-fn disable_huge_pages() {
-    let _ = nix::sys::prctl::set_thp_disable(true);
 }

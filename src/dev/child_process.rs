@@ -10,36 +10,26 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A child process that is killed on drop, or by the kernel when the *thread* that spawned it
-/// exits.
+use redlockd_cli::platform::{self, Watchdog};
+
+/// A child process that is killed on drop, or when this process dies.
+///
+/// On Linux, it is already killed when the *thread* that spawned it exits.
 #[derive(Debug)]
-pub struct ChildGuard(Child);
+pub struct ChildGuard {
+    child: Child,
+    watchdog: Option<Watchdog>,
+}
 
 impl ChildGuard {
     /// Spawns the command as a child process that is killed on drop.
     ///
     /// The command keeps its configured standard streams and process group.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
-        let parent = nix::unistd::getpid();
-
-        // SAFETY: the closure runs between fork and exec. It makes only two system calls, and
-        // neither allocates nor takes a lock.
-        #[allow(unsafe_code)]
-        unsafe {
-            command.pre_exec(move || {
-                nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
-                // The parent may have died before the signal was set.
-                if nix::unistd::getppid() == parent {
-                    Ok(())
-                } else {
-                    Err(io::ErrorKind::NotFound.into())
-                }
-            });
-        }
-
-        command.spawn().map(Self).map_err(|error| {
+        let (child, watchdog) = platform::spawn_dependent(command).map_err(|error| {
             failed(format!("cannot start {}", command.get_program().display()), &error)
-        })
+        })?;
+        Ok(Self { child, watchdog })
     }
 
     /// Spawns a server process in its own process group, without standard input.
@@ -51,14 +41,19 @@ impl ChildGuard {
 
     /// Returns whether the child has exited, and reaps it if so.
     pub fn has_exited(&mut self) -> bool {
-        matches!(self.0.try_wait(), Ok(Some(_)))
+        let has_exited = matches!(self.child.try_wait(), Ok(Some(_)));
+        if has_exited {
+            self.watchdog = None;
+        }
+        has_exited
     }
 
     /// Kills the child and waits for it to exit.
     pub fn terminate(&mut self) {
         // Both calls fail only if the child has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        self.watchdog = None;
     }
 }
 
@@ -66,13 +61,13 @@ impl Deref for ChildGuard {
     type Target = Child;
 
     fn deref(&self) -> &Child {
-        &self.0
+        &self.child
     }
 }
 
 impl DerefMut for ChildGuard {
     fn deref_mut(&mut self) -> &mut Child {
-        &mut self.0
+        &mut self.child
     }
 }
 
@@ -94,7 +89,7 @@ impl TempDirectory {
     pub fn create(parent: &Path, prefix: &str) -> io::Result<Self> {
         let directory = Self::create_unused(parent, prefix)?;
 
-        // The one-second sleep lets the kernel kill the servers that write to the directory.
+        // The one-second sleep leaves time to kill the servers that write to the directory.
         let cleaner = Command::new("sh")
             .args(["-c", "cat > /dev/null; sleep 1; rm -rf -- \"$0\""])
             .arg(&directory.0)
@@ -170,9 +165,9 @@ mod tests {
         let path = directory.path().to_owned();
         std::fs::write(path.join("file"), "x").unwrap();
         let process = ChildGuard::spawn_server(Command::new("sleep").arg("60")).unwrap();
-        let entry = PathBuf::from(format!("/proc/{}", process.id()));
-        assert!(path.exists() && entry.exists());
+        let pid = process.id();
+        assert!(path.exists() && platform::is_running(pid));
         drop((process, directory));
-        assert!(!path.exists() && !entry.exists());
+        assert!(!path.exists() && !platform::is_running(pid));
     }
 }

@@ -33,7 +33,7 @@ fn failed(what: impl Into<String>) -> DevError {
     DevError(what.into())
 }
 
-/// A Redis child process. It is killed on drop, or by the kernel if this process dies.
+/// A Redis child process. It is killed on drop, or if this process dies.
 #[derive(Debug)]
 pub struct Server {
     child: ChildGuard,

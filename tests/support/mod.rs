@@ -13,6 +13,7 @@ mod commands;
 pub mod fault_gate;
 pub mod foreign_keys;
 pub mod old_version;
+mod platform;
 mod ports;
 mod preload;
 mod process;
@@ -25,6 +26,7 @@ mod wait;
 
 pub use calls::*;
 pub use commands::*;
+pub use platform::*;
 pub use ports::*;
 pub use process::*;
 pub use proxy::*;

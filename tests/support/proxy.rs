@@ -274,10 +274,7 @@ impl Proxy {
 
     /// Returns the proxy's resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        line.trim().trim_end_matches(" kB").parse().unwrap()
+        super::process_column(self.process.id(), "rss").parse().unwrap()
     }
 
     /// Returns the CPU time (user and system) that the proxy has used so far.

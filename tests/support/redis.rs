@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
+use super::platform::{redis_cli_command, redis_server_program};
 use super::ports::MAX_START_ATTEMPTS;
 use super::{Process, TEST_TIMEOUT, free_port, redis_cli, until};
 
@@ -30,7 +31,7 @@ impl Redis {
 
     /// Starts a server that needs additional `redis-cli` options, such as `-a PASSWORD`.
     pub fn start_with_client(options: &[&str], client: &[&str]) -> Self {
-        Self::start_custom(Path::new("redis-server"), options, client, Vec::new())
+        Self::start_custom(Path::new(redis_server_program()), options, client, Vec::new())
     }
 
     /// Starts the given server binary, such as Valkey or another Redis version.
@@ -44,7 +45,7 @@ impl Redis {
         client: &[&str],
         environment: Vec<(String, String)>,
     ) -> Self {
-        Self::start_custom(Path::new("redis-server"), options, client, environment)
+        Self::start_custom(Path::new(redis_server_program()), options, client, environment)
     }
 
     fn start_custom(
@@ -108,7 +109,7 @@ impl Redis {
         if self.client.is_empty() && !args[0].starts_with('-') {
             return Some(redis_cli::run(self.port, args).ok()?.trim_end().to_owned());
         }
-        let output = Command::new("redis-cli")
+        let output = redis_cli_command()
             .args(["-h", "127.0.0.1", "-p", &self.port.to_string(), "--no-auth-warning"])
             .args(&self.client)
             .args(args)

@@ -7,6 +7,8 @@ use nix::sys::utsname::uname;
 use crate::results::MachineInfo;
 
 /// Returns the CPU, memory, kernel and load average of the local machine.
+///
+/// Outside Linux, only the cores and the kernel are known.
 pub fn describe_host() -> MachineInfo {
     let read = |path: &str| read_to_string(path).unwrap_or_default();
     let kernel = uname()

@@ -19,6 +19,7 @@ use futures::future::try_join_all;
 use nix::unistd::Pid;
 use redlockd::config::{KEYS, Layers, Origin};
 use redlockd::dev::{self, Cluster, Server};
+use redlockd_cli::platform::is_running;
 
 use crate::transport::ServerAddress;
 use crate::{Error, output};
@@ -29,6 +30,7 @@ pub mod etcd;
 pub mod external;
 pub mod fault;
 pub mod machine;
+mod platform;
 mod ports;
 pub mod process_stats;
 pub mod proxy;
@@ -530,14 +532,7 @@ impl BenchServers {
 
     fn is_dead(&self, url: &str) -> bool {
         let nodes = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
-        let mut pids = nodes
-            .filter(|node| node.url() == url)
-            .filter_map(|node| i32::try_from(node.pid()).ok());
-        // A killed node remains a zombie until the cluster is dropped and reaps it.
-        pids.any(|pid| {
-            std::fs::read_to_string(format!("/proc/{pid}/stat"))
-                .map_or(true, |stat| is_zombie(&stat))
-        })
+        nodes.filter(|node| node.url() == url).any(|node| !is_running(node.pid()))
     }
 }
 
@@ -556,24 +551,7 @@ fn delayed_url(
     Ok(url)
 }
 
-/// Returns whether the state field of `/proc/PID/stat` shows an exited process.
-fn is_zombie(stat: &str) -> bool {
-    stat.rsplit_once(')').is_none_or(|(_, fields)| fields.trim_start().starts_with(['Z', 'X']))
-}
-
 /// Runs `work` on a runtime of its own, whose connections close on return.
 fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn detects_zombie_processes() {
-        assert!(
-            is_zombie("7 (redis-server) Z 1 7") && is_zombie("") && !is_zombie("7 (a) Z (b) S 1 7")
-        );
-    }
 }

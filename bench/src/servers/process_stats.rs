@@ -1,4 +1,4 @@
-//! Reads the CPU time and memory use of processes from `/proc`.
+//! Reads the CPU time and memory use of processes.
 //!
 //! The kernel reports CPU time in 10 ms ticks. That is too coarse for a single request, but
 //! accurate to about 1% over a window of several seconds.
@@ -6,8 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use procfs::ProcResult;
-use procfs::process::Process;
+use super::platform;
 
 /// The role of a server process in a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +39,9 @@ pub struct CpuTime {
 impl CpuTime {
     /// Reads the CPU time that the load generator and `processes` have used since they started.
     pub fn read(processes: &[ServerProcess]) -> io::Result<Self> {
-        let servers = processes.iter().map(|process| read_cpu_time(process.pid).ok()).collect();
-        let client = read_cpu_time(std::process::id()).map_err(io::Error::other)?;
+        let servers =
+            processes.iter().map(|process| platform::cpu_time(process.pid).ok()).collect();
+        let client = platform::cpu_time(std::process::id())?;
         Ok(Self { client, servers })
     }
 
@@ -74,20 +74,8 @@ pub fn proxy_resident_kib(processes: &[ServerProcess]) -> Option<u64> {
     processes
         .iter()
         .filter(|process| process.kind == ServerKind::Proxy)
-        .filter_map(|process| read_resident_kib(process.pid))
+        .filter_map(|process| platform::resident_kib(process.pid))
         .max()
-}
-
-fn read_resident_kib(pid: u32) -> Option<u64> {
-    let process = Process::new(pid.cast_signed()).ok()?;
-    process.status().ok()?.vmrss
-}
-
-/// Returns the user plus system time of all threads, without that of child processes.
-fn read_cpu_time(pid: u32) -> ProcResult<Duration> {
-    let stat = Process::new(pid.cast_signed())?.stat()?;
-    let ticks = stat.utime + stat.stime;
-    Ok(Duration::from_micros(ticks * 1_000_000 / procfs::ticks_per_second()))
 }
 
 #[cfg(test)]

@@ -45,6 +45,8 @@ mod lock_args;
 mod marker;
 pub mod nodes;
 pub mod output;
+#[doc(hidden)]
+pub mod platform;
 pub mod release;
 pub mod renew;
 mod retry;

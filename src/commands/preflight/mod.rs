@@ -5,6 +5,8 @@
 //!
 //! A *finding* is one problem that the checks report.
 
+use std::collections::HashSet;
+
 use redlockd_cli::output;
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::preflight::{self, FindingSeverity, PreflightFinding, ServerProbe};
@@ -216,6 +218,23 @@ pub(super) async fn must_be_safe_to_serve(
         );
     }
     Ok(refuse_unsafe(config, &report.findings, report.has_spare_servers)?)
+}
+
+/// Runs the checks, and returns the findings about unsafe settings and refused commands. A finding
+/// that several servers share is returned once.
+pub(super) async fn obstacles(config: &ProxyConfig) -> Vec<PreflightFinding> {
+    let Ok(Report { servers, mut findings, .. }) = Report::inspect(config).await else {
+        return Vec::new();
+    };
+
+    let reachable = servers.iter().filter_map(|probe| probe.server.as_ref().ok());
+    let refusals = Vec::from_iter(reachable.flat_map(|server| &server.refused));
+    findings
+        .retain(|finding| prevents_start(finding, config) || refusals.contains(&&finding.value));
+
+    let mut seen = HashSet::new();
+    findings.retain(|finding| seen.insert(finding.value.clone()));
+    findings
 }
 
 /// Runs the checks of [`must_be_safe`] before bootstrapping a cluster, and also requires every

@@ -237,6 +237,7 @@ fn an_even_number_of_nodes_is_found() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn clock_offset_is_found() {
     let cluster = healthy_cluster();
     let clock = FakeWallClock::new();

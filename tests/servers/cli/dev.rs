@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use redlockd_cli::platform::is_running;
 
 use super::{DONE, UNAVAILABLE, USAGE, assert_failed, objects};
 use crate::support::*;
@@ -24,7 +25,7 @@ impl DevServer {
     fn cli(&self, args: &[&str]) -> String {
         let (host, port) = self.address.split_once(':').unwrap();
         let output =
-            Command::new("redis-cli").args(["-h", host, "-p", port]).args(args).output().unwrap();
+            redis_cli_command().args(["-h", host, "-p", port]).args(args).output().unwrap();
         assert!(output.status.success(), "{self:?} {args:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
@@ -86,7 +87,7 @@ impl DevProcess {
     /// Waits until all servers, helper processes and temporary files are gone.
     async fn wait_for_cleanup(&self) {
         until("the servers to be gone", || async {
-            self.servers.iter().all(|server| !is_alive(server.pid)).then_some(())
+            self.servers.iter().all(|server| !is_running(server.pid)).then_some(())
         })
         .await;
         wait_until_unused(self.temporary.path()).await;
@@ -99,28 +100,8 @@ async fn wait_until_unused(temporary: &Path) {
         std::fs::read_dir(temporary).unwrap().next().is_none().then_some(())
     })
     .await;
-    until("the helpers to be gone", || async {
-        processes_naming(temporary).is_empty().then_some(())
-    })
-    .await;
-}
-
-/// Returns whether the process exists and is not a zombie.
-fn is_alive(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(") ").next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['Z', 'X']))
-}
-
-fn processes_naming(path: &Path) -> Vec<u32> {
-    let path = path.to_str().unwrap();
-    let pids = std::fs::read_dir("/proc")
-        .unwrap()
-        .filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok());
-    let names = |pid: &u32| {
-        std::fs::read(format!("/proc/{pid}/cmdline"))
-            .is_ok_and(|line| String::from_utf8_lossy(&line).contains(path))
-    };
-    pids.filter(names).collect()
+    until("the helpers to be gone", || async { (!is_on_a_command_line(temporary)).then_some(()) })
+        .await;
 }
 
 #[tokio::test]
@@ -220,7 +201,7 @@ async fn five_nodes_are_the_default_and_one_may_die() {
         (state == "down").then_some(())
     })
     .await;
-    assert!(!is_alive(victim));
+    assert!(!is_running(victim));
     let second = dev.run(&["acquire", "orders/43", "--wait", "1m"]);
     assert_eq!(second.code, DONE, "{}", second.stderr);
     assert!(
@@ -234,7 +215,7 @@ async fn five_nodes_are_the_default_and_one_may_die() {
 #[tokio::test]
 async fn sigkill_leaves_no_servers_or_files() {
     let mut dev = DevProcess::start(&["--nodes", "3"]);
-    assert!(dev.servers.iter().all(|server| is_alive(server.pid)));
+    assert!(dev.servers.iter().all(|server| is_running(server.pid)));
     assert!(std::fs::read_dir(dev.temporary.path()).unwrap().next().is_some());
     dev.process.kill();
     dev.wait_for_cleanup().await;
@@ -247,7 +228,7 @@ async fn graceful_shutdown_leaves_no_servers_or_files() {
         dev.process.signal(signal);
         assert_eq!(dev.process.wait_for_exit().await.code(), Some(DONE));
         assert!(
-            dev.servers.iter().all(|server| !is_alive(server.pid)),
+            dev.servers.iter().all(|server| !is_running(server.pid)),
             "the servers end before it does"
         );
         dev.wait_for_cleanup().await;
@@ -267,7 +248,7 @@ async fn failed_start_leaves_no_servers_or_files() {
     let pids = ran.stdout.lines().filter_map(|line| line.rsplit_once(" pid ")?.1.parse().ok());
     let pids: Vec<u32> = pids.collect();
     assert_eq!(pids.len(), 2, "{}", ran.stdout);
-    assert!(!pids.into_iter().any(is_alive));
+    assert!(!pids.into_iter().any(is_running));
     wait_until_unused(temporary.path()).await;
 }
 
@@ -297,9 +278,55 @@ async fn missing_redis_binary_error_explains_how_to_install_it() {
     assert_failed(&missing, UNAVAILABLE, &["--redis-server", "/nonexistent/server"]);
     // A program that is not a Redis server fails promptly, and the error names it.
     let other: CommandOutput =
-        dev(temporary.path()).args(["--redis-server", "/bin/false"]).output().unwrap().into();
-    assert_failed(&other, UNAVAILABLE, &["/bin/false", "failed to start"]);
+        dev(temporary.path()).args(["--redis-server", "false"]).output().unwrap().into();
+    assert_failed(&other, UNAVAILABLE, &["false", "failed to start"]);
     wait_until_unused(temporary.path()).await;
+}
+
+/// Creates `directory/valkey-server`, which starts the installed server with further `options`.
+fn install_as_valkey(directory: &Path, options: &str) -> PathBuf {
+    let program = directory.join("valkey-server");
+    let path = std::env::var("PATH").unwrap();
+    let server = redis_server_program();
+    let script = format!("#!/bin/sh\nPATH='{path}'\nexec {server} \"$@\" {options}\n");
+
+    // A child of another test could inherit an open file, which could then not be executed.
+    let mut writer = Command::new("sh");
+    writer.args(["-c", r#"printf %s "$0" > "$1" && chmod +x "$1""#, &script]).arg(&program);
+    assert!(writer.status().unwrap().success());
+    program
+}
+
+#[test]
+fn valkey_is_used_if_redis_is_not_installed() {
+    let temporary = tempfile::tempdir().unwrap();
+    install_as_valkey(temporary.path(), "");
+    std::os::unix::fs::symlink("/bin/sh", temporary.path().join("sh")).unwrap();
+
+    let mut command = dev(temporary.path());
+    command.args(["--nodes", "1"]).env("PATH", temporary.path());
+    let mut process = Process::spawn(command.stdout(Stdio::piped()));
+
+    let mut lines = BufReader::new(process.stdout()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("listening on")));
+}
+
+#[tokio::test]
+async fn a_server_that_cannot_grant_locks_is_explained() {
+    let temporary = tempfile::tempdir().unwrap();
+    let without_lock_keys = "--user default on nopass +@all resetkeys '~redlockd:*'";
+    let program = install_as_valkey(temporary.path(), without_lock_keys);
+    let log = tempfile::NamedTempFile::new().unwrap();
+
+    let mut command = dev(temporary.path());
+    command.args(["--nodes", "1", "--redis-server"]).arg(program);
+    let _process = Process::spawn(command.stdout(Stdio::null()).stderr(log.reopen().unwrap()));
+
+    let explanation = until("the explanation", || async {
+        std::fs::read_to_string(log.path()).ok().filter(|log| log.contains("--redis-server"))
+    })
+    .await;
+    assert_contains(&explanation, &["cannot grant locks", "ACL"]);
 }
 
 #[test]

@@ -17,6 +17,7 @@ fn dev_full() -> File {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn unwritable_output_keeps_exit_codes_and_leaks_no_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -45,6 +46,7 @@ async fn unwritable_output_keeps_exit_codes_and_leaks_no_lock() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn proxy_starts_with_unwritable_output() {
     let cluster = Cluster::start(3);
     let other = Proxy::start_all_voting(&cluster, &[]).await;
@@ -116,6 +118,9 @@ async fn run_with_wait_also_waits_for_the_proxy() {
 /// must still be terminated.
 #[tokio::test]
 async fn descendants_outside_the_process_group_are_terminated() {
+    if redlockd_cli::platform::is_portable() {
+        return println!("skipped: the portable path covers only the process group");
+    }
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let directory = tempfile::tempdir().unwrap();
@@ -168,10 +173,8 @@ async fn leftover_processes_are_killed_although_run_wakes_up_late() {
     let command = ["sh", "-c", &script, "x", file.to_str().unwrap()];
     let mut run = spawn_run(&[&proxy], &["--ttl", "1m", "--grace", "1s"], &command);
     let pid = wait_for_line(&file).await;
-    let stat = format!("/proc/{}/stat", run.id());
     until("`run` to stop or exit", || async {
-        let stat = std::fs::read_to_string(&stat).unwrap();
-        stat.rsplit_once(") ").unwrap().1.starts_with(['T', 'Z']).then_some(())
+        process_column(run.id(), "stat").starts_with(['T', 'Z']).then_some(())
     })
     .await;
     // Keep `run` stopped for longer than the grace period plus its kill margin of 500 ms.
@@ -201,6 +204,7 @@ async fn inherited_child_processes_are_not_terminated() {
 
 /// PID 1 in a container inherits all orphans. Their zombies must not delay the release of the lock.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
 async fn run_as_pid_1_reaps_orphans() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -225,6 +229,7 @@ async fn run_as_pid_1_reaps_orphans() {
 /// Simulates `sudo`: the command switches to another user, so `redlockd run` has no permission to
 /// signal it.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
 async fn command_that_cannot_be_signalled_is_reported() {
     if !nix::unistd::getuid().is_root() {
         return println!("left out: only root can be somebody else");
@@ -247,13 +252,13 @@ async fn command_that_cannot_be_signalled_is_reported() {
         "--server",
         &proxy.url(),
         "--ttl",
-        "1s",
+        "3s",
         "--max-hold",
-        "1s",
+        "3s",
         "report",
         "--",
     ]);
-    command.arg(other).args(["--reuid=0", "--regid=0", "--clear-groups", "sleep", "3"]);
+    command.arg(other).args(["--reuid=0", "--regid=0", "--clear-groups", "sleep", "5"]);
     command.uid(65_534).gid(65_534).current_dir("/").stdout(Stdio::null()).stderr(Stdio::piped());
     let ran: CommandOutput = command.spawn().unwrap().wait_with_output().unwrap().into();
     assert_eq!(ran.code, TEMPORARY, "{}", ran.stderr);
@@ -262,6 +267,7 @@ async fn command_that_cannot_be_signalled_is_reported() {
 
 /// `redlockd run` starts without `CAP_KILL`, and its command switches to another user.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
 async fn signal_that_cannot_be_forwarded_is_reported() {
     if !nix::unistd::getuid().is_root() {
         return println!("skipped: only root can switch users");
@@ -276,7 +282,7 @@ async fn signal_that_cannot_be_forwarded_is_reported() {
         &["setpriv", "--reuid=65534", "sh", "-c", "echo started; read line"],
     );
     let mut command = Command::new("setpriv");
-    command
+    reset_signals(&mut command)
         .args(["--bounding-set=-kill", "--inh-caps=-kill"])
         .arg(run.get_program())
         .args(run.get_args());

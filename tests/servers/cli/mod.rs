@@ -11,6 +11,8 @@ mod failures;
 mod freezes;
 mod hold;
 mod list;
+// These tests need `LD_PRELOAD`.
+#[cfg(target_os = "linux")]
 mod once_per;
 mod reconnects;
 mod run;

@@ -2,13 +2,15 @@
 //! another client can acquire the lock.
 
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use redlockd::proto::AcquireRequest;
+use redlockd_cli::platform;
 
 use super::{CONFLICT, DONE, TEMPORARY, UNAVAILABLE, USAGE, assert_failed};
 use crate::support::*;
@@ -16,13 +18,8 @@ use crate::support::*;
 /// Builds the command `redlockd run FLAGS orders/42 -- COMMAND` for these proxies.
 pub fn run_command(proxies: &[&Proxy], flags: &[&str], command: &[&str]) -> Command {
     let servers: Vec<String> = proxies.iter().map(|proxy| proxy.url()).collect();
-    // A background test run ignores some signals. Reset them, or the command would inherit that.
-    let (program, mut run) = (redlockd(), Command::new("env"));
-    for (name, _) in program.get_envs() {
-        run.env_remove(name);
-    }
-    run.arg("--default-signal")
-        .arg(program.get_program())
+    let mut run = redlockd();
+    reset_signals(&mut run)
         .arg("run")
         .args(flags)
         .args(["--server", &servers.join(","), "orders/42", "--"])
@@ -51,8 +48,7 @@ pub async fn wait_for_line(path: &Path) -> String {
 
 /// Returns whether the process exists and is not a zombie.
 fn is_running(pid: &str) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+    platform::is_running(pid.parse().unwrap())
 }
 
 pub async fn wait_for_process_exit(pid: &str) {
@@ -321,6 +317,38 @@ async fn killing_run_kills_the_command() {
     wait_for_process_exit(&pid).await;
 }
 
+/// `kill -9 %1` in a shell signals the whole process group of `run`.
+#[tokio::test]
+async fn killing_the_group_of_run_kills_the_command_on_the_portable_path() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("pid");
+
+    let script = ["sh", "-c", "sleep 600 & echo $$ $! > $0; wait", file.to_str().unwrap()];
+    let mut command = run_command(&[&proxy], &[], &script);
+    let run = Process::spawn(command.env("TEST_PORTABLE_PLATFORM", "1").process_group(0));
+    let pids = wait_for_line(&file).await;
+
+    killpg(Pid::from_raw(run.id().cast_signed()), Signal::SIGKILL).unwrap();
+
+    for pid in pids.split(' ') {
+        wait_for_process_exit(pid).await;
+    }
+}
+
+#[tokio::test]
+async fn a_nested_run_shares_the_lock_even_as_an_orphan() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let inner = format!(r#""$0" run -n --server {} orders/42 -- echo ran"#, proxy.url());
+    let script = format!("{inner}; ({inner} &) | cat");
+
+    let ran = ran(&proxy, &[], &["sh", "-c", &script, env!("CARGO_BIN_EXE_redlockd")]);
+
+    assert_eq!((ran.code, ran.stdout.as_str()), (DONE, "ran\nran\n"), "{}", ran.stderr);
+}
+
 /// Returns the system uptime in seconds, with 10 ms resolution. Shell scripts can read the same
 /// clock.
 fn uptime() -> f64 {
@@ -351,6 +379,7 @@ async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration)
 /// `run` kills the command too late if the machine pauses for longer than the kill margin. The test
 /// therefore repeats a failed trial up to twice, but only if it measured such a pause.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let cluster = Cluster::start(3);
     let (proxy, other) = (
@@ -440,9 +469,9 @@ async fn sighup_is_ignored_under_nohup() {
         &["sh", "-c", "echo $$ > $1; exec sleep 600", "x", file.to_str().unwrap()],
     );
     let mut nohup = Command::new("nohup");
-    // Skip the `env --default-signal` wrapper, which would undo `nohup`.
     nohup
-        .args(run.get_args().skip(1))
+        .arg(run.get_program())
+        .args(run.get_args())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());

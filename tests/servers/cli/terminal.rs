@@ -7,15 +7,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::pty::openpty;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use redlockd::proto::AcquireRequest;
 
 use super::run::{run_command, wait_for_line};
 use super::{DONE, TEMPORARY};
 use crate::support::*;
 
-/// Shell script that reads one line from the terminal and writes it to the file `$1`.
-const READER: &str = r#"read line && echo "$line" > "$1""#;
+/// Shell script that reads one line from the terminal and writes it to the file `$1`. It first
+/// writes its PID to `$1.pid`.
+const READER: &str = r#"echo $$ > "$1.pid"; read line && echo "$line" > "$1""#;
 
 /// A bash process on its own pseudo-terminal that runs `READER` under a lock.
 struct PtyShell {
@@ -31,10 +33,9 @@ impl PtyShell {
         let directory = tempfile::tempdir().unwrap();
         let read = directory.path().join("read");
         let run = run_command(&[proxy], flags, &["sh", "-c", READER, "x", read.to_str().unwrap()]);
-        // Make the shell a session leader with the pseudo-terminal as its controlling terminal.
-        let mut shell = Command::new("setsid");
-        shell
-            .args(["--ctty", "bash", "--norc", "-m", "-c", script, "shell"])
+        let mut shell = Command::new("bash");
+        start_terminal_session(reset_signals(&mut shell))
+            .args(["--norc", "-m", "-c", script, "shell"])
             .arg(run.get_program())
             .args(run.get_args());
         shell.env("SIGNS", directory.path());
@@ -46,6 +47,19 @@ impl PtyShell {
 
     fn marker_path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
+    }
+
+    /// Types `keys` once the command is running in the foreground. Returns the command's PID.
+    async fn type_in_command(&mut self, keys: &[u8]) -> u32 {
+        let pid = wait_for_line(&self.marker_path("read.pid")).await.parse().unwrap();
+        until("the command to wait for input", || async {
+            let state = process_column(pid, "stat");
+            (state.starts_with(['S', 'I']) && state.contains('+')).then_some(())
+        })
+        .await;
+
+        self.keyboard.write_all(keys).unwrap();
+        pid
     }
 
     async fn exit_code(&self, name: &str) -> i32 {
@@ -83,6 +97,41 @@ async fn background_job_stops_on_read_and_resumes_in_the_foreground() {
     assert_eq!(wait_for_line(&shell.marker_path("read")).await, "hello");
     assert_eq!(shell.exit_code("end").await, DONE);
     cluster.wait_for_no_keys().await;
+}
+
+#[tokio::test]
+async fn ctrl_c_ends_the_command_and_releases_the_lock() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], r#""$@"; echo $? > "$SIGNS/end""#);
+
+    shell.type_in_command(b"\x03").await;
+
+    assert_eq!(shell.exit_code("end").await, 128 + Signal::SIGINT as i32);
+    cluster.wait_for_no_keys().await;
+}
+
+#[tokio::test]
+async fn ctrl_z_suspends_the_command_until_fg() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let in_foreground = BACKGROUND.replace(" &\nwait %1", "");
+    let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], &in_foreground);
+
+    // `run` sends SIGCONT after it has handed over the terminal, which can undo an early Ctrl-Z.
+    let pid = shell.type_in_command(b"\x1a").await;
+    until("the job to stop", || async {
+        kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTSTP).unwrap();
+        shell.marker_path("stopped").exists().then_some(())
+    })
+    .await;
+    assert!(process_column(pid, "stat").starts_with('T'));
+    contended(&mut proxy.client().await, request_for("orders/42")).await;
+
+    touch(&shell.marker_path("go"));
+    shell.type_in_command(b"hello\n").await;
+    assert_eq!(wait_for_line(&shell.marker_path("read")).await, "hello");
+    assert_eq!(shell.exit_code("end").await, DONE);
 }
 
 #[tokio::test]

@@ -74,6 +74,7 @@ async fn a_killed_subscription_does_not_move_to_another_server() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_subscription_does_not_resolve_the_hostname_again() {
     let redis = Redis::start(&[]);
     let resolver = FakeResolver::new();

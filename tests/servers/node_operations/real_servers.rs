@@ -20,9 +20,9 @@ pub struct ServerVersion {
     pub program: PathBuf,
 }
 
-/// The name of each server, its path below `target/servers`, and whether it runs by default. Only
-/// the oldest and the newest do.
-const SERVERS: [(&str, &str, bool); 4] = [
+/// The name of each server, its path below `target/servers`, and whether it runs by default.
+const SERVERS: [(&str, &str, bool); 5] = [
+    ("redis 6.0", "redis-6.0/bin/redis-server", false),
     ("redis 6.2", "redis-6.2/bin/redis-server", true),
     ("redis 7.2", "redis-7.2/bin/redis-server", false),
     ("redis 8.8", "redis-8.8/bin/redis-server", false),
@@ -32,15 +32,18 @@ const SERVERS: [(&str, &str, bool); 4] = [
 /// Returns the server versions to test, based on `CONTRACT` and on what is installed.
 pub fn servers() -> Vec<ServerVersion> {
     let all = std::env::var("CONTRACT").is_ok_and(|which| which == "all");
-    let installed = ServerVersion { name: "redis", program: "redis-server".into() };
+    let program = crate::support::redis_server_program();
+    let installed =
+        ServerVersion { name: program.trim_end_matches("-server"), program: program.into() };
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/servers");
     let others = SERVERS.iter().filter(|(.., always)| all || *always);
     let others =
         others.map(|(name, program, _)| ServerVersion { name, program: folder.join(program) });
     // Skip missing servers. `make test-all` reports them if `micromamba` is not installed.
     let is_there = |server: &ServerVersion| {
+        // Redis 6.0 can be installed only on Debian.
         assert!(
-            !all || server.program.exists(),
+            !all || server.name == "redis 6.0" || server.program.exists(),
             "no {}: `make target/servers/ready` puts it there",
             server.name
         );

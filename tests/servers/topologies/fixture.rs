@@ -17,7 +17,7 @@ pub const SLOTS: [u16; 3] = DEFAULT_SLOTS;
 
 /// The server program under test.
 pub fn server_program() -> PathBuf {
-    std::env::var_os("TOPOLOGY_SERVER").map_or("redis-server".into(), PathBuf::from)
+    std::env::var_os("TOPOLOGY_SERVER").map_or(redis_server_program().into(), PathBuf::from)
 }
 
 /// Starts a cluster. With four shards, the default slots are on the members 1, 2 and 3.

@@ -41,8 +41,7 @@ impl Sentinel {
     }
 
     fn cli(&self, args: &[&str]) -> String {
-        let output =
-            Command::new("redis-cli").args(["-p", &self.port.to_string()]).args(args).output();
+        let output = redis_cli_command().args(["-p", &self.port.to_string()]).args(args).output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     }
 }

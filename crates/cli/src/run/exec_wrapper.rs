@@ -1,4 +1,4 @@
-//! The hidden `run-child` subcommand, a wrapper that makes the kernel kill the user's command if
+//! The hidden `run-child` subcommand, a wrapper that makes Linux kill the user's command if
 //! `redlockd run` dies.
 
 use std::ffi::OsString;
@@ -7,12 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use clap::Args;
-use nix::sys::prctl;
-use nix::sys::signal::Signal;
-use nix::unistd::{Pid, getppid};
+use nix::unistd::Pid;
 
 use super::super::ExitCode;
-use crate::output;
+use crate::{output, platform};
 
 /// Exit code for a command that cannot be executed. Shells use 126 for this and 127 for a command
 /// that is not found.
@@ -29,9 +27,8 @@ pub struct RunChildArgs {
 
 /// Sets SIGKILL as the parent-death signal, then executes the command. Returns only on failure.
 pub fn run_child(args: &RunChildArgs) -> ExitCode {
-    let registered = prctl::set_pdeathsig(Signal::SIGKILL);
-    // The parent may have died before the signal was set.
-    if registered.is_err() || getppid() != Pid::from_raw(args.parent) {
+    let parent = Pid::from_raw(args.parent);
+    if !platform::is_portable() && platform::set_parent_death_signal(parent).is_err() {
         return ExitCode::TEMPORARY;
     }
     exec_command(&args.command)

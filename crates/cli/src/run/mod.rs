@@ -28,7 +28,6 @@ mod exec_wrapper;
 mod nested_invocation;
 mod once_per;
 mod period_outcome;
-mod processes;
 mod signals;
 mod supervisor;
 mod terminal;
@@ -103,7 +102,8 @@ Examples:
 
 The lease is renewed through any of the proxies while the command runs. If renewal fails, the command receives the \
 --on-lost signal. After --grace, it and all its descendants receive SIGKILL, before another client can acquire the lock. \
-Processes that are still running when the command exits are terminated in the same way before the lock is released.
+Processes that are still running when the command exits are terminated in the same way before the lock is released. \
+On macOS, this covers only the command's process group.
 
 While the command is suspended (by Ctrl-Z, or by reading from the terminal in the background), the lease is not renewed. \
 If the command is resumed after the lease has expired, it is terminated.

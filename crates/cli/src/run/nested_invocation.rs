@@ -4,10 +4,10 @@
 //! because waiting for its own ancestor would deadlock. This is safe because the outer `run`
 //! terminates all its descendants before its lease expires.
 
-use nix::unistd::{Pid, getpid};
+use nix::unistd::Pid;
 
 use super::RunArgs;
-use super::processes::descendants;
+use crate::platform::is_ancestor;
 
 /// Maximum number of lock IDs that a nested `redlockd run` reports to the proxy for deadlock
 /// detection.
@@ -31,6 +31,7 @@ pub(super) fn is_held(args: &RunArgs) -> bool {
     let mode = std::env::var("REDLOCK_MODE").unwrap_or_default();
     let run = std::env::var("REDLOCK_RUN").unwrap_or_default();
 
+    // The variables can outlive the `redlockd run` that set them, for example in an `at` job.
     is_covered_by(args, &names, &mode)
         && run.parse().is_ok_and(|run| is_ancestor(Pid::from_raw(run)))
 }
@@ -43,14 +44,6 @@ pub(super) fn enclosing_lock_ids() -> Vec<String> {
     // Keep the innermost IDs, which come last.
     let skip = ids.lines().count().saturating_sub(MAX_ENCLOSING_LOCKS);
     ids.lines().skip(skip).map(str::to_owned).collect()
-}
-
-/// Returns whether the process with the PID `run` is an ancestor of this process.
-///
-/// Inherited environment variables do not prove this. They can outlive the `redlockd run` that set
-/// them, for example in an `at` job.
-fn is_ancestor(run: Pid) -> bool {
-    descendants(run, &[]).iter().any(|process| process.pid == getpid())
 }
 
 fn is_covered_by(args: &RunArgs, names: &str, mode: &str) -> bool {

@@ -9,6 +9,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::getpid;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
+use crate::platform;
+
 /// Signals that ask a process to exit. `run` forwards them to the command.
 pub(super) const TERMINATION_SIGNALS: [Signal; 4] =
     [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT];
@@ -30,12 +32,9 @@ impl Signals {
     /// Installs the handlers. Signals that were ignored when this process started stay ignored, so
     /// that `nohup` works.
     pub(super) fn listen() -> io::Result<Self> {
-        let ignored = ignored_signals();
-
         let mut streams = Vec::new();
         for kind in TERMINATION_SIGNALS.into_iter().chain(OTHER_SIGNALS) {
-            let bit = 1 << (kind as u32 - 1);
-            if ignored & bit == 0 {
+            if !platform::is_ignored(kind) {
                 streams.push((kind, signal(SignalKind::from_raw(kind as i32))?));
             }
         }
@@ -86,13 +85,6 @@ impl Signals {
         }
         tokio::time::timeout(CLEANUP_TIMEOUT, step).await.ok()
     }
-}
-
-/// Returns the `SigIgn` mask from `/proc/self/status`, with one bit per ignored signal.
-fn ignored_signals() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
 }
 
 /// Stops this process with SIGSTOP and returns once it is resumed.

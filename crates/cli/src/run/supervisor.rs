@@ -1,18 +1,13 @@
 //! Supervision of the process tree started by `redlockd run`.
-//!
-//! `run` becomes a child subreaper, so orphaned descendants are reparented to it instead of to
-//! init. No descendant can therefore escape termination, and exited ones are reaped instead of
-//! being counted as running.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::prctl;
-use nix::sys::signal::{Signal, kill, killpg};
+use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, getpgrp, getpid, tcgetpgrp};
+use nix::unistd::{getpgrp, getpid, tcgetpgrp};
 use redlock_client::Lease;
 use redlock_types::clock;
 use redlock_types::text;
@@ -20,11 +15,11 @@ use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 use tokio::time::Instant;
 
 use super::nested_invocation::{enclosing_lock_ids, mode};
-use super::processes::{ProcessInfo, descendants};
 use super::signals::{Signals, TERMINATION_SIGNALS, suspend_ourselves};
 use super::terminal::{ForegroundTerminal, has_job_control};
 use super::{RunArgs, TerminationPolicy, internal_error, killed_by, until};
 use crate::output;
+use crate::platform::{self, ProcessInfo, ProcessTree};
 use crate::{CliError, ExitCode};
 
 /// Minimum and maximum polling interval while waiting for the user's command and its descendants to
@@ -51,11 +46,7 @@ pub(super) struct CommandExit {
 /// Dropping this value kills these processes, unless the command has already exited.
 pub(super) struct SupervisedCommand {
     name: String,
-    /// PID of the command, which leads its own process group.
-    leader: Pid,
-    /// Descendants of this process that already existed when the user's command started. They are
-    /// left running when the command is terminated.
-    preexisting: Vec<Pid>,
+    tree: ProcessTree,
     /// Exit code of the command, or `None` while it is running.
     code: Option<ExitCode>,
     terminal: Option<ForegroundTerminal>,
@@ -71,34 +62,28 @@ impl SupervisedCommand {
         lease: &Lease,
         period: Option<&str>,
     ) -> Result<Self, CliError> {
-        // If this fails, only processes that leave the process group can escape.
-        let _ = prctl::set_child_subreaper(true);
-        let others = descendants(getpid(), &[]).into_iter().map(|process| process.pid).collect();
-
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = platform::own_program()
+            .map_err(|error| internal_error("cannot find the redlockd executable", &error))?;
         command
             .arg0("redlockd")
             .args(["run-child", &getpid().to_string(), "--"])
             .args(&args.command);
         set_environment(&mut command, args, lease, period);
-        let child = command.process_group(0).spawn().map_err(|error| {
+        let tree = ProcessTree::spawn(&mut command).map_err(|error| {
             internal_error("failed to spawn a child process for the command", &error)
         })?;
 
-        // The conversion cannot fail: the value came from a `pid_t`.
-        let leader = Pid::from_raw(i32::try_from(child.id()).unwrap_or_default());
         let name = lease.name().to_owned();
         let job = Self {
             name,
-            leader,
-            preexisting: others,
+            tree,
             code: None,
             terminal: ForegroundTerminal::detect(),
             has_warned: false,
         };
 
         if let Some(terminal) = &job.terminal {
-            terminal.set_foreground(leader);
+            terminal.set_foreground(job.tree.leader);
             // The command may have been stopped for using the terminal before it was in the
             // foreground.
             job.forward_signal(Signal::SIGCONT);
@@ -111,7 +96,7 @@ impl SupervisedCommand {
         if self.code.is_none() {
             // This fails only if the group is empty or owned by another user. The latter is
             // reported when a received signal is forwarded or the job has to be terminated.
-            let _ = killpg(self.leader, signal);
+            let _ = killpg(self.tree.leader, signal);
         }
     }
 
@@ -120,72 +105,36 @@ impl SupervisedCommand {
     fn forward_received_signal(&self, signal: Signal) {
         self.forward_signal(signal);
 
-        // `killpg` succeeds if it reaches any process of the group, so check each one.
-        let unreachable: Vec<String> = self
-            .members()
-            .into_iter()
-            .filter(|process| process.group == self.leader)
-            .filter(|process| kill(process.pid, None) == Err(Errno::EPERM))
-            .map(|process| process.to_string())
-            .collect();
-
+        let unreachable = self.tree.forbidden_in_group();
         if !unreachable.is_empty() {
             let text = format!(
                 "{}: cannot forward {signal}, because the current user has no permission to signal \
                  {}; the lock stays held until the command exits, so send the signal as the user \
                  that runs the command",
                 text::name(&self.name),
-                unreachable.join(", ")
+                list(&unreachable)
             );
             // Write from another thread: a blocked stderr must not delay the supervision.
             std::thread::spawn(move || output::note(text));
         }
     }
 
-    /// Returns the running processes among the user's command and its descendants.
-    fn members(&self) -> Vec<ProcessInfo> {
-        descendants(getpid(), &self.preexisting)
-    }
-
-    /// Asks the user's command to exit by sending it the signal `asked`.
-    ///
-    /// The signal goes to the command's process group and to the direct children of this process.
-    ///
-    /// Each signalled process is expected to stop its own children.
-    fn request_exit(&mut self, asked: Signal) {
-        let ours = getpid();
-        let members = self
-            .members()
-            .into_iter()
-            .filter(|process| process.group == self.leader || process.parent == ours);
-        // A stopped process needs SIGCONT to handle the signal.
-        self.signal(members.collect(), &[asked, Signal::SIGCONT]);
-    }
-
     fn kill(&mut self) {
-        self.signal(self.members(), &[Signal::SIGKILL]);
+        let refusing = self.tree.kill();
+        self.warn_once(&refusing);
         // Fallback in case `/proc` does not list the processes.
         self.forward_signal(Signal::SIGKILL);
     }
 
-    fn signal(&mut self, processes: Vec<ProcessInfo>, signals: &[Signal]) {
-        let mut refusing = Vec::new();
-        for process in processes {
-            for signal in signals {
-                if kill(process.pid, *signal) == Err(Errno::EPERM) {
-                    refusing.push(process.to_string());
-                    break;
-                }
-            }
-        }
-
+    /// Prints the processes that could not be signalled, if there are any.
+    fn warn_once(&mut self, refusing: &[ProcessInfo]) {
         if !refusing.is_empty() && !self.has_warned {
             self.has_warned = true;
             let text = format!(
                 "{}: the lease is ending, but the current user has no permission to signal {}, \
                  which may keep running after another client acquires the lock",
                 self.name,
-                refusing.join(", ")
+                list(refusing)
             );
             // Write from another thread: a blocked stderr must not delay killing the other
             // processes.
@@ -238,7 +187,9 @@ impl SupervisedCommand {
             }
         }
 
-        let leftovers = if self.reap(lease)? { self.members() } else { Vec::new() };
+        // After a lost lease, listing the processes would only delay SIGKILL.
+        let has_leftovers = why.is_none() && self.reap(lease)?;
+        let leftovers = if has_leftovers { self.tree.members() } else { Vec::new() };
         let left = self.terminate_remaining(lease, policy, kill_at, &mut changes).await?;
 
         // Report only now: a blocked stderr could otherwise let the command outlive its lease.
@@ -288,7 +239,8 @@ impl SupervisedCommand {
             return now;
         }
 
-        self.request_exit(policy.signal);
+        let refusing = self.tree.request_exit(policy.signal);
+        self.warn_once(&refusing);
         last.min(now + policy.grace)
     }
 
@@ -337,19 +289,19 @@ impl SupervisedCommand {
     fn reap(&mut self, lease: &Lease) -> Result<bool, CliError> {
         let has_children = loop {
             match waitpid(None, Some(WaitPidFlag::WNOHANG | WaitPidFlag::WUNTRACED)) {
-                Ok(WaitStatus::Exited(pid, code)) if pid == self.leader => {
+                Ok(WaitStatus::Exited(pid, code)) if pid == self.tree.leader => {
                     self.code = Some(ExitCode(u8::try_from(code).unwrap_or(u8::MAX)));
                 }
-                Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.leader => {
+                Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.tree.leader => {
                     self.code = Some(killed_by(signal))
                 }
                 Ok(WaitStatus::Stopped(pid, _))
-                    if pid == self.leader && self.terminal.is_some() =>
+                    if pid == self.tree.leader && self.terminal.is_some() =>
                 {
                     self.suspend(lease)
                 }
                 Ok(WaitStatus::Stopped(pid, why @ (Signal::SIGTTIN | Signal::SIGTTOU)))
-                    if pid == self.leader =>
+                    if pid == self.tree.leader =>
                 {
                     self.wait_for_terminal(lease, why);
                 }
@@ -369,7 +321,7 @@ impl SupervisedCommand {
         if let Some(terminal) = self.terminal.take_if(|_| self.code.is_some()) {
             terminal.set_foreground(getpgrp());
         }
-        Ok(has_children && (self.code.is_none() || !self.members().is_empty()))
+        Ok(if self.code.is_some() { self.tree.has_leftovers(has_children) } else { has_children })
     }
 
     /// Handles a command that the kernel stopped for using the terminal from the background
@@ -396,7 +348,7 @@ impl SupervisedCommand {
         }
 
         if ForegroundTerminal::is_foreground() {
-            self.terminal.insert(ForegroundTerminal).set_foreground(self.leader);
+            self.terminal.insert(ForegroundTerminal).set_foreground(self.tree.leader);
         }
         if lease.is_valid() {
             self.forward_signal(Signal::SIGCONT);
@@ -417,7 +369,7 @@ impl SupervisedCommand {
         if let Some(terminal) = &self.terminal
             && tcgetpgrp(std::io::stdin()) == Ok(getpgrp())
         {
-            terminal.set_foreground(self.leader);
+            terminal.set_foreground(self.tree.leader);
         }
         // If the lease has expired, the command stays stopped and the supervision loop kills it
         // next.
@@ -425,6 +377,10 @@ impl SupervisedCommand {
             self.forward_signal(Signal::SIGCONT);
         }
     }
+}
+
+fn list(processes: &[ProcessInfo]) -> String {
+    Vec::from_iter(processes.iter().map(ProcessInfo::to_string)).join(", ")
 }
 
 /// Sets the environment variables that describe the lease to the command.

@@ -6,6 +6,8 @@ use std::io::{IsTerminal, stdin, stdout};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid, tcgetpgrp, tcsetpgrp};
 
+use crate::platform::parent_of;
+
 /// A handle for moving the user's command into the terminal's foreground and back.
 ///
 /// The command has its own process group, so it can read from the terminal only while that group is
@@ -46,10 +48,4 @@ pub(super) fn has_job_control() -> bool {
         ancestor = parent;
     }
     getsid(Some(ancestor)).is_ok_and(|session| Ok(session) == getsid(None))
-}
-
-fn parent_of(process: Pid) -> Option<Pid> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-    parent.trim().parse().ok().map(Pid::from_raw)
 }

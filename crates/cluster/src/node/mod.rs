@@ -38,6 +38,7 @@ pub mod membership;
 pub mod operation;
 pub mod operation_queue;
 pub mod pipeline;
+mod platform;
 pub mod redis;
 pub(crate) mod reserved_keys;
 pub mod resp;

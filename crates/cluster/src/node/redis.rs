@@ -207,7 +207,10 @@ impl RedisNode {
             ..ConnectionConfig::default()
         };
         connection.tcp.nodelay = Some(true);
-        connection.tcp.user_timeout = Some(self.tcp_user_timeout());
+        #[cfg(target_os = "linux")]
+        {
+            connection.tcp.user_timeout = Some(self.tcp_user_timeout());
+        }
 
         let secrets = SecretMask::new(password.clone());
         let client = Builder::from_config(self.config(peer, password).await?)

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use super::address::topology::Topology;
 use super::address::{RedisAddress, Transport};
-use super::tcp_connect;
+use super::{platform, tcp_connect};
 
 /// A TCP, TLS or Unix byte stream.
 pub(super) trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -65,7 +64,7 @@ pub(super) async fn is_refused(address: &RedisAddress) -> bool {
     true
 }
 
-/// Opens a TCP connection that the kernel closes if data stays unacknowledged for `user_timeout`.
+/// Opens a TCP connection that Linux closes if data stays unacknowledged for `user_timeout`.
 pub(super) async fn connect_tcp(
     host: &str,
     port: u16,
@@ -73,7 +72,7 @@ pub(super) async fn connect_tcp(
 ) -> io::Result<TcpStream> {
     let stream = tcp_connect::connect(host, port).await?;
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_user_timeout(Some(user_timeout))?;
+    platform::set_tcp_user_timeout(&stream, user_timeout)?;
     Ok(stream)
 }
 

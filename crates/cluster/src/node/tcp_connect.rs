@@ -77,6 +77,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs a backlog of 0")]
     async fn refused_or_unresponsive_address_falls_through_to_the_next() {
         let good = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -140,6 +140,7 @@ async fn audit_log_records_events_without_secrets() {
 /// Every revocation must be attributable afterwards, so it fails without an audit entry. Other
 /// requests still succeed.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
     let (cluster, access) = (Cluster::start(3).with_counter_server(), AccessFixture::new());
     let proxy =

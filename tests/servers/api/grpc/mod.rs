@@ -7,6 +7,8 @@ mod leases;
 mod lifecycle;
 mod listing;
 mod nodes;
+// These tests need thread priorities and 127.0.0.2.
+#[cfg(target_os = "linux")]
 mod noisy_neighbour;
 mod proxies;
 mod renew_batch;

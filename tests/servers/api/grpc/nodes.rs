@@ -25,6 +25,7 @@ fn in_cluster_mode() -> Redis {
 const PASSWORD: [&str; 2] = ["--requirepass", "open-sesame"];
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn one_server_under_two_addresses_votes_once() {
     let loopback = ["--bind", "127.0.0.1", "127.0.0.2"];
     for (alias, options) in [("localhost", &[] as &[&str]), ("127.0.0.2", &loopback)] {

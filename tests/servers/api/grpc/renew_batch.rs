@@ -88,6 +88,7 @@ async fn a_batch_has_at_most_256_renewals() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn one_client_cannot_use_the_capacity_that_is_reserved_for_others() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-inflight", "3"]).await;

@@ -82,6 +82,7 @@ const WATCH: &str = "redlock.v1.LockService/Watch";
 const LIST: &str = "redlock.v1.LockService/List";
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn incomplete_requests_are_limited_for_every_service() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -157,6 +158,7 @@ async fn unread_responses_use_bounded_memory() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn client_at_the_watch_limit_leaves_capacity_for_others() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;

@@ -95,11 +95,13 @@ async fn start_load(proxy: &Proxy) -> BackgroundLoad {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn node_with_a_stepped_clock_cannot_vote() {
     assert_stepped_clocks_cannot_vote(1).await;
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn two_nodes_with_the_same_clock_step_cannot_vote() {
     assert_stepped_clocks_cannot_vote(2).await;
 }

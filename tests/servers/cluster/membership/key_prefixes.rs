@@ -66,6 +66,7 @@ async fn a_resync_copies_a_long_hold_whose_prefix_is_no_longer_listed() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_clock_step_extends_the_locks_of_every_prefix() {
     let (mut cluster, clock) = (Cluster::start(3), FakeWallClock::new());
     cluster.nodes[0] = Redis::start_with_env(&[], &[], clock.environment());

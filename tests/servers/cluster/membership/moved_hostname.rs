@@ -21,6 +21,7 @@ async fn forward(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
     let (cluster, new, resolver) = (Cluster::start(3), Redis::start(&[]), FakeResolver::new());
     let (port, mut urls) = (cluster.nodes[0].port, cluster.urls());
@@ -43,6 +44,7 @@ async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_restart_joins_a_new_cluster_while_the_old_server_still_runs() {
     let old = fresh_cluster(1);
     let port = old.nodes[0].port;
@@ -96,6 +98,7 @@ async fn forward_anonymously(ip: &str, port: u16, server: &Redis) -> AbortOnDrop
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_proxy_leaves_an_anonymous_server_only_for_another_server() {
     let server = Redis::start(&[]);
     let other = Redis::start(&[]);

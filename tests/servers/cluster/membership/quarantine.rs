@@ -9,6 +9,7 @@ use crate::support::clock::FakeWallClock;
 /// reveal the data loss. The server must be resynced and vote within seconds, regardless of
 /// `max_ttl`.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn empty_replacement_server_is_resynced_and_votes() {
     let cluster = fresh_cluster(3);
     let clock = FakeWallClock::new();

@@ -233,6 +233,7 @@ async fn killed_majority_grants_nothing_and_leaves_no_keys() {
 
 /// The proxy keeps reconnecting to a suspended node, and must close each failed connection.
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn reconnecting_to_a_suspended_node_leaks_no_connections() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start(&cluster, &["--nodes-timeout", "100ms"]).await;

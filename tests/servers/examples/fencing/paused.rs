@@ -1,7 +1,6 @@
 //! Tests with a holder process that is paused beyond the end of its lease and then writes.
 
 use std::env;
-use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -58,13 +57,8 @@ impl HolderProcess {
     /// Sends SIGSTOP and waits until the process has stopped.
     async fn pause(&self) {
         self.process.signal(Signal::SIGSTOP);
-        let status = format!("/proc/{}/status", self.process.id());
         until("the holder to stop", || async {
-            fs::read_to_string(&status)
-                .unwrap()
-                .lines()
-                .any(|line| line.starts_with("State:\tT"))
-                .then_some(())
+            crate::support::process_column(self.process.id(), "stat").starts_with('T').then_some(())
         })
         .await;
     }

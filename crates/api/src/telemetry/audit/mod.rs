@@ -228,6 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
     async fn entries_lost_to_a_full_disk_are_reported_as_a_gap() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.log");

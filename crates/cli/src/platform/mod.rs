@@ -1,0 +1,79 @@
+//! Process control that depends on the operating system.
+//!
+//! | Task | Linux | Portable path |
+//! | --- | --- | --- |
+//! | List processes | `/proc` | `ps` |
+//! | Find the processes of a command | Descendants of a subreaper | Its process group |
+//! | Kill a child when its parent dies | The parent-death signal | A [`Watchdog`] |
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command};
+
+use nix::libc;
+use nix::sys::signal::Signal;
+use nix::unistd::{Pid, getpid, getppid};
+
+mod process_tree;
+mod processes;
+mod watchdog;
+
+pub(crate) use process_tree::ProcessTree;
+pub use processes::is_running;
+pub(crate) use processes::{ProcessInfo, is_ancestor, parent_of};
+use watchdog::KillScope;
+pub use watchdog::Watchdog;
+
+/// Returns whether the portable path is in use.
+///
+/// On Linux, tests select it with `TEST_PORTABLE_PLATFORM=1`. Release builds ignore that variable.
+pub fn is_portable() -> bool {
+    let is_selected = || std::env::var_os("TEST_PORTABLE_PLATFORM").is_some_and(|it| it == "1");
+    !cfg!(target_os = "linux") || (cfg!(debug_assertions) && is_selected())
+}
+
+/// Spawns a child that is killed when this process dies. Keep the watchdog while the child runs.
+///
+/// On Linux, the child is already killed when the calling *thread* exits.
+pub fn spawn_dependent(command: &mut Command) -> io::Result<(Child, Option<Watchdog>)> {
+    if is_portable() {
+        let watchdog = Watchdog::attach(command, KillScope::Process)?;
+        return Ok((command.spawn()?, Some(watchdog)));
+    }
+
+    let parent = getpid();
+    // SAFETY: the closure runs between fork and exec. It makes only two system calls, and neither
+    // allocates nor takes a lock.
+    #[allow(unsafe_code)]
+    unsafe {
+        command.pre_exec(move || set_parent_death_signal(parent));
+    }
+    Ok((command.spawn()?, None))
+}
+
+/// Makes Linux kill this process when `parent` dies. Fails if that has already happened.
+pub(crate) fn set_parent_death_signal(parent: Pid) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+
+    if getppid() == parent { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+}
+
+/// Returns a command that starts this program again.
+pub(crate) fn own_program() -> io::Result<Command> {
+    // Unlike the path, the link survives an upgrade or removal of the executable.
+    let path = if is_portable() { std::env::current_exe()? } else { "/proc/self/exe".into() };
+    Ok(Command::new(path))
+}
+
+/// Returns whether this process ignores `signal`.
+pub(crate) fn is_ignored(signal: Signal) -> bool {
+    // SAFETY: all zeros are a valid `sigaction`. Without a new action, the call only writes the
+    // current one to it.
+    #[allow(unsafe_code)]
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        let result = libc::sigaction(signal as i32, std::ptr::null(), &raw mut action);
+        result == 0 && action.sa_sigaction == libc::SIG_IGN
+    }
+}

@@ -1,0 +1,120 @@
+//! Finds and signals the processes of the command that `redlockd run` has started.
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::{Pid, getpid};
+
+use super::is_portable;
+use super::processes::{ProcessInfo, descendants, group_members};
+use super::watchdog::{KillScope, Watchdog};
+
+/// A command and the processes that it has started.
+pub(crate) struct ProcessTree {
+    /// PID of the command, which leads its own process group.
+    pub leader: Pid,
+    tracking: Tracking,
+}
+
+enum Tracking {
+    /// Orphans are reparented to this process instead of to init, so no descendant can escape.
+    Subreaper {
+        /// The descendants that are older than the command, and do not belong to it.
+        preexisting: Vec<Pid>,
+    },
+    /// Only the command's process group is known. Listing it is slow, so signals are sent first.
+    Group { is_killed: bool, _watchdog: Watchdog },
+}
+
+impl ProcessTree {
+    /// Spawns `command` in a new process group.
+    pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
+        let tracking = if is_portable() {
+            let watchdog = Watchdog::attach(command, KillScope::Group)?;
+            Tracking::Group { is_killed: false, _watchdog: watchdog }
+        } else {
+            // If this fails, only processes that leave the process group can escape.
+            #[cfg(target_os = "linux")]
+            let _ = nix::sys::prctl::set_child_subreaper(true);
+
+            let others = descendants(getpid(), &[]);
+            Tracking::Subreaper { preexisting: others.iter().map(|process| process.pid).collect() }
+        };
+
+        let child = command.process_group(0).spawn()?;
+        Ok(Self { leader: Pid::from_raw(child.id().cast_signed()), tracking })
+    }
+
+    /// Returns the running processes.
+    pub(crate) fn members(&self) -> Vec<ProcessInfo> {
+        match &self.tracking {
+            Tracking::Subreaper { preexisting } => descendants(getpid(), preexisting),
+            Tracking::Group { .. } => group_members(self.leader),
+        }
+    }
+
+    /// Returns whether any process is left after the leader has been reaped. `has_children` is
+    /// whether this process has any child.
+    pub(crate) fn has_leftovers(&self, has_children: bool) -> bool {
+        match self.tracking {
+            Tracking::Subreaper { .. } => has_children && !self.members().is_empty(),
+            // This also counts zombies until init reaps them, but cannot delay SIGKILL.
+            Tracking::Group { is_killed: false, .. } => {
+                killpg(self.leader, None) != Err(Errno::ESRCH)
+            }
+            Tracking::Group { is_killed: true, .. } => !self.members().is_empty(),
+        }
+    }
+
+    /// Sends `signal` to the command's process group and to the orphans that this process has
+    /// adopted. Each is expected to stop its own children.
+    ///
+    /// Returns the processes that the current user may not signal.
+    pub(crate) fn request_exit(&self, signal: Signal) -> Vec<ProcessInfo> {
+        // A stopped process needs SIGCONT to handle the signal.
+        let signals = [signal, Signal::SIGCONT];
+
+        if let Tracking::Group { .. } = self.tracking {
+            let [result, _] = signals.map(|signal| killpg(self.leader, signal));
+            return if result == Err(Errno::EPERM) {
+                self.forbidden_in_group()
+            } else {
+                Vec::new()
+            };
+        }
+
+        let mut members = self.members();
+        members.retain(|process| process.group == self.leader || process.parent == getpid());
+        signal_each(members, &signals)
+    }
+
+    /// Sends SIGKILL to all processes. Returns those that the current user may not signal.
+    pub(crate) fn kill(&mut self) -> Vec<ProcessInfo> {
+        if let Tracking::Group { is_killed, .. } = &mut self.tracking {
+            *is_killed = true;
+            let _ = killpg(self.leader, Signal::SIGKILL);
+            return self.forbidden_in_group();
+        }
+        signal_each(self.members(), &[Signal::SIGKILL])
+    }
+
+    /// Returns the processes in the command's group that the current user may not signal.
+    pub(crate) fn forbidden_in_group(&self) -> Vec<ProcessInfo> {
+        let mut members = self.members();
+        members.retain(|process| process.group == self.leader);
+        // `killpg` succeeds if it reaches any process of the group, so check each one.
+        members.retain(|process| kill(process.pid, None) == Err(Errno::EPERM));
+        members
+    }
+}
+
+/// Sends `signals` to each process. Returns those that the current user may not signal.
+fn signal_each(mut processes: Vec<ProcessInfo>, signals: &[Signal]) -> Vec<ProcessInfo> {
+    processes.retain(|process| {
+        signals.iter().any(|signal| kill(process.pid, *signal) == Err(Errno::EPERM))
+    });
+    processes
+}

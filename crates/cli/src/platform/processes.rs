@@ -1,0 +1,172 @@
+//! Lists processes, from `/proc` or on the portable path from `ps`.
+
+use std::collections::HashSet;
+use std::process::Command;
+use std::{fmt, fs};
+
+use nix::unistd::{Pid, getpgrp, getpid};
+
+use super::is_portable;
+
+/// The columns to request from `ps`. Each has this name on macOS, the BSDs and Linux.
+const PS_COLUMNS: &str = "pid,ppid,pgid,stat,ucomm";
+
+/// An entry of the process table.
+#[derive(Clone, Debug)]
+pub(crate) struct ProcessInfo {
+    pub pid: Pid,
+    pub parent: Pid,
+    pub group: Pid,
+    /// Executable name (the `comm` field).
+    pub program: String,
+}
+
+impl fmt::Display for ProcessInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (process {})", self.program, self.pid)
+    }
+}
+
+impl ProcessInfo {
+    /// Parses the contents of `/proc/PID/stat`. Returns the process and whether it has exited, or
+    /// `None` for malformed input.
+    ///
+    /// The executable name may contain any character, including parentheses.
+    fn parse_stat(stat: &str) -> Option<(Self, bool)> {
+        let (pid, rest) = stat.split_once(" (")?;
+        let (program, rest) = rest.rsplit_once(") ")?;
+
+        let mut fields = rest.split(' ');
+        let has_ended = matches!(fields.next()?, "Z" | "X");
+        let parent = Pid::from_raw(fields.next()?.parse().ok()?);
+        let group = Pid::from_raw(fields.next()?.parse().ok()?);
+        let pid = Pid::from_raw(pid.parse().ok()?);
+
+        Some((Self { pid, parent, group, program: program.to_owned() }, has_ended))
+    }
+
+    /// Parses a line of `ps` with the [`PS_COLUMNS`], like [`Self::parse_stat`].
+    fn parse_ps(line: &str) -> Option<(Self, bool)> {
+        let mut fields = line.split_whitespace();
+        let pid = Pid::from_raw(fields.next()?.parse().ok()?);
+        let parent = Pid::from_raw(fields.next()?.parse().ok()?);
+        let group = Pid::from_raw(fields.next()?.parse().ok()?);
+        let has_ended = fields.next()?.starts_with(['Z', 'X']);
+        let program = Vec::from_iter(fields).join(" ");
+
+        Some((Self { pid, parent, group, program }, has_ended))
+    }
+}
+
+/// Returns whether the process exists and is not a zombie.
+pub fn is_running(pid: u32) -> bool {
+    find(Pid::from_raw(pid.cast_signed())).is_some_and(|(_, has_ended)| !has_ended)
+}
+
+pub(crate) fn parent_of(pid: Pid) -> Option<Pid> {
+    find(pid).map(|(process, _)| process.parent)
+}
+
+/// Returns whether `pid` has started this process, directly or through others.
+pub(crate) fn is_ancestor(pid: Pid) -> bool {
+    // Without a subreaper, only the process group connects an orphan to its ancestors.
+    let stand_in = if is_portable() { getpgrp() } else { getpid() };
+    descendants(pid, &[]).iter().any(|process| [getpid(), stand_in].contains(&process.pid))
+}
+
+/// Returns the running processes of a process group.
+pub(super) fn group_members(group: Pid) -> Vec<ProcessInfo> {
+    let running = all_processes().into_iter().filter(|(_, has_ended)| !has_ended);
+    running.map(|(process, _)| process).filter(|process| process.group == group).collect()
+}
+
+/// Returns the running descendants of `ancestor`, except those in `excluded` and their descendants.
+pub(super) fn descendants(ancestor: Pid, excluded: &[Pid]) -> Vec<ProcessInfo> {
+    let mut remaining = all_processes();
+    remaining.retain(|(process, _)| !excluded.contains(&process.pid));
+
+    let mut parents = HashSet::from([ancestor]);
+    let mut running = Vec::new();
+    loop {
+        let (children, others): (Vec<_>, Vec<_>) =
+            remaining.into_iter().partition(|(process, _)| parents.contains(&process.parent));
+        if children.is_empty() {
+            return running;
+        }
+
+        for (process, has_ended) in children {
+            parents.insert(process.pid);
+            if !has_ended {
+                running.push(process);
+            }
+        }
+        remaining = others;
+    }
+}
+
+/// Returns a process and whether it has exited, or `None` if it does not exist.
+fn find(pid: Pid) -> Option<(ProcessInfo, bool)> {
+    if is_portable() {
+        return run_ps(&["-p", &pid.to_string()]).pop();
+    }
+
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    ProcessInfo::parse_stat(&String::from_utf8_lossy(&stat))
+}
+
+/// Returns the processes that the options in `selection` choose, or none if `ps` cannot run.
+fn run_ps(selection: &[&str]) -> Vec<(ProcessInfo, bool)> {
+    let mut ps = Command::new("/bin/ps");
+    // Variables such as `COLUMNS` change the output.
+    ps.env_clear().args(selection).args(["-ww", "-o", PS_COLUMNS]);
+
+    let Ok(output) = ps.output() else { return Vec::new() };
+    String::from_utf8_lossy(&output.stdout).lines().filter_map(ProcessInfo::parse_ps).collect()
+}
+
+/// Returns each process, and whether it has exited.
+fn all_processes() -> Vec<(ProcessInfo, bool)> {
+    if is_portable() {
+        return run_ps(&["-A"]);
+    }
+    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
+
+    let mut processes = Vec::new();
+    for entry in entries.flatten() {
+        let is_process = entry.file_name().as_encoded_bytes()[0].is_ascii_digit();
+        // Skip processes that have exited since the directory was read.
+        if is_process && let Ok(stat) = fs::read(entry.path().join("stat")) {
+            processes.extend(ProcessInfo::parse_stat(&String::from_utf8_lossy(&stat)));
+        }
+    }
+    processes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ps_lines_may_have_padding_state_flags_and_spaces_in_the_name() {
+        let (process, has_ended) = ProcessInfo::parse_ps("  12  3  4 Ss+  Web Content  ").unwrap();
+        assert_eq!(process.to_string(), "Web Content (process 12)");
+        assert_eq!((process.parent.as_raw(), process.group.as_raw(), has_ended), (3, 4, false));
+
+        assert!(ProcessInfo::parse_ps("12 3 4 Z+ sh").unwrap().1);
+        assert!(ProcessInfo::parse_ps("  PID  PPID  PGID STAT UCOMM").is_none());
+    }
+
+    #[test]
+    fn process_names_may_contain_parentheses() {
+        let (process, has_ended) = ProcessInfo::parse_stat("12 (a) R (b) S 3 4 5 0 -1\n").unwrap();
+        assert_eq!(
+            (process.pid.as_raw(), process.parent.as_raw(), process.group.as_raw()),
+            (12, 3, 4)
+        );
+        assert_eq!((process.program.as_str(), has_ended), ("a) R (b", false));
+        assert!(ProcessInfo::parse_stat("12 (a) Z 3 4 5").unwrap().1);
+        assert!(
+            ProcessInfo::parse_stat("").is_none() && ProcessInfo::parse_stat("12 (a) S").is_none()
+        );
+    }
+}

@@ -1,0 +1,115 @@
+//! Kills a child process when this process dies, on systems without a parent-death signal.
+
+use std::io::{self, Cursor, PipeWriter, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+
+/// Reads the target of the kill, and waits for the end of the input.
+const SCRIPT: &str = r#"trap '' HUP INT QUIT TERM
+read -r target || exit
+while read -r _; do :; done
+kill -s KILL -- "$target""#;
+
+/// The processes that a [`Watchdog`] kills.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum KillScope {
+    Process,
+    /// The process group that the child leads.
+    Group,
+}
+
+/// A shell that waits on a pipe from this process, and kills a child when the kernel closes the pipe.
+///
+/// Dropping the watchdog cancels it. Do that once the child is gone, because its PID can be reused.
+#[derive(Debug)]
+pub struct Watchdog {
+    shell: Child,
+    _pipe: Arc<PipeWriter>,
+}
+
+impl Watchdog {
+    /// Starts a watchdog for the next child that `command` spawns.
+    pub(super) fn attach(command: &mut Command, scope: KillScope) -> io::Result<Self> {
+        let (input, pipe) = io::pipe()?;
+        let shell = Command::new("/bin/sh")
+            .args(["-c", SCRIPT])
+            .env_clear()
+            .stdin(input)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            // Ctrl-C, Ctrl-Z and `kill -9 %1` signal the whole group of this process.
+            .process_group(0)
+            .spawn()?;
+
+        // The child sends its own PID, so it is covered even if this process dies during the spawn.
+        let pipe = Arc::new(pipe);
+        let unless_cancelled = Arc::downgrade(&pipe);
+        let register = move || match unless_cancelled.upgrade() {
+            Some(pipe) => send_own_pid(&pipe, scope),
+            None => Ok(()),
+        };
+
+        // SAFETY: the closure runs between fork and exec. It neither allocates nor takes a lock.
+        #[allow(unsafe_code)]
+        unsafe {
+            command.pre_exec(register);
+        }
+        Ok(Self { shell, _pipe: pipe })
+    }
+}
+
+fn send_own_pid(mut pipe: &PipeWriter, scope: KillScope) -> io::Result<()> {
+    let sign = match scope {
+        KillScope::Process => "",
+        KillScope::Group => "-",
+    };
+
+    let mut line = Cursor::new([0; 16]);
+    writeln!(line, "{sign}{}", std::process::id())?;
+    pipe.write_all(&line.get_ref()[..line.position() as usize])
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        // `redlockd run` reaps any child, after which the shell's PID may be another process's.
+        if matches!(self.shell.try_wait(), Ok(None)) {
+            let _ = self.shell.kill();
+            let _ = self.shell.wait();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    fn watched_child(scope: KillScope) -> (Child, Watchdog) {
+        let mut command = Command::new("cat");
+        command.stdin(Stdio::piped()).process_group(0);
+
+        let watchdog = Watchdog::attach(&mut command, scope).unwrap();
+        (command.spawn().unwrap(), watchdog)
+    }
+
+    #[test]
+    fn a_closed_pipe_kills_the_child() {
+        for scope in [KillScope::Process, KillScope::Group] {
+            let (mut child, mut watchdog) = watched_child(scope);
+
+            watchdog._pipe = Arc::new(io::pipe().unwrap().1);
+            watchdog.shell.wait().unwrap();
+
+            assert_eq!(child.wait().unwrap().signal(), Some(9), "{scope:?}");
+        }
+    }
+
+    #[test]
+    fn a_cancelled_watchdog_kills_nothing() {
+        let (mut child, watchdog) = watched_child(KillScope::Group);
+        drop(watchdog);
+        assert!(child.wait().unwrap().success());
+    }
+}
