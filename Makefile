@@ -14,10 +14,10 @@ run:
 	$(CARGO_BUILD) $(QUICK_FEATURES) --bin redlockd
 	$(TARGET)/debug/redlockd dev $(ARGS)
 
-## test: Run the tests to pass before a commit; installs only Redis and curl
+## test: Run the tests to pass before a commit; installs only Redis, curl and ps
 # tests/suites.mk selects the tests.
 test:
-	@tools/need curl=curl $(REDIS_OR_VALKEY)
+	@tools/need curl=curl ps=procps $(REDIS_OR_VALKEY)
 	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) --no-run
 	$(RAISE_FILE_LIMIT); $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) -- $(SKIP_SLOW)
 

@@ -23,10 +23,12 @@ SKIP_SLOW := $(addprefix --skip ,$(NEED_MORE_PROGRAMS) $(SLOW))
 # macOS allows 256 open files by default, which is too few for tests that run in parallel.
 RAISE_FILE_LIMIT := [ $$(ulimit -Sn) != 256 ] || ulimit -Sn 4096
 
+# TEST_PORTABLE_PLATFORM repeats the tests of `run` and `dev` with the process supervision of macOS.
 define RUN_SLOW_TESTS
 $(CARGO_TEST) $(QUICK_BINARIES) -- $(NEED_MORE_PROGRAMS) $(SLOW) --skip $(FAULT_RUNS) --skip $(RUNS_ALONE)
 $(CARGO_TEST) --test servers -- $(RUNS_ALONE)
 $(CARGO_TEST) --test servers -- $(FAULT_RUNS) --test-threads 3
+TEST_PORTABLE_PLATFORM=1 $(CARGO_TEST) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures:: --skip $(RUNS_ALONE)
 $(CARGO_TEST) $(OTHER_BINARIES)
 $(CARGO_TEST) --doc
 endef

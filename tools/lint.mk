@@ -13,9 +13,11 @@ lint-lua:
 	find . \( -name .git -o -name node_modules -o -name target \) -prune -o -name '*.lua' -exec luacheck --no-color {} +
 
 ## lint-shell: Lint the shell scripts that make and CI run
+# tools/cross-check splits its lists into words on purpose.
 lint-shell:
 	@tools/need shellcheck=shellcheck
-	shellcheck .ci/run tools/need tools/rustc-quick-tests
+	shellcheck .ci/run tools/need tools/rustc-quick-tests tests/external/services/install-redis-6.0
+	shellcheck --exclude SC2046,SC2086 tools/cross-check
 
 clippy:
 	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients -- -D warnings
@@ -25,8 +27,14 @@ clippy:
 doc:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(CARGO_FLAGS) --workspace --no-deps --all-features --lib --bin redlockd-bench --example leader
 
+## check-macos: Type-check the proxy and the load generator for macOS
+## check-windows: Type-check the Rust client for Windows
+## check-msrv: Type-check the workspace with the minimum supported Rust version
+check-macos check-windows check-msrv:
+	tools/cross-check $(@:check-%=%) $(ARGS)
+
 ## record-api: Record the public API of COMMIT=.. in all five languages
 record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
 
-.PHONY: lint-tools lint-lua lint-shell clippy doc record-api
+.PHONY: lint-tools lint-lua lint-shell clippy doc check-macos check-windows check-msrv record-api

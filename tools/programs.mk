@@ -12,10 +12,10 @@ NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy 
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
 test-programs: target/servers/default $(VENV)/ready
-	@$(NEED_CLIENTS) curl=curl etcd=etcd-server promtool=prometheus redis-server=redis-server \
+	@$(NEED_CLIENTS) curl=curl etcd=etcd-server promtool=prometheus ps=procps redis-server=redis-server \
 	  $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql)
 
-# Installs the oldest and newest supported servers from conda-forge. `ready` adds two in between.
+# Installs conda-forge's oldest and newest supported servers. `ready` adds two in between.
 target/servers/default: SERVERS := redis-server=6.2 valkey-server=9.1
 target/servers/ready: SERVERS := redis-server=7.2 redis-server=8.8
 target/servers/ready: target/servers/default
@@ -27,6 +27,11 @@ target/servers/default target/servers/ready: tools/programs.mk
 	    [ -x $$folder/bin/$${server%=*} ] || micromamba create --quiet --yes --prefix $$folder --channel conda-forge $$server > /dev/null || exit 1; \
 	  done; touch $@; \
 	else echo "micromamba is not installed: testing only this system's Redis version"; fi
+
+REDIS_6_0 := target/servers/redis-6.0/bin/redis-server
+$(REDIS_6_0):
+	tests/external/services/install-redis-6.0 target/servers/redis-6.0 || \
+	  echo "cannot install Redis 6.0, which needs apt and Debian's archive keys" >&2
 
 # Installs the Python test dependencies, including a Redlock library and a generic gRPC client.
 $(VENV)/ready: tests/requirements.txt

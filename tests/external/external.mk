@@ -25,14 +25,14 @@ target/previous/%/redlockd:
 	cp $(@D)/output/$(notdir $(BUILT))/redlockd{-bench,} $(@D)
 
 ## test-services: Run user tasks on imitations of hosted services
-## prove-services: Also run test-services on real Kvrocks, Valkey and Redis 8
+## prove-services: Also run test-services on real Kvrocks, Valkey, Redis 6.0 and Redis 8
 test-services prove-services: $(VENV)/ready
 	@tools/need openssl=openssl redis-server=redis-server
 	$(CARGO_BUILD) --profile $(PROFILE) --bin redlockd
 	REDLOCKD=$(BUILT)/redlockd $(PARITY_PYTHON) -m unittest services.test_services $(ARGS)
 
-prove-services: target/servers/ready target/kvrocks/ready
-prove-services: export REAL_SERVERS := $(abspath target/kvrocks/bin/kvrocks \
+prove-services: target/servers/ready target/kvrocks/ready $(REDIS_6_0)
+prove-services: export REAL_SERVERS = $(realpath $(REDIS_6_0)) $(abspath target/kvrocks/bin/kvrocks \
   target/servers/valkey-9.1/bin/valkey-server target/servers/redis-8.8/bin/redis-server)
 
 ## prove-frameworks: Run two instances each of real Django, FastAPI, Express, Spring and other applications

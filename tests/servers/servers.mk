@@ -110,9 +110,9 @@ prove-cluster: need-redis target/servers/ready
 prove-maintenance: need-redis
 	$(LONG_TEST) --test topologies outages::print_the_table -- --ignored --nocapture
 
-## test-matrix: Compare the simulated node with Redis 6.2 to 8.8 and Valkey 9.1
+## test-matrix: Compare the simulated node with Redis 6.0 to 8.8 and Valkey 9.1
 # Fails if a server version is missing. The first test prints the versions that it used.
-test-matrix: $(VENV)/ready target/servers/ready need-redis
+test-matrix: $(VENV)/ready target/servers/ready $(REDIS_6_0) need-redis
 	CONTRACT=all $(CARGO_TEST) --test servers node_operations::calls::the_servers_have -- --nocapture
 	CONTRACT=all $(CARGO_TEST) --test servers node_operations::
 

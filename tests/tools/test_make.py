@@ -17,6 +17,7 @@ class Makefile(MachineTest):
         super().setUp()
         self.add_program("cargo")
         self.add_program("curl")
+        self.add_program("ps")
 
     def test_run_and_test_name_the_missing_homebrew_formula(self) -> None:
         self.add_program("uname", "echo Darwin")
