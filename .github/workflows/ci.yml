@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The stored instruction counts depend on the compiler's version.
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       # The tests need an init process that reaps orphans, and they create namespaces and mounts.
       options: --init --privileged
     steps:

@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Binaries built on the runner itself would need its newer glibc.
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5
@@ -36,7 +36,7 @@ jobs:
       - run: make check-windows check-msrv
       - run: make release
       - run: make prove-release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: files-linux
           path: target/release-files
@@ -56,7 +56,7 @@ jobs:
       - run: brew install redis
       - run: make archive PGO=no
       - run: make test-archive
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: files-${{ matrix.runner }}
           path: target/release-files
@@ -77,7 +77,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: files-linux
           path: target/release-files
@@ -100,7 +100,7 @@ jobs:
             serve --nodes-urls redis://127.0.0.1:6379 --nodes-on-data-loss resume
           trap 'docker logs proxy' EXIT
           timeout 60 sh -c 'until docker exec proxy redlockd acquire release; do sleep 1; done'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: image-${{ matrix.architecture }}
           path: target/image-*.tar
@@ -120,12 +120,12 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           pattern: files-*
           merge-multiple: true
           path: target/release-files
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           pattern: image-*
           merge-multiple: true
