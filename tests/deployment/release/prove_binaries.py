@@ -39,6 +39,9 @@ class Binaries(Installation):
         files = [file.name for file in ARCHIVE.parent.iterdir() if file.name != "SHA256SUMS"]
         self.assertCountEqual(output.splitlines(), [f"{name}: OK" for name in files])
 
+    def test_other_users_can_read_every_file(self) -> None:
+        self.assertEqual(self.shell(f"find '{ARCHIVE.parent}' ! -perm -o+r"), "")
+
     def test_a_user_without_root_and_rust_follows_the_quick_start(self) -> None:
         self.copy_release_file(ARCHIVE.name)
         self.copy_release_file("SHA256SUMS")
