@@ -14,7 +14,7 @@ func main() {
 	}
 	defer client.Close()
 
-	lease, err := client.Lock(context.Background(), "orders/42", redlockd.Options{})
+	_, lease, err := client.Lock(context.Background(), "orders/42", redlockd.Options{})
 	if err != nil {
 		log.Fatal(err)
 	}
