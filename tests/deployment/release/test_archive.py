@@ -44,3 +44,11 @@ class CiScript(Installation):
 
         self.assertIn("redis", output.lower())
         self.assertFalse((self.home / "tests-ran").exists())
+
+    def test_a_proxy_that_never_becomes_ready_fails_the_job(self) -> None:
+        self.write_program("redlockd", "exec /bin/sleep 300")
+        self.write_program("sleep", "")
+
+        output = self.shell("sh with-redlockd true", exit_code=1)
+
+        self.assertIn("not ready", output)
