@@ -1,8 +1,8 @@
 # Packaging
 
 # The binaries for packages. PGO=no skips profile-guided optimization, which needs
-# llvm-profdata and two more builds.
-PGO ?= yes
+# llvm-profdata and two more builds. tools/pgo needs the GNU tools, which macOS lacks.
+PGO ?= $(if $(filter Darwin,$(shell uname)),no,yes)
 DIST := $(TARGET)/$(if $(filter no,$(PGO)),dist,pgo)
 
 dist-build:

@@ -23,7 +23,7 @@ release:
 	cp target/deb/redlockd_$(RELEASE_VERSION)_amd64.deb $(RELEASE_FILES)
 	$(MAKE) --no-print-directory checksums
 
-## archive: Build only this machine's archive, also on macOS (PGO=no)
+## archive: Build only this machine's archive, also on macOS
 archive: dist
 	tools/release/archive $(DIST) $(RELEASE_FILES)/$(HOST_ARCHIVE)
 

@@ -54,7 +54,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: brew install redis
-      - run: make archive PGO=no
+      - run: make archive
       - run: make test-archive
       - uses: actions/upload-artifact@v6
         with:

@@ -25,6 +25,11 @@ class Makefile(MachineTest):
         for target in ["run", "test"]:
             self.assertIn("brew install redis\n", self.execute("make", target, status=2))
 
+    def test_a_macos_archive_needs_no_profile(self) -> None:
+        self.add_program("uname", "echo Darwin")
+
+        self.assertIn(f"tools/release/archive {self.directory}/dist ", self.execute("make", "-n", "archive"))
+
     def test_run_accepts_valkey(self) -> None:
         self.add_program("valkey-server")
         self.add_recorder("debug/redlockd")
