@@ -197,12 +197,10 @@ pub fn execute(
     } else {
         site.server.answer(clock, request)
     };
-    // Only random runs compare history hashes, and formatting every command is slow.
-    if !state.routes[wire.proxy][wire.site].is_fixed || state.history.is_verbose() {
-        state
-            .history
-            .note(now, format_args!("{} {}", wire.label(), format_commands(request, &answers)));
-    }
+    // The requests determine the replies, and a checksum is much faster than formatting both.
+    state.history.note(now, format_args!("{} {:08x}", wire.label(), crc32fast::hash(request)));
+    state.history.explain(|| format_commands(request, &answers));
+
     // The proxy drops a release if its retry also fails in a call of its own.
     let is_aborted = answers
         .iter()

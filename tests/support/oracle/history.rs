@@ -350,9 +350,12 @@ impl History {
         }
     }
 
-    /// Returns whether lines are stored for printing.
-    pub fn is_verbose(&self) -> bool {
-        self.log.lines.is_some()
+    /// Appends `details` to the last line of a verbose log. They do not affect the hash.
+    pub fn explain(&mut self, details: impl FnOnce() -> String) {
+        if let Some(line) = self.log.lines.as_mut().and_then(|lines| lines.last_mut()) {
+            line.push(' ');
+            line.push_str(&details());
+        }
     }
 
     /// Returns a hash of all lines logged so far.
