@@ -25,6 +25,7 @@ mod faults;
 mod healing;
 mod holds;
 mod jobs;
+mod late_replies;
 mod late_tombstones;
 mod leases;
 mod maintenance;

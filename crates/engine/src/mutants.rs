@@ -149,6 +149,7 @@ mod chosen {
             ("repair-adds-a-second-version", "if copy == value then copy = nil end", "copy = nil"),
             ("renewal-ignores-tombstones", "if not has_tombstones then", "if true then"),
             ("full-server-cannot-recover", "even_if_full(write) else", "write() else"),
+            ("first-start-stores-no-baseline", "if evicted then", "if false then"),
             ("late-copy-is-accepted", "not is_migrating() or ", ""),
             ("hold-tombstone-expires", "if hold_ms then", "if false then"),
             (

@@ -1,6 +1,7 @@
 //! Scripted scenarios in which an automatic repair must wait for evidence, and act once it has it.
 
 mod addresses;
+mod eviction_baseline;
 mod full_server;
 mod rollouts;
 mod token_floor;
@@ -26,6 +27,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         addresses::scenarios(),
         token_floor::scenarios(),
         full_server::scenarios(),
+        eviction_baseline::scenarios(),
     ]
     .concat()
 }

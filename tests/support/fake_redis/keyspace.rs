@@ -91,7 +91,7 @@ const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong ki
 type Command =
     (&'static str, [usize; 2], bool, bool, fn(&mut Keyspace, &[Vec<u8>]) -> CommandResult);
 
-const COMMANDS: [Command; 25] = [
+const COMMANDS: [Command; 26] = [
     ("DEL", [2, usize::MAX], true, false, Keyspace::del),
     ("EXISTS", [2, usize::MAX], false, false, Keyspace::exists),
     ("GET", [2, 2], false, false, Keyspace::get),
@@ -100,6 +100,7 @@ const COMMANDS: [Command; 25] = [
     ("HSCAN", [3, 5], false, false, Keyspace::hscan),
     ("HSET", [4, 4], true, true, Keyspace::hset),
     ("INCRBY", [3, 3], true, true, Keyspace::incrby),
+    ("INFO", [2, 2], false, false, Keyspace::info),
     ("MGET", [2, usize::MAX], false, false, Keyspace::mget),
     ("PEXPIRE", [3, 3], true, false, Keyspace::pexpire),
     ("PEXPIREAT", [3, 3], true, false, Keyspace::pexpireat),
@@ -128,6 +129,8 @@ pub struct Keyspace {
     pub published: Vec<Published>,
     /// Whether `maxmemory` is reached.
     pub full: bool,
+    /// The number of evictions that `INFO` reports to scripts.
+    pub evicted_keys: u64,
     /// Whether `PUBLISH` fails with an ACL error.
     pub forbids_publish: bool,
     /// The server's time, which is constant while a script runs.
@@ -149,6 +152,7 @@ impl Default for Keyspace {
             subscribers: BTreeMap::new(),
             published: Vec::new(),
             full: false,
+            evicted_keys: 0,
             forbids_publish: false,
             now,
             has_written: false,
@@ -203,6 +207,11 @@ impl Keyspace {
         }
         self.has_written |= *writes;
         run(self, &words[1..])
+    }
+
+    fn info(&mut self, _: &[Vec<u8>]) -> CommandResult {
+        let statistics = format!("# Stats\r\nevicted_keys:{}\r\n", self.evicted_keys);
+        Ok(CommandReply::Bulk(statistics.into_bytes()))
     }
 
     fn live(&mut self, key: &str) -> Option<&mut KeyEntry> {

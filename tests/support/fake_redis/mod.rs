@@ -294,6 +294,11 @@ impl Server {
         self.data.full = full;
     }
 
+    /// Sets the number of evictions that `INFO` reports to scripts.
+    pub fn set_evicted_keys(&mut self, count: u64) {
+        self.data.evicted_keys = count;
+    }
+
     /// Sets whether `PUBLISH` fails with an ACL error.
     pub fn forbid_publish(&mut self, mute: bool) {
         self.data.forbids_publish = mute;

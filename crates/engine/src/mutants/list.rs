@@ -450,6 +450,10 @@ pub const ALL: &[(&str, &str)] = &[
      "A proxy takes the lock again although a distant proxy has requested a turn."),
     ("proof-ignores-evictions",
      "a failover counts as lossless although the old primary has evicted a lock"),
+    ("first-start-stores-no-baseline",
+     "evictions from before the first start count as a data loss"),
+    ("late-reply-is-not-awaited",
+     "an acquire fails at the node timeout although no quorum is possible without the node"),
 ];
 
 /// The deliberate bugs in the Redis Cluster and Sentinel support, which the simulation does not
