@@ -163,7 +163,7 @@ async fn a_seed_that_leads_to_another_cluster_is_ignored() {
     seed.redirect_to(theirs.members()[0].address().port());
     // The order of the members rotates, so one of these lookups starts with the seed.
     for _ in 0..4 {
-        let connections = || proxy.log().matches("node is up").count();
+        let connections = || proxy.log().matches("node is reachable").count();
         let before = connections();
         ours.command(0, &["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
         until("the reconnect", || async { (connections() > before).then_some(()) }).await;

@@ -129,7 +129,7 @@ impl LinkObserver for NodeObserver {
     fn on_reach(&self, reach: &Reachability) {
         let node = self.metrics.address();
         match reach {
-            Reachability::Up => info!(node, "node is up"),
+            Reachability::Up => info!(node, "node is reachable"),
             Reachability::Silent => warn!(
                 node,
                 "request timed out; the node is treated as unresponsive until it replies. If it is \
