@@ -42,7 +42,7 @@
 //! acquire the lock, provided that this process is running.
 //!
 //! A paused process or a suspended host cannot react in time. Only a fencing token protects against
-//! that: send [`Lease::token`] to the protected resource with every write.
+//! that: send [`Lease::token`] to the protected resource with every read and write.
 //!
 //! # Source layout
 //!

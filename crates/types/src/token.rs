@@ -5,9 +5,9 @@ use std::num::NonZeroU64;
 
 /// A fencing token: a number that increases each time a lock is granted.
 ///
-/// Send it to the protected resource with every write, and make the resource reject any token lower
-/// than the highest it has seen. Tokens are at least 1 and below 2^53, so a double-precision float
-/// represents them exactly.
+/// Send it to the protected resource with every read and write, and make the resource reject any
+/// token lower than the highest it has seen. Tokens are at least 1 and below 2^53, so a
+/// double-precision float represents them exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(NonZeroU64);
 
