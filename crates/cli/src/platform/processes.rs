@@ -1,9 +1,11 @@
 //! Lists processes, from `/proc` or on the portable path from `ps`.
 
 use std::collections::HashSet;
+use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::{fmt, fs};
 
+use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, getpgrp, getpid};
 
 use super::is_portable;
@@ -120,6 +122,15 @@ fn run_ps(selection: &[&str]) -> Vec<(ProcessInfo, bool)> {
     // Variables such as `COLUMNS` change the output.
     ps.env_clear().args(selection).args(["-ww", "-o", PS_COLUMNS]);
 
+    // `run` cannot supervise its command while it waits here, so Ctrl-Z must not stop `ps`. The
+    // mask covers a signal that arrives before `ps` has left this process group.
+    ps.process_group(0);
+    // SAFETY: the closure runs between fork and exec. It neither allocates nor takes a lock.
+    #[allow(unsafe_code)]
+    unsafe {
+        ps.pre_exec(|| Ok(SigSet::from(Signal::SIGTSTP).thread_block()?));
+    }
+
     let Ok(output) = ps.output() else { return Vec::new() };
     String::from_utf8_lossy(&output.stdout).lines().filter_map(ProcessInfo::parse_ps).collect()
 }
@@ -154,6 +165,14 @@ mod tests {
 
         assert!(ProcessInfo::parse_ps("12 3 4 Z+ sh").unwrap().1);
         assert!(ProcessInfo::parse_ps("  PID  PPID  PGID STAT UCOMM").is_none());
+    }
+
+    #[test]
+    fn ps_receives_no_signal_from_the_terminal() {
+        let mut processes = run_ps(&["-A"]).into_iter().map(|(process, _)| process);
+        let ps = processes.find(|it| it.parent == getpid() && it.program == "ps").unwrap();
+
+        assert_ne!(ps.group, getpgrp());
     }
 
     #[test]
