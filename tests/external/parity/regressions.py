@@ -28,7 +28,9 @@ def _missed_grants(history: History) -> int:
 def _added_pause(history: History) -> float:
     added = verdict.longest_pause(history.redlockd) - verdict.longest_pause(history.redis_py)
     # A full Redis grants a lock by chance if the script has just deleted a key. That halves the pause.
-    return max(0.0, round(added, 1))
+    if "noeviction" in history.incidents:
+        added = max(0.0, added)
+    return round(added, 1)
 
 
 def _with_comparable_attempts(history: History, other: History) -> History:

@@ -40,9 +40,12 @@ class RegressionsTest(unittest.TestCase):
             self.good.redis_py[-1].granted_at = None
         self.assertEqual(find_regressions(self.bad, self.good), [])
 
-    def test_the_pause_of_redis_py_is_never_worse(self) -> None:
+    def test_a_shorter_pause_than_redis_py_is_chance_only_on_a_full_redis(self) -> None:
         for jobs in (self.bad.redis_py, self.bad.redlockd, self.good.redis_py):
             del jobs[55:80]
+        self.assert_worse("0.0 seconds")
+
+        self.good.incidents["noeviction"] = Interval(5, 8)
         self.assertEqual(find_regressions(self.bad, self.good), [])
 
     def test_a_slower_recovery_from_an_outage(self) -> None:
