@@ -1,0 +1,136 @@
+"""Tests how `make evidence` runs, stores and publishes checks, with shell commands as the checks."""
+
+import io
+import os
+import shutil
+import subprocess
+import tempfile
+import unittest
+from contextlib import redirect_stderr, redirect_stdout
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+from tools.evidence.__main__ import select, update
+from tools.evidence.model import Check, EvidenceError, Row, Table
+from tools.evidence.parsing import totals
+from tools.evidence.results import CodeChangedError, Results
+
+GRANTS = partial(totals, r"(\d+) grants")
+CHECKS = [
+    Check("chunks", ["sh target/a", "sh target/b"], [Row(["Chunks"], GRANTS)]),
+    Check("single", ["sh target/c"], [Row(["Single"], GRANTS)]),
+]
+TABLES = [Table("all", ["Check", "Grants"], CHECKS)]
+PAGE = "Before\n<!-- evidence: all -->\n| Single | 999 |\n<!-- /evidence: all -->\nAfter\n"
+
+
+class Evidence(unittest.TestCase):
+    def setUp(self) -> None:
+        self.root = Path(tempfile.mkdtemp())
+        self.addCleanup(shutil.rmtree, self.root)
+        subprocess.run(["git", "init", "--quiet"], cwd=self.root, check=True)
+
+        self.write(".gitignore", "/target")
+        self.write("Cargo.toml", 'version = "1.2.3"')
+        self.write("docs/evidence.md", PAGE)
+        self.write("target/calls", "")
+        for name in "abc":
+            self.script(name, "echo 600 grants")
+
+    def test_a_run_replaces_only_the_marked_text(self) -> None:
+        self.update()
+
+        self.assertRegex(self.page(), r"^Before\n<!-- evidence: all -->\n\n.* version 1\.2\.3 ")
+        self.assertIn("| Chunks | 1,200 |\n| Single | 600 |\n\n<!-- /evidence: all -->\nAfter\n", self.page())
+
+    def test_a_row_that_was_not_run_loses_its_figures(self) -> None:
+        self.update("chunks")
+
+        self.assertIn("| Single | Not run |", self.page())
+        self.assertNotIn("| 999 |", self.page())
+
+    def test_results_outlast_a_change_of_the_manual(self) -> None:
+        self.update("single")
+        self.write("clients/README.md", "new")
+
+        self.update("all")
+
+        self.assertEqual(self.calls(), ["c", "a", "b"])
+
+    def test_results_of_other_code_are_not_reused(self) -> None:
+        self.update()
+        self.write("src/new.rs", "new")
+
+        self.update("single")
+
+        self.assertEqual(self.calls(), ["a", "b", "c", "c"])
+        self.assertIn("| Chunks | Not run |", self.page())
+
+    def test_a_failed_check_has_no_figures_and_resumes_at_its_failed_command(self) -> None:
+        self.script("b", "echo 600 grants; exit 1")
+        self.assertRaisesRegex(EvidenceError, "failed: chunks", self.update)
+        self.assertIn("| Chunks | **Failed** |\n| Single | 600 |", self.page())
+
+        self.script("b", "echo 1 grants")
+        self.update()
+        self.assertEqual(self.calls(), ["a", "b", "c", "b"])
+        self.assertIn("| Chunks | 601 |", self.page())
+
+    def test_an_interrupted_command_runs_again(self) -> None:
+        with mock.patch("subprocess.call", side_effect=KeyboardInterrupt):
+            self.assertRaises(KeyboardInterrupt, self.update)
+
+        self.update()
+
+        self.assertEqual(self.calls(), ["a", "b", "c"])
+
+    def test_one_chunk_without_figures_is_an_error(self) -> None:
+        self.script("b", "echo running 0 tests")
+
+        self.assertRaisesRegex(EvidenceError, "cannot parse .*sh-target-b.log", self.update)
+
+        self.assertEqual(self.page(), PAGE)
+
+    def test_an_edit_during_a_command_discards_its_result(self) -> None:
+        before = Results(self.root)
+        self.script("c", "echo 600 grants; echo >> Cargo.toml")
+
+        self.assertRaises(CodeChangedError, self.update, "single")
+
+        self.assertEqual(before.pending(CHECKS[1]), ["sh target/c"])
+        self.assertEqual(self.page(), PAGE)
+
+    def test_a_check_inherits_only_the_variables_of_toolchains(self) -> None:
+        self.script("c", "echo $LEASES$CARGO_BUILD_JOBS$MAKEFLAGS grants")
+
+        with mock.patch.dict(os.environ, LEASES="1", CARGO_BUILD_JOBS="2", MAKEFLAGS="i"):
+            self.update("single")
+
+        self.assertIn("| Single | 2 |", self.page())
+
+    def test_an_unknown_name_or_a_missing_marker_is_reported_before_any_check_runs(self) -> None:
+        self.assertRaisesRegex(EvidenceError, "'typo'; choose from all, chunks", self.update, "single", "typo")
+
+        self.write("docs/evidence.md", "")
+        self.assertRaisesRegex(EvidenceError, "<!-- evidence: all -->", self.update)
+
+        self.assertEqual(self.calls(), [])
+
+    def update(self, *names: str) -> None:
+        with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+            update(TABLES, select(TABLES, names), Results(self.root))
+
+    def write(self, name: str, text: str) -> None:
+        file = self.root / name
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(text)
+
+    def script(self, name: str, commands: str) -> None:
+        self.write(f"target/{name}", f"echo {name} >> target/calls; {commands}")
+
+    def calls(self) -> list[str]:
+        return (self.root / "target/calls").read_text().split()
+
+    def page(self) -> str:
+        return (self.root / "docs/evidence.md").read_text()

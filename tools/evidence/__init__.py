@@ -1,0 +1,1 @@
+"""Runs the checks behind docs/evidence.md, and writes its tables."""

@@ -1,0 +1,39 @@
+"""The tables of the page, and the checks that fill them."""
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+
+class EvidenceError(Exception):
+    """A reason why figures cannot be published."""
+
+
+@dataclass(frozen=True)
+class Row:
+    #: The leading cells, which the row also has without a result.
+    labels: Sequence[str]
+    #: Returns the other cells, from the output of one or more of the check's commands.
+    parse: Callable[[str], list[str]]
+
+
+@dataclass(frozen=True)
+class Check:
+    name: str
+    #: Each command's output is stored separately, so a run can resume between two of them.
+    commands: Sequence[str]
+    rows: Sequence[Row]
+
+    def parse(self, output: str) -> list[list[str]]:
+        # A build tool's colour code can directly precede a figure.
+        text = re.sub(r"\x1b\[[\d;]*m", "", output)
+        return [[*row.labels, *row.parse(text)] for row in self.rows]
+
+
+@dataclass(frozen=True)
+class Table:
+    #: The name in the page's `<!-- evidence: NAME -->` marker.
+    name: str
+    columns: Sequence[str]
+    checks: Sequence[Check]
+    note: str = ""

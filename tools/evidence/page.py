@@ -1,0 +1,47 @@
+"""Replaces the marked parts of docs/evidence.md."""
+
+import re
+import textwrap
+from collections.abc import Sequence
+
+from .model import Check, EvidenceError, Table
+from .results import Results
+
+
+def render(page: str, tables: Sequence[Table], results: Results) -> str:
+    """Returns `page` with the stored results of the current code, and no others."""
+    manifest = (results.root / "Cargo.toml").read_text(encoding="utf-8")
+    version = re.findall(r'^version = "(.+)"', manifest, re.MULTILINE)[0]
+    origin = f"`make evidence` wrote this table for version {version} (code hash `{results.code_hash}`)."
+
+    for table in tables:
+        start, end = locate(page, table)
+        caption = textwrap.fill(f"{origin} {table.note}", width=100)
+        page = f"{page[:start]}\n{caption}\n\n{_format_table(table, results)}\n{page[end:]}"
+    return page
+
+
+def locate(page: str, table: Table) -> tuple[int, int]:
+    """Returns the start and end of the text between the table's markers."""
+    opening = f"<!-- evidence: {table.name} -->"
+    closing = f"<!-- /evidence: {table.name} -->"
+    match = re.search(f"{opening}\n(.*?){closing}", page, re.DOTALL)
+    if not match:
+        raise EvidenceError(f"the page has no place for a table; add the lines {opening} and {closing}")
+    return match.span(1)
+
+
+def _format_table(table: Table, results: Results) -> str:
+    width = len(table.columns)
+    rows = [list(table.columns), ["---"] * width]
+    for check in table.checks:
+        rows += [cells + [""] * (width - len(cells)) for cells in _rows(check, results)]
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
+
+
+def _rows(check: Check, results: Results) -> list[list[str]]:
+    if not results.pending(check):
+        return results.rows(check)
+
+    state = "**Failed**" if results.has_failed(check) else "Not run"
+    return [[*row.labels, state] for row in check.rows]
