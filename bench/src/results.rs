@@ -541,7 +541,7 @@ pub enum TimelineEventKind {
 pub struct SafetyChecks {
     /// The number of grants that were checked.
     pub grants: u64,
-    /// The number of distinct locks among the checked grants.
+    /// The number of distinct locks among the checked grants, summed over all measurements.
     pub names: u64,
     /// The number of grants that overlapped another valid lease on the same lock.
     pub overlaps: u64,

@@ -495,6 +495,11 @@ fn an_external_cluster_must_be_bootstrapped_and_reports_each_shard() {
         assert!(shard.commands > Some(0) && shard.cpu_s > Some(0.0), "{shard:?}");
         assert!(text.contains(&format!("| {} |", shard.primary)), "{text}");
     }
+
+    // The targets share their 16 names. The other fields are the base and the trial acquire's.
+    let buckets = cluster.command(0, &["KEYS", "*fence:buckets"]).unwrap();
+    let fields: u32 = cluster.command(0, &["HLEN", &buckets[0]]).unwrap()[0].parse().unwrap();
+    assert!((2..=18).contains(&fields), "the counter hash has {fields} fields");
 }
 
 #[test]

@@ -10,7 +10,7 @@ fn keys(server: &Server, pattern: &str) -> Vec<String> {
 fn start_load(node: &Server) -> Load {
     let flags = format!("--targets unary --clients 1 --hold 1s {ENDLESS}");
     let load = Load::start(&format!("--nodes {} {flags}", node.url()));
-    wait_until("a lock", || !keys(node, "lock:*/unary-*").is_empty());
+    wait_until("a lock", || !keys(node, "lock:bench/*/*").is_empty());
     load
 }
 

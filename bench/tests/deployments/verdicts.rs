@@ -84,7 +84,7 @@ fn an_interrupted_first_window_is_reported() {
 fn an_interrupted_run_releases_its_locks() {
     let cluster = start_nodes(1);
     let proxy = Proxy::start(&urls(&cluster.nodes), "--nodes-on-data-loss resume");
-    let lock_count = || query::<Vec<String>>(&cluster.nodes[0], "KEYS lock:*/unary-*").len();
+    let lock_count = || query::<Vec<String>>(&cluster.nodes[0], "KEYS lock:bench/*/*").len();
 
     let flags = format!("--targets unary --clients 2 --hold 4m --ttl 5m {ENDLESS}");
     let load = Load::start(&format!("--server {} {flags}", proxy.address));

@@ -32,8 +32,7 @@ impl BenchRunner {
             self.results.run.unoptimized_proxy |= servers.has_unoptimized_proxy().await;
         }
 
-        self.pools_created += 1;
-        let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
+        let prefix = format!("{}{}", self.prefix(), self.name_set);
         let workload =
             ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
         let driver = self.connect_driver(target, servers, proxies, clients, workload).await?;

@@ -64,6 +64,7 @@ impl BenchRunner {
         self.results.faults.push(fault);
         self.add_timeline(&what, target, clients, window.samples, window.marks);
         self.finish_target(run);
+        self.abandon_names();
         self.stop.check()?;
 
         if plan.is_temporary() {

@@ -61,7 +61,11 @@ pub struct BenchRunner {
     began: Instant,
     /// Whether a request of a finished target has failed.
     has_failures: bool,
-    pools_created: u32,
+    /// The number of the current set of lock names.
+    ///
+    /// All targets use the same set. Each further name adds a field to the quorum counter's hash,
+    /// which Redis scans while it is small, so separate names would slow down the later targets.
+    name_set: u32,
     pub etcd: Option<EtcdServer>,
 }
 
@@ -107,7 +111,7 @@ impl BenchRunner {
             progress: ProgressReporter::new(),
             began: Instant::now(),
             has_failures: false,
-            pools_created: 0,
+            name_set: 0,
             etcd: None,
         }
     }
@@ -305,8 +309,16 @@ impl BenchRunner {
     /// Adds a finished target's safety checks to the results. The caller must already have
     /// recorded any measurements it needs.
     pub fn finish_target(&mut self, run: TargetRun<'_>) {
-        self.has_failures |= run.driver.monitor().has_failures();
+        if run.driver.monitor().has_failures() {
+            self.has_failures = true;
+            self.abandon_names();
+        }
         self.results.checks.add(&run.checks());
+    }
+
+    /// Gives later targets other lock names, because a lost release can have left a lock held.
+    fn abandon_names(&mut self) {
+        self.name_set += 1;
     }
 
     /// Compares `targets` with the given number of clients and records the results.
