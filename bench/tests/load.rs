@@ -323,7 +323,7 @@ fn suite_measures_the_quorum_counter_against_rslock() {
     let results = run("suite", &args).expect_success();
     let measured: Vec<_> =
         results.aims.iter().filter_map(|aim| Some((aim.what.as_str(), aim.measured?))).collect();
-    assert_eq!(measured.len(), 4, "{measured:?}");
+    assert_eq!(measured.len(), 5, "{measured:?}");
     assert!(measured.iter().all(|(what, value)| what.ends_with("quorum counter") && *value > 0.0));
     let commands = measured.iter().find(|(what, _)| what.starts_with("Redis commands")).unwrap();
     assert!(commands.1 >= 6.0, "a cycle sets and deletes a key on at least three nodes");

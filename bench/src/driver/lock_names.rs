@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rand::Rng;
 use rand::distr::weighted::WeightedIndex;
@@ -16,6 +17,8 @@ const MAX_NAMES: u32 = 1_000_000;
 pub enum NameDistribution {
     /// A separate lock for each client, so there is no contention.
     Distinct,
+    /// A new lock for each cycle, like `orders/N`, so there is no contention.
+    New,
     /// A single lock that all clients compete for.
     One,
     /// A uniform distribution over the given number of locks.
@@ -26,10 +29,10 @@ pub enum NameDistribution {
 }
 
 impl NameDistribution {
-    /// Returns the number of distinct lock names for the given number of clients.
+    /// Returns the number of lock names that the given number of clients can use at one time.
     pub fn count(self, clients: usize) -> usize {
         match self {
-            Self::Distinct => clients,
+            Self::Distinct | Self::New => clients,
             Self::One => 1,
             Self::Uniform(count) | Self::Zipf(count, _) => count as usize,
         }
@@ -37,7 +40,7 @@ impl NameDistribution {
 
     /// Returns whether two clients can request the same lock at the same time.
     pub fn is_contended(self) -> bool {
-        self != Self::Distinct
+        !matches!(self, Self::Distinct | Self::New)
     }
 
     /// Creates a sampler for this distribution.
@@ -59,6 +62,7 @@ impl FromStr for NameDistribution {
         let count = |count| parse_count(count).ok_or_else(|| invalid_distribution(text));
         match text.split(':').collect::<Vec<_>>()[..] {
             ["distinct"] => Ok(Self::Distinct),
+            ["new"] => Ok(Self::New),
             ["one"] => Ok(Self::One),
             ["uniform", of] => Ok(Self::Uniform(count(of)?)),
             ["zipf", of] => Ok(Self::Zipf(count(of)?, 1.0)),
@@ -86,7 +90,7 @@ fn parse_count(text: &str) -> Option<u32> {
 
 fn invalid_distribution(text: &str) -> String {
     format!(
-        "invalid name distribution {text:?}: expected distinct, one, uniform:COUNT, \
+        "invalid name distribution {text:?}: expected distinct, new, one, uniform:COUNT, \
                  zipf:COUNT or zipf:COUNT:EXPONENT, with a COUNT from 1 to 1000000"
     )
 }
@@ -95,6 +99,7 @@ impl fmt::Display for NameDistribution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Distinct => write!(f, "distinct"),
+            Self::New => write!(f, "new"),
             Self::One => write!(f, "one"),
             Self::Uniform(count) => write!(f, "uniform over {count}"),
             Self::Zipf(count, exponent) => write!(f, "zipf over {count}, exponent {exponent}"),
@@ -113,7 +118,7 @@ impl NameSampler {
     /// Returns the zero-based index of the lock that `client` acquires next.
     pub fn choose(&self, client: usize, random: &mut impl Rng) -> usize {
         match self {
-            Self::Plain(NameDistribution::Distinct) => client,
+            Self::Plain(NameDistribution::Distinct | NameDistribution::New) => client,
             Self::Plain(NameDistribution::Uniform(count)) => {
                 random.random_range(0..*count) as usize
             }
@@ -130,6 +135,12 @@ pub const DEFAULT_NAME_PREFIX: &str = "bench/";
 pub fn run_prefix(prefix: &str) -> String {
     static RUN_ID: LazyLock<u32> = LazyLock::new(rand::random);
     format!("{prefix}{:08x}/", *RUN_ID)
+}
+
+/// Returns a lock name below `prefix` that this process has not used.
+pub fn new_name(prefix: &str) -> String {
+    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+    format!("{prefix}/{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed))
 }
 
 #[cfg(test)]

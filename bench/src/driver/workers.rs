@@ -18,7 +18,7 @@ use tonic::Code;
 use crate::Error;
 use crate::driver::arrivals::ArrivalSchedule;
 use crate::driver::checker::{SafetyChecker, SafetyViolation};
-use crate::driver::lock_names::{NameDistribution, NameSampler};
+use crate::driver::lock_names::{NameDistribution, NameSampler, new_name};
 use crate::driver::recorder::ShardedRecorder;
 use crate::driver::stop::StopSwitch;
 use crate::results::SafetyChecks;
@@ -106,6 +106,8 @@ struct PoolState {
     chooser: NameSampler,
     /// Whether several clients request the same lock.
     shares_locks: bool,
+    /// Whether each cycle locks a new name below its entry in `names`.
+    uses_new_names: bool,
     hold: Duration,
     recorder: ShardedRecorder,
     monitor: SafetyMonitor,
@@ -119,6 +121,7 @@ impl<C: LockClient> WorkerPool<C> {
             names: (0..count).map(|i| format!("{}/{i}", workload.prefix)).collect(),
             chooser: workload.names.sampler(),
             shares_locks: workload.names.is_contended(),
+            uses_new_names: workload.names == NameDistribution::New,
             hold: workload.hold,
             recorder: ShardedRecorder::default(),
             monitor: SafetyMonitor::new(count),
@@ -233,13 +236,18 @@ impl<C: LockClient> Worker<C> {
         due: Instant,
     ) -> Result<(), OperationError> {
         let name = shared.chooser.choose(self.number, &mut self.random);
-        let acquire = self.client.acquire(&shared.names[name]);
+        let unused_name = shared.uses_new_names.then(|| new_name(&shared.names[name]));
+        let acquire = self.client.acquire(unused_name.as_ref().unwrap_or(&shared.names[name]));
         let (held, lease) =
             with_timeout("acquire", schedule.wait + REQUEST_TIMEOUT, acquire).await?;
 
         let granted = Instant::now();
         shared.recorder.record_acquire(self.number, granted.saturating_duration_since(due));
-        shared.monitor.record_grant(self.number, name, granted, lease);
+        if shared.uses_new_names {
+            shared.monitor.new_name_grants.fetch_add(1, Ordering::Relaxed);
+        } else {
+            shared.monitor.record_grant(self.number, name, granted, lease);
+        }
 
         if !shared.hold.is_zero() {
             let validity = lease.expires_at.saturating_duration_since(granted);
@@ -287,6 +295,8 @@ async fn with_timeout<T>(
 #[derive(Debug, Default)]
 pub struct SafetyMonitor {
     checkers: Vec<SafetyChecker>,
+    /// The number of grants of new names, which have no earlier lease or token to compare with.
+    new_name_grants: AtomicU64,
     overlaps: AtomicU64,
     tokens_not_rising: AtomicU64,
     invalid_responses: AtomicU64,
@@ -335,9 +345,13 @@ impl SafetyMonitor {
 
     /// Returns the numbers of checked grants and of violations so far.
     pub fn checks(&self) -> SafetyChecks {
+        let grants: u64 = self.checkers.iter().map(SafetyChecker::grants).sum();
+        let names = self.checkers.iter().filter(|checker| checker.grants() > 0).count() as u64;
+        let new_names = self.new_name_grants.load(Ordering::Relaxed);
+
         SafetyChecks {
-            grants: self.checkers.iter().map(SafetyChecker::grants).sum(),
-            names: self.checkers.iter().filter(|checker| checker.grants() > 0).count() as u64,
+            grants: grants + new_names,
+            names: names + new_names,
             overlaps: self.overlaps.load(Ordering::Relaxed),
             tokens: self.checkers.iter().map(SafetyChecker::tokens_compared).sum(),
             tokens_not_rising: self.tokens_not_rising.load(Ordering::Relaxed),
@@ -350,6 +364,7 @@ impl SafetyMonitor {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
 
     use super::*;
     use crate::driver::arrivals::{ArrivalProcess, RateRamp};
@@ -364,14 +379,16 @@ mod tests {
         increments_tokens: bool,
         every_third_fails: bool,
         calls: u64,
+        names: HashSet<String>,
         slow: Arc<AtomicBool>,
     }
 
     impl LockClient for AlwaysGrantClient {
         type Held = ();
 
-        async fn acquire(&mut self, _: &str) -> Result<((), ObservedLease), OperationError> {
+        async fn acquire(&mut self, name: &str) -> Result<((), ObservedLease), OperationError> {
             self.calls += 1;
+            self.names.insert(name.to_owned());
             let pause = if self.slow.load(Ordering::Relaxed) { 50 } else { 1 };
             tokio::time::sleep(Duration::from_millis(pause)).await;
             if self.every_third_fails && self.calls.is_multiple_of(3) {
@@ -403,6 +420,7 @@ mod tests {
                 increments_tokens,
                 every_third_fails,
                 calls: 0,
+                names: HashSet::new(),
                 slow: Arc::clone(&slow),
             })
             .collect();
@@ -443,6 +461,26 @@ mod tests {
             checks.grants - 3,
             "the first token of each lock has no predecessor to compare with"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_names_never_repeat_and_their_tokens_are_not_compared() {
+        let mut names = HashSet::new();
+        let mut cycles = 0;
+        for _target in 0..2 {
+            let mut pool = pool(3, "new".parse().unwrap(), Duration::ZERO, false, false);
+            let stats = work(&mut pool, LoadMode::Closed, Duration::from_millis(50)).await;
+
+            let checks = pool.monitor().checks();
+            assert_eq!(checks.violation_count(), 0);
+            assert_eq!(checks.names, stats.completed_cycles());
+
+            cycles += stats.completed_cycles();
+            names.extend(pool.workers.into_iter().flat_map(|worker| worker.client.names));
+        }
+
+        assert!(cycles > 6);
+        assert_eq!(names.len() as u64, cycles);
     }
 
     #[tokio::test(start_paused = true)]

@@ -102,8 +102,9 @@ pub struct LoadArgs {
     /// `--rate find` sustains no rate
     #[arg(long)]
     pub fail_on_p99: bool,
-    /// Choose lock names with this distribution: `distinct` (one lock per client), `one` (all
-    /// clients use the same lock), `uniform:COUNT`, `zipf:COUNT` or `zipf:COUNT:EXPONENT`
+    /// Choose lock names with this distribution: `distinct` (one lock per client), `new` (a new
+    /// lock for each cycle), `one` (all clients use the same lock), `uniform:COUNT`, `zipf:COUNT`
+    /// or `zipf:COUNT:EXPONENT`
     #[arg(long, default_value = "distinct")]
     pub names: NameDistribution,
     /// Start all lock names with this prefix, such as one that your token may lock. A random ID

@@ -45,6 +45,7 @@ pub enum GoalId {
     QuorumCounterInstructions,
     QuorumUnaryRslock1,
     QuorumStreamRslock64,
+    QuorumNewNames64,
     QuorumCommands,
     QuorumBytes,
     EqualDistances1,
@@ -59,7 +60,7 @@ use GoalId::*;
 /// A goal's ID, description, unit, preferred direction, required value and stricter goal value.
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
-const GOALS: [GoalDefinition; 45] = [
+const GOALS: [GoalDefinition; 46] = [
     (
         StreamBare64,
         "throughput ratio, stream vs. bare Redis commands, 64 clients",
@@ -357,6 +358,14 @@ const GOALS: [GoalDefinition; 45] = [
         Higher,
         Some(1.4),
         Some(2.0),
+    ),
+    (
+        QuorumNewNames64,
+        "throughput ratio, stream vs. rslock, 64 clients, new names, quorum counter",
+        "",
+        Higher,
+        None,
+        Some(1.0),
     ),
     (
         QuorumCommands,

@@ -4,6 +4,7 @@ use super::goals::GoalId;
 use super::{CLIENTS, SuiteRunner};
 use crate::Error;
 use crate::driver::aggregate::throughput_ratio;
+use crate::driver::lock_names::NameDistribution;
 use crate::driver::window::WindowResult;
 use crate::servers::BenchServers;
 use crate::servers::redis_admin::RedisCounters;
@@ -17,10 +18,14 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let servers = BenchServers::start(&args, Default::default())?;
     servers.wait_until_ready().await?;
 
-    for (target, clients, goal) in [
-        (BenchTarget::Unary, 1, GoalId::QuorumUnaryRslock1),
-        (BenchTarget::Stream, CLIENTS, GoalId::QuorumStreamRslock64),
+    let usual_names = suite.bench.settings.names;
+    for (target, clients, names, goal) in [
+        (BenchTarget::Unary, 1, usual_names, GoalId::QuorumUnaryRslock1),
+        (BenchTarget::Stream, CLIENTS, usual_names, GoalId::QuorumStreamRslock64),
+        // This row is last, because it fills the counter's hash.
+        (BenchTarget::Stream, CLIENTS, NameDistribution::New, GoalId::QuorumNewNames64),
     ] {
+        suite.bench.settings.names = names;
         let ours = suite.bench.prepare_target(target, &servers, clients).await?;
         let rslock = suite.bench.prepare_target(BenchTarget::Rslock, &servers, clients).await?;
         let runs = suite.bench.run_interleaved(vec![ours, rslock], clients).await?;
@@ -41,6 +46,8 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         }
         suite.bench.check_no_leftover_keys(&servers).await?;
     }
+
+    suite.bench.settings.names = usual_names;
     Ok(())
 }
 
