@@ -489,6 +489,7 @@ fn an_external_cluster_must_be_bootstrapped_and_reports_each_shard() {
     assert!(!format!("{text}{results:?}").contains("s3cret"), "{text}");
     let targets: Vec<&str> = results.rows.iter().map(|row| row.target.as_str()).collect();
     assert_eq!(targets, ["unary", "tonic", "stream", "set-nx"]);
+    assert!(results.run.versions.iter().all(|version| version.name != "rslock"));
     assert_eq!((results.shards.len(), results.checks.servers_swept), (3, 3));
     for (shard, member) in results.shards.iter().zip(cluster.members()) {
         assert_eq!((&shard.primary, shard.lock_slots.len()), (&member.address().to_string(), 1));

@@ -55,7 +55,7 @@ async fn measure(
     if targets.contains(&BenchTarget::Etcd) {
         bench.etcd = Some(EtcdServer::start(&args.etcd).await?);
     }
-    bench.record_versions(&args.servers, &args.etcd, servers).await;
+    bench.record_versions(&args.servers, &args.etcd, &targets, servers).await;
     if let Some(cluster) = servers.redis_cluster() {
         cluster.sample().await?;
     }

@@ -10,7 +10,7 @@ use crate::servers::BenchServers;
 use crate::servers::process_stats::ServerProcess;
 use crate::targets::BenchTarget;
 
-const TARGETS: [BenchTarget; 7] = [
+pub const TARGETS: [BenchTarget; 7] = [
     BenchTarget::Unary,
     BenchTarget::Tonic,
     BenchTarget::Stream,

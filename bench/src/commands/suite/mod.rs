@@ -292,7 +292,9 @@ impl SuiteRunner<'_> {
         if parts.contains(&SuiteBenchmark::Compare) {
             self.bench.etcd = Some(EtcdServer::start(&self.args.etcd).await?);
         }
-        self.bench.record_versions(&self.args.servers, &self.args.etcd, &servers).await;
+        self.bench
+            .record_versions(&self.args.servers, &self.args.etcd, &compare::TARGETS, &servers)
+            .await;
 
         if parts.contains(&SuiteBenchmark::Compare) {
             compare::measure(self, &servers).await?;

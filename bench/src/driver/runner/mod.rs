@@ -121,11 +121,12 @@ impl BenchRunner {
         self.progress.line(text);
     }
 
-    /// Records the versions of redlockd, Redis, rslock and etcd in the results.
+    /// Records the versions of redlockd and Redis, and of rslock and etcd if the run uses them.
     pub async fn record_versions(
         &mut self,
         args: &ServersArgs,
         etcd: &EtcdArgs,
+        targets: &[BenchTarget],
         servers: &BenchServers,
     ) {
         let mut versions = Vec::new();
@@ -138,7 +139,9 @@ impl BenchRunner {
         if let Some((name, version)) = servers.redis_version().await {
             versions.push(SoftwareVersion { name, version });
         }
-        if let Some(version) = machine::dependency_version("rslock") {
+        if targets.contains(&BenchTarget::Rslock)
+            && let Some(version) = machine::dependency_version("rslock")
+        {
             versions.push(SoftwareVersion { name: "rslock".to_owned(), version });
         }
         if self.etcd.is_some()

@@ -107,6 +107,36 @@ fn first_table_lists_the_goals() {
 }
 
 #[test]
+fn safety_summary_states_if_no_lock_was_shared() {
+    for (names, clients, is_shared) in [
+        ("distinct", 64, false),
+        ("new", 64, false),
+        ("one", 1, false),
+        ("one", 64, true),
+        ("uniform over 4", 64, true),
+    ] {
+        let mut results = BenchResults { open_loop: vec![], faults: vec![], ..sample() };
+        results.run.load.names = names.to_owned();
+        results.rows.retain(|row| row.clients == clients);
+
+        let has_note = page(&results).contains("No two clients shared a lock");
+        assert_eq!(has_note, !is_shared, "{names} with {clients} clients");
+    }
+}
+
+#[test]
+fn ratio_to_rslock_appears_only_if_it_was_measured() {
+    let mut results = BenchResults { rows: sample().rows, ..BenchResults::default() };
+    assert!(page(&results).contains("vs. rslock"));
+
+    results.rows.retain(|row| row.target != "rslock");
+    for row in &mut results.rows {
+        row.ratio_to_rslock = None;
+    }
+    assert!(!page(&results).contains("rslock"));
+}
+
+#[test]
 fn report_is_self_contained() {
     let page = page(&sample());
     for outside in

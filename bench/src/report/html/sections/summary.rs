@@ -7,6 +7,7 @@ use super::super::numbers::{
     format_duration, format_integer, format_significant, format_timestamp,
 };
 use super::heading;
+use crate::driver::lock_names::NameDistribution;
 use crate::report::text::build_warning;
 
 /// The maximum number of safety violations listed in the report.
@@ -58,6 +59,13 @@ impl HtmlReport<'_> {
 
         page.tag("div", &[("class", &class)], |verdict| {
             verdict.leaf("strong", &[], headline);
+            if checks.grants > 0 && !self.clients_share_locks() {
+                verdict.text(
+                    " No two clients shared a lock, so this run did not test mutual exclusion. To \
+                     test it, run several clients with --names and --hold.",
+                );
+            }
+
             verdict.text(format_args!(
                 " Checked {} grants of {} locks: {} overlapping leases; {} of {} fencing tokens \
                  did not increase; {} invalid responses; {} leftover keys in {} node scans.",
@@ -87,6 +95,19 @@ impl HtmlReport<'_> {
                 });
             }
         });
+    }
+
+    /// Returns whether any measurement had several clients that chose among the same locks.
+    fn clients_share_locks(&self) -> bool {
+        let results = self.results;
+        let names = results.run.load.names.parse::<NameDistribution>();
+        if names.is_ok_and(|names| !names.is_contended()) {
+            return false;
+        }
+
+        results.rows.iter().any(|row| row.clients > 1)
+            || results.open_loop.iter().any(|open| open.clients > 1)
+            || results.faults.iter().any(|fault| fault.clients > 1)
     }
 
     /// Writes the section that describes the machine, the software versions and the workload.

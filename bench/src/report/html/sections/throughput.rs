@@ -22,6 +22,8 @@ impl HtmlReport<'_> {
             &format!("Acquire/release cycles per second with {}.", setup_text(setup)),
         );
 
+        let has_rslock = rows.iter().any(|row| row.ratio_to_rslock.is_some());
+        let bar_values = if has_rslock { "cycles/s and ratio to rslock" } else { "cycles/s" };
         plots(page, |page| {
             if self.by_clients().len() > 1 {
                 figure(
@@ -40,7 +42,7 @@ impl HtmlReport<'_> {
                 figure(
                     page,
                     &caption,
-                    "cycles/s and ratio to rslock; whiskers show the minimum and maximum",
+                    &format!("{bar_values}; whiskers show the minimum and maximum"),
                     |page| {
                         bar_chart::draw(
                             page,
@@ -52,22 +54,11 @@ impl HtmlReport<'_> {
             }
         });
 
-        table::draw(
-            page,
-            &[
-                "target",
-                "clients",
-                "cycles/s",
-                "min to max",
-                "vs. rslock",
-                "p50 ms",
-                "p99 ms",
-                "p99.9 ms",
-                "contended",
-                "CPU \u{b5}s/cycle",
-            ],
-            &rows.iter().map(|row| cells(row)).collect::<Vec<_>>(),
-        );
+        let mut columns = vec!["target", "clients", "cycles/s", "min to max"];
+        columns.extend(has_rslock.then_some("vs. rslock"));
+        columns.extend(["p50 ms", "p99 ms", "p99.9 ms", "contended", "CPU \u{b5}s/cycle"]);
+        let rows: Vec<_> = rows.iter().map(|row| cells(row, has_rslock)).collect();
+        table::draw(page, &columns, &rows);
     }
 
     fn plot_by_clients(&self, rows: &[&ClosedLoopResult]) -> LineChart {
@@ -121,8 +112,8 @@ fn point(row: &ClosedLoopResult) -> DataPoint {
     DataPoint { x: f64::from(row.clients), y: row.pairs_per_s, range, tooltip }
 }
 
-fn cells(row: &ClosedLoopResult) -> Vec<String> {
-    vec![
+fn cells(row: &ClosedLoopResult, has_rslock: bool) -> Vec<String> {
+    let mut cells = vec![
         row.target.clone(),
         format_integer(f64::from(row.clients)),
         format_integer(row.pairs_per_s),
@@ -131,11 +122,14 @@ fn cells(row: &ClosedLoopResult) -> Vec<String> {
             format_integer(row.pairs_per_s_least),
             format_integer(row.pairs_per_s_most)
         ),
-        format_ratio(row.ratio_to_rslock),
+    ];
+    cells.extend(has_rslock.then(|| format_ratio(row.ratio_to_rslock)));
+    cells.extend([
         format_significant(row.latency.p50_ms),
         format_significant(row.latency.p99_ms),
         format_significant(row.latency.p999_ms),
         format_integer(row.contended as f64),
         format_optional(row.cpu_us_per_pair),
-    ]
+    ]);
+    cells
 }
