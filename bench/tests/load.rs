@@ -352,6 +352,17 @@ fn suite_times_another_client_while_sessions_close() {
     );
 }
 
+#[test]
+fn suite_counts_the_commands_of_idle_waiters_and_times_their_grants() {
+    let run = run("suite", &["--parts", "waiters", "--waiters", "50", "--window", "200ms"]);
+    let text = run.combined_output();
+    let results = run.expect_success();
+
+    assert!(text.contains("Redis commands/s"), "{text}");
+    assert!(text.contains("50 waiters got their locks"), "{text}");
+    assert!(!results.has_measurements(), "50 waiters must not count toward the goals");
+}
+
 /// A Redis cluster that the test starts and passes to the load generator as external servers.
 struct ExternalCluster(Cluster);
 

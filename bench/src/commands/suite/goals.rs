@@ -29,6 +29,10 @@ pub enum GoalId {
     SessionMemory,
     LeasesEnd,
     SessionsEnd,
+    WaiterCommands,
+    WaiterMemory,
+    WaiterSingleGrant,
+    WaiterAllGrants,
     IdleMemory,
     HungMemory,
     NodesUnary,
@@ -60,7 +64,7 @@ use GoalId::*;
 /// A goal's ID, description, unit, preferred direction, required value and stricter goal value.
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
-const GOALS: [GoalDefinition; 46] = [
+const GOALS: [GoalDefinition; 50] = [
     (
         StreamBare64,
         "throughput ratio, stream vs. bare Redis commands, 64 clients",
@@ -237,6 +241,31 @@ const GOALS: [GoalDefinition; 46] = [
         Lower,
         Some(3.0),
         None,
+    ),
+    (
+        WaiterCommands,
+        "Redis commands per second for 10,000 idle waiters, one node",
+        "",
+        Lower,
+        Some(7_000.0),
+        None,
+    ),
+    (WaiterMemory, "proxy memory with 10,000 idle waiters", "MB", Lower, None, Some(250.0)),
+    (
+        WaiterSingleGrant,
+        "median time from a single release to its grant, with 10,000 waiters",
+        "ms",
+        Lower,
+        None,
+        Some(10.0),
+    ),
+    (
+        WaiterAllGrants,
+        "time to release 10,000 locks and grant them to their waiters",
+        "s",
+        Lower,
+        None,
+        Some(5.0),
     ),
     (IdleMemory, "idle proxy memory", "MB", Lower, Some(25.0), None),
     (

@@ -3,8 +3,8 @@
 //!
 //! - [`compare`], [`hung`], [`rates`], [`quorum_counter`], [`threads`], [`feature_overhead`],
 //!   [`distant`], [`deployment`] and [`redis_instructions`] make up the default suite.
-//! - [`held`], [`leases`], [`sessions`], [`nodes`], [`proxies`] and a longer run of [`hung`] make
-//!   up the `--long` suite.
+//! - [`held`], [`leases`], [`sessions`], [`waiters`], [`nodes`], [`proxies`] and a longer run of
+//!   [`hung`] make up the `--long` suite.
 //! - [`goals`] defines the goals. [`long_ttl`], [`memory`] and [`session_close`] are shared.
 
 mod compare;
@@ -25,6 +25,7 @@ mod redis_instructions;
 mod session_close;
 mod sessions;
 mod threads;
+mod waiters;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -77,6 +78,8 @@ enum SuiteBenchmark {
     Leases,
     /// Measure proxy memory with 100,000 sessions, and another client's latency while they close
     Sessions,
+    /// Measure Redis commands and proxy memory with 10,000 idle waiters, and their time to a grant
+    Waiters,
     /// Measure the proxy's CPU use with 1 to 7 Redis nodes
     Nodes,
     /// Measure the overhead of waiters on other proxies, with three proxies on the same nodes
@@ -92,8 +95,8 @@ enum SuiteBenchmark {
 /// does not affect the exit code.
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
-    /// Run the long benchmarks (held, leases, sessions, nodes, proxies, long-hung) instead of the
-    /// standard ones (compare, hung, rates, quorum, threads, all-on, distant, deployment,
+    /// Run the long benchmarks (held, leases, sessions, waiters, nodes, proxies, long-hung) instead
+    /// of the standard ones (compare, hung, rates, quorum, threads, all-on, distant, deployment,
     /// instructions)
     #[arg(long)]
     long: bool,
@@ -136,6 +139,14 @@ pub struct SuiteArgs {
         value_parser = value_parser!(u64).range(1..=200_000)
     )]
     sessions: u64,
+    /// Number of waiters in the `waiters` benchmark, each for another held lock
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = waiters::GOAL_WAITERS,
+        value_parser = value_parser!(u32).range(2..=100_000)
+    )]
+    waiters: u32,
     /// Number of load generator threads that run the clients. 1 uses a single-threaded runtime,
     /// which is usually fastest if the servers need the other cores
     #[arg(
@@ -187,6 +198,7 @@ impl SuiteArgs {
                 SuiteBenchmark::Held,
                 SuiteBenchmark::Leases,
                 SuiteBenchmark::Sessions,
+                SuiteBenchmark::Waiters,
                 SuiteBenchmark::Nodes,
                 SuiteBenchmark::Proxies,
                 SuiteBenchmark::LongHung,
@@ -273,6 +285,9 @@ impl SuiteRunner<'_> {
         }
         if parts.contains(&SuiteBenchmark::Sessions) {
             sessions::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Waiters) {
+            waiters::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Nodes) {
             nodes::measure(self).await?;
