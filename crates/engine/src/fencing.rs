@@ -9,8 +9,8 @@ use std::time::Duration;
 
 pub use redlock_types::Token;
 
-use super::quorum::{NodeIndex, Quorum};
-use super::vote_tally::{MembershipProof, VoteTally};
+use crate::quorum::vote_tally::{MembershipProof, VoteTally};
+use crate::quorum::{NodeIndex, Quorum};
 
 /// Returns the `count` consecutive tokens that end with `last`, in ascending order. Returns `None`
 /// if any is out of range.
@@ -410,7 +410,7 @@ mod tests {
     fn a_raise_does_not_add_up_with_a_voter_that_has_restarted() {
         let vote = |incarnations: [u32; 3]| {
             Some(MembershipProof {
-                names: crate::node_incarnation::KnownIncarnations::new(incarnations),
+                names: crate::quorum::node_incarnation::KnownIncarnations::new(incarnations),
                 block_end: 0,
             })
         };

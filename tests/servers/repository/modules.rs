@@ -55,6 +55,22 @@ const CLUSTER_RULES: DependencyRules = &[
     ("groups", &["coordinator", "metrics", "node", "task"]),
 ];
 
+const ENGINE_RULES: DependencyRules = &[
+    ("mutants", &[]),
+    ("lease", &[]),
+    ("keyspace", &["lease"]),
+    ("admission", &["keyspace", "lease"]),
+    ("waiting", &["keyspace", "lease"]),
+    ("quorum", &[]),
+    ("fencing", &["quorum"]),
+    ("nodes", &["keyspace", "lease", "quorum"]),
+    ("membership", &["fencing", "keyspace", "lease", "nodes", "quorum"]),
+    ("voting", &["lease", "membership", "quorum", "waiting"]),
+    ("recovery", &["lease", "quorum", "voting"]),
+    ("operations", &["keyspace", "lease", "quorum", "recovery", "voting"]),
+    ("inspection", &["admission", "fencing", "lease", "quorum", "voting"]),
+];
+
 /// Cargo enforces the dependencies between crates. These rules also reject the released paths that
 /// the crate root re-exports, such as `crate::engine`.
 #[test]
@@ -64,6 +80,7 @@ fn modules_use_only_their_allowed_dependencies() {
         ("crates/server/src", SERVER_RULES),
         ("crates/api/src", API_RULES),
         ("crates/cluster/src", CLUSTER_RULES),
+        ("crates/engine/src", ENGINE_RULES),
     ] {
         let (directory, mut checked) = (root().join(directory), 0);
         for file in sources(&directory) {

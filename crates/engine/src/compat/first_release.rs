@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::membership::{MembershipView, VoteStatus};
 use crate::quorum::NodeIndex;
-use crate::reply::Reply;
-use crate::round::LeaseRound;
-use crate::wait_queue::ReleaseAction;
+use crate::voting::reply::Reply;
+use crate::voting::round::LeaseRound;
+use crate::waiting::wait_queue::ReleaseAction;
 
 impl<W> ReleaseAction<W> {
     /// The former name of `ReleaseAction::Empty`.

@@ -2,8 +2,8 @@
 //! `ServerProperties::refused` and [`VoteStatus::Foreign`].
 
 use crate::membership::VoteStatus;
-use crate::membership_record::STANDBY;
-use crate::preflight::{ProbeFailure, RefusalCause};
+use crate::membership::preflight::{ProbeFailure, RefusalCause};
+use crate::nodes::membership_record::STANDBY;
 
 impl ProbeFailure {
     pub(crate) fn decode(error: &str) -> Self {

@@ -1,6 +1,6 @@
 //! Deprecated routing table methods from before migrations could be aborted.
 
-use crate::routing_table::{
+use crate::keyspace::routing_table::{
     MigrationPhase, MigrationTransition, PrefixMigrationError, RoutingTable,
 };
 

@@ -4,28 +4,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock_step::{ClockCheckResult, ClockSample, ClockStepDetector};
-use crate::cluster_clocks::{ClockStep, ClusterClocks};
-use crate::deadlock::{DeadlockCycle, DeadlockParticipant};
+use crate::admission::permissions::{NamePatterns, PermissionSet};
 use crate::forward_renamed;
+use crate::inspection::lock_history::{LockActivity, RecentLockEvents};
+use crate::inspection::lock_listing::{LockPage, NodeLockPage};
+use crate::inspection::lock_summary::LockFilter;
+use crate::keyspace::routing_table::{PrefixMigrationError, PrefixPlacement, RoutingTable};
+use crate::lease::metadata::LeaseMetadata;
+use crate::lease::renewal_schedule::{RenewalBlocker, RenewalSchedule};
+use crate::lease::validity::Validity;
 use crate::lease::{InvalidName, LockName, LockValue, Ttl};
-use crate::lease_metadata::LeaseMetadata;
-use crate::lock_history::{LockActivity, RecentLockEvents};
-use crate::lock_listing::{LockPage, NodeLockPage};
-use crate::lock_summary::LockFilter;
 use crate::membership::{MembershipRecordChange, MembershipView, RecoveringNode, ServedLockNames};
-use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_incarnation::KnownIncarnations;
-use crate::permissions::{NamePatterns, PermissionSet};
+use crate::nodes::clock_step::{ClockCheckResult, ClockSample, ClockStepDetector};
+use crate::nodes::cluster_clocks::{ClockStep, ClusterClocks};
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord};
+use crate::quorum::node_incarnation::KnownIncarnations;
+use crate::quorum::vote_tally::MembershipProof;
 use crate::quorum::{NodeIndex, Quorum};
-use crate::renewal_schedule::{RenewalBlocker, RenewalSchedule};
-use crate::reply::StoredLock;
-use crate::resync_writes::{HashSeed, ResyncOp, ResyncState, SourceNodeLocks};
-use crate::round::{AcquireRound, FencingTokenVerdict, LeaseRound};
-use crate::routing_table::{PrefixMigrationError, PrefixPlacement, RoutingTable};
-use crate::validity::Validity;
-use crate::vote_tally::MembershipProof;
-use crate::wait_queue::{WaitQueues, WaiterTicket};
+use crate::recovery::resync_writes::{HashSeed, ResyncOp, ResyncState, SourceNodeLocks};
+use crate::voting::reply::StoredLock;
+use crate::voting::round::{AcquireRound, FencingTokenVerdict, LeaseRound};
+use crate::waiting::deadlock::{DeadlockCycle, DeadlockParticipant};
+use crate::waiting::wait_queue::{WaitQueues, WaiterTicket};
 
 impl AcquireRound {
     forward_renamed! {
@@ -232,7 +232,7 @@ impl RoutingTable {
     #[doc(hidden)]
     #[deprecated = "use `start` with a phase"]
     pub fn begin(&self, prefix: &str, to: &str) -> Result<Self, PrefixMigrationError> {
-        self.start(prefix, to, crate::routing_table::MigrationPhase::Paused)
+        self.start(prefix, to, crate::keyspace::routing_table::MigrationPhase::Paused)
     }
 }
 

@@ -4,15 +4,15 @@
 
 use crate::fencing::{QuorumTokenRound, TokenRoundAction};
 use crate::membership::MembershipProof;
-use crate::node_incarnation::KnownIncarnations;
+use crate::operations::semaphore::{SemaphoreSlotQuery, SlotAvailability};
 use crate::quorum::NodeIndex;
-use crate::reply::Reply;
-use crate::round::{
+use crate::quorum::node_incarnation::KnownIncarnations;
+use crate::quorum::vote_tally::{VoteTally, VoterEligibility};
+use crate::voting::reply::Reply;
+use crate::voting::round::{
     AcquireRound, AcquireStep, LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy,
     SharedHolder, SharedHolderQuery,
 };
-use crate::semaphore::{SemaphoreSlotQuery, SlotAvailability};
-use crate::vote_tally::{VoteTally, VoterEligibility};
 
 /// Records whether the node's next reply counts as a vote. `None` means that it does not.
 fn announce<T: Clone>(tally: &mut VoteTally<T>, node: NodeIndex, vote: Option<MembershipProof>) {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::MembershipView;
-use crate::membership_record::IncarnationId;
+use crate::nodes::membership_record::IncarnationId;
 use crate::quorum::{NodeIndex, Quorum};
 
 /// The time that running proxies have to repeat an announcement, including a reconnect.

@@ -4,8 +4,8 @@
 use std::fmt;
 
 use super::{FencingCounterKind, MembershipView, SettingsError};
-use crate::membership_record::ANONYMOUS;
-use crate::node_identity::DataLossPolicy;
+use crate::nodes::membership_record::ANONYMOUS;
+use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
 
 /// A setting that relies on the detection of restarts, which an anonymous server prevents.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::MembershipRecordState;
 use super::node::NodeMembership;
-use crate::membership_record::{IncarnationId, RecordedRecovery, RecoveryReason};
+use crate::nodes::membership_record::{IncarnationId, RecordedRecovery, RecoveryReason};
 use crate::quorum::NodeIndex;
 
 /// The progress of verifying that the cluster is new.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::known_policy::VersionedPolicy;
 use super::{Announcement, MembershipView};
 use crate::fencing::BLOCK_SIZE;
-use crate::node_identity::DataLossPolicy;
+use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
 
 /// The time that the other groups have to show whether the routing table must be restored.

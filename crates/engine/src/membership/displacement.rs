@@ -12,9 +12,9 @@ use std::time::Duration;
 use super::MembershipView;
 use super::replaced_server::NOT_STARTED_MS;
 use super::servers_in_use::IN_USE_TTL;
-use crate::cluster_clocks::ALL_NODES_TIMEOUT;
-use crate::membership_record::{IncarnationId, MembershipRecord, RecoveryReason};
-use crate::node_identity::InUseEntry;
+use crate::nodes::cluster_clocks::ALL_NODES_TIMEOUT;
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord, RecoveryReason};
+use crate::nodes::node_identity::InUseEntry;
 use crate::quorum::NodeIndex;
 
 /// The marker that replaces `run_id` in the record of a server that ran beside the one in use.

@@ -11,9 +11,9 @@ use std::time::Duration;
 use super::MembershipView;
 use super::identity::{FollowConditions, IdentityContext, quorum_time, shares_incarnation};
 use super::phase::Phase;
-use crate::cluster_clocks::ALL_NODES_TIMEOUT;
-use crate::membership_record::{IncarnationId, STANDBY};
-use crate::node_identity::{
+use crate::nodes::cluster_clocks::ALL_NODES_TIMEOUT;
+use crate::nodes::membership_record::{IncarnationId, STANDBY};
+use crate::nodes::node_identity::{
     AddressHash, ClusterId, DataLossPolicy, EndpointStatus, IdentityError, IdentityReading,
     IdentityUpdate, NodeIdentity, StartOptions,
 };

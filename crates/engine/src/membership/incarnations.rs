@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_incarnation::KnownIncarnations;
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord};
 use crate::quorum::NodeIndex;
+use crate::quorum::node_incarnation::KnownIncarnations;
 
 /// The incarnation IDs that this proxy knows, by node index.
 #[derive(Debug)]

@@ -221,7 +221,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::membership_record::MembershipRecord;
+    use crate::nodes::membership_record::MembershipRecord;
 
     const RECORD: &str = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 \
         seats=0,0 nodes=a prefixes=b@1,c";

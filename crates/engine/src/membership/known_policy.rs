@@ -3,8 +3,8 @@
 //! See `docs/design/protocol/recovery.md`, "Changing the policy".
 
 use super::Announcement;
-use crate::membership_record::RecoveryReason;
-use crate::node_identity::{DataLossPolicy, IdentityReading};
+use crate::nodes::membership_record::RecoveryReason;
+use crate::nodes::node_identity::{DataLossPolicy, IdentityReading};
 
 /// The lowest policy version that is a Unix time in milliseconds, as the command stores it.
 const MIN_COMMAND_VERSION: u64 = 1_000_000_000_000;

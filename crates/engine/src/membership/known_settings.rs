@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::settings::SettingFlags;
 use crate::lease::Ttl;
-use crate::operator_overrides::{OperatorOverrides, VersionedSetting};
-use crate::validity::DriftFactor;
+use crate::lease::validity::DriftFactor;
+use crate::nodes::operator_overrides::{OperatorOverrides, VersionedSetting};
 
 /// This proxy's knowledge of the settings that the nodes store.
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{MembershipRecordChange, MembershipView};
-use crate::clock_step::{ClockCheckResult, ClockSample};
-use crate::membership_record::{EVICTED, MembershipRecord};
+use crate::nodes::clock_step::{ClockCheckResult, ClockSample};
+use crate::nodes::membership_record::{EVICTED, MembershipRecord};
 use crate::quorum::NodeIndex;
 
 /// The longest time since the old primary's last vote. A longer gap can hide a third primary.

@@ -29,16 +29,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock_step::{ClockSample, ClockStepDetector};
-use crate::cluster_clocks::ClusterClocks;
+use crate::keyspace::routing_table::RoutingTable;
 use crate::lease::Ttl;
-use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_identity::StartOptions;
-use crate::node_incarnation::{KnownIncarnations, NodeSet};
+use crate::lease::validity::{DriftFactor, ceil_millis};
+use crate::nodes::clock_step::{ClockSample, ClockStepDetector};
+use crate::nodes::cluster_clocks::ClusterClocks;
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord};
+use crate::nodes::node_identity::StartOptions;
+use crate::nodes::reconfiguration::{self, NodeListMatch};
+use crate::quorum::node_incarnation::{KnownIncarnations, NodeSet};
 use crate::quorum::{NodeIndex, Quorum};
-use crate::reconfiguration::{self, NodeListMatch};
-use crate::routing_table::RoutingTable;
-use crate::validity::{DriftFactor, ceil_millis};
 
 mod announcements;
 mod anonymous_server;
@@ -59,6 +59,7 @@ mod node_list_change;
 mod node_lists;
 mod only_node;
 mod phase;
+pub mod preflight;
 mod record_updates;
 mod recovery;
 mod recovery_state;
@@ -102,8 +103,8 @@ pub use resumption_detector::ResumptionDetector;
 pub use settings::{SettingChangeBlocker, SettingFlags, SettingsError, StoredSettings};
 pub use vote_status::VoteStatus;
 
-pub use crate::membership_record::{FencingCounterKind, RecoveryReason};
-pub use crate::vote_tally::MembershipProof;
+pub use crate::nodes::membership_record::{FencingCounterKind, RecoveryReason};
+pub use crate::quorum::vote_tally::MembershipProof;
 
 // The standard terms for released variants, which cannot be renamed.
 #[doc(hidden)]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MembershipView;
+use crate::nodes::reconfiguration::{self, is_same};
 use crate::quorum::{NodeIndex, Quorum};
-use crate::reconfiguration::{self, is_same};
 
 /// The reason why no node can be added to or removed from the node list now.
 #[derive(Clone, Debug, PartialEq, Eq)]

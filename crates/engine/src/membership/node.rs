@@ -12,12 +12,12 @@ use super::replaced_server::NodeKind;
 use super::servers_in_use::InUseEntries;
 use super::stored_list::is_marked_uncommitted;
 use super::{MembershipRecordChange, MembershipRecordState};
-use crate::clock_step::ClockSample;
 use crate::fencing::TokenBlockEnd;
-use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_incarnation::KnownIncarnations;
-use crate::operator_overrides::OperatorOverrides;
+use crate::nodes::clock_step::ClockSample;
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord};
+use crate::nodes::operator_overrides::OperatorOverrides;
 use crate::quorum::NodeIndex;
+use crate::quorum::node_incarnation::KnownIncarnations;
 
 /// The state that lasts until the proxy connects to the node again.
 #[derive(Clone, Debug, Default)]

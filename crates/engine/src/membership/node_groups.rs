@@ -8,9 +8,9 @@
 use std::sync::Arc;
 
 use super::{MembershipRecordChange, MembershipView};
-use crate::membership_record::MembershipRecord;
+use crate::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
+use crate::nodes::membership_record::MembershipRecord;
 use crate::quorum::NodeIndex;
-use crate::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
 
 /// The settings that identify a cluster as one of several node groups.
 #[derive(Clone, Debug, Default)]

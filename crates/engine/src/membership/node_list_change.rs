@@ -12,11 +12,11 @@
 use std::time::Duration;
 
 use super::MembershipView;
-use crate::membership_record::MembershipRecord;
-use crate::node_incarnation::NodeSet;
+use crate::nodes::membership_record::MembershipRecord;
+use crate::nodes::reconfiguration::{self, NodeListMatch};
+use crate::quorum::node_incarnation::NodeSet;
+use crate::quorum::vote_tally::{MembershipProof, VoteTally};
 use crate::quorum::{NodeIndex, Quorum};
-use crate::reconfiguration::{self, NodeListMatch};
-use crate::vote_tally::{MembershipProof, VoteTally};
 
 /// The extra time allowed between copying the fencing counters and changing the node list.
 ///

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::nodes::reconfiguration::is_same;
 use crate::quorum::Quorum;
-use crate::reconfiguration::is_same;
 
 /// A list of node names and its quorum.
 #[derive(Clone, Debug)]

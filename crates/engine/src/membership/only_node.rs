@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::MembershipView;
-use crate::node_identity::{DataLossPolicy, IdentityError, IdentityReading};
+use crate::nodes::node_identity::{DataLossPolicy, IdentityError, IdentityReading};
 use crate::quorum::Quorum;
 
 impl MembershipView {

@@ -36,13 +36,13 @@ use super::{
     AnonymousServerConflict, MembershipRecordChange, MembershipRecordState, MembershipView,
     RecoveryAction, Resync,
 };
-use crate::cluster_clocks::ClockStep;
-use crate::membership_record::{
+use crate::nodes::cluster_clocks::ClockStep;
+use crate::nodes::membership_record::{
     EVICTED, FencingCounterKind, IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason,
     STANDBY,
 };
+use crate::nodes::reconfiguration::NodeListMatch;
 use crate::quorum::NodeIndex;
-use crate::reconfiguration::NodeListMatch;
 
 /// The minimum time between two recoveries of a node that keeps evicting keys, in milliseconds.
 const EVICTION_RETRY_INTERVAL_MS: u64 = 1_000;

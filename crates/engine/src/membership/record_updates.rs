@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use super::phase::Transition;
 use super::{MAX_REJOIN_DELAY, MIN_REJOIN_DELAY, MembershipRecordChange, MembershipView};
-use crate::cluster_clocks::{ALL_NODES_TIMEOUT, ClockStep};
-use crate::membership_record::{IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason};
-use crate::node_incarnation::NodeSet;
+use crate::nodes::cluster_clocks::{ALL_NODES_TIMEOUT, ClockStep};
+use crate::nodes::membership_record::{
+    IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason,
+};
+use crate::nodes::reconfiguration::{self, NodeListMatch};
 use crate::quorum::NodeIndex;
-use crate::reconfiguration::{self, NodeListMatch};
+use crate::quorum::node_incarnation::NodeSet;
 
 /// The interval between a proxy's heartbeats while it runs a node's recovery, in milliseconds.
 ///

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{MIN_REJOIN_DELAY, MembershipProof, MembershipView, RecoveringNode, RecoveryAction};
-use crate::membership_record::{RecordedRecovery, RecoveryReason};
-use crate::node_identity::DataLossPolicy;
-use crate::node_incarnation::{NodeSet, largest_agreeing_set};
+use crate::nodes::membership_record::{RecordedRecovery, RecoveryReason};
+use crate::nodes::node_identity::DataLossPolicy;
+use crate::quorum::node_incarnation::{NodeSet, largest_agreeing_set};
 use crate::quorum::{NodeIndex, Quorum};
 
 /// The delay before locks are copied from a healthy node to one that lost data.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::MembershipRecordChange;
-use crate::membership_record::{MembershipRecord, RecordedRecovery};
+use crate::nodes::membership_record::{MembershipRecord, RecordedRecovery};
 
 /// This proxy's part in the recoveries of one node.
 #[derive(Clone, Debug, Default)]

@@ -10,9 +10,9 @@
 use std::time::Duration;
 
 use super::MembershipView;
-use crate::membership_record::{IncarnationId, RecordedRecovery};
+use crate::lease::validity::ceil_millis;
+use crate::nodes::membership_record::{IncarnationId, RecordedRecovery};
 use crate::quorum::{NodeIndex, Quorum};
-use crate::validity::ceil_millis;
 
 /// The default for `nodes.failover_margin`.
 #[doc(hidden)]

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use super::MembershipView;
-use crate::membership_record::{IncarnationId, RecoveryReason};
-use crate::node_identity::DataLossPolicy;
-use crate::node_incarnation::NodeSet;
+use crate::nodes::membership_record::{IncarnationId, RecoveryReason};
+use crate::nodes::node_identity::DataLossPolicy;
 use crate::quorum::NodeIndex;
+use crate::quorum::node_incarnation::NodeSet;
 
 /// An observer of a [`MembershipView`]. No protocol decision depends on it.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::MembershipView;
 use crate::fencing::TokenBlockEnd;
-use crate::node_identity::InUseEntry;
+use crate::nodes::node_identity::InUseEntry;
 use crate::quorum::NodeIndex;
 
 /// The shortest lifetime of a node's in-use entry.

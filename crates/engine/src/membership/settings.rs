@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::next_node_list::ListChangeBlocker;
 use super::{Announcement, MembershipView};
 use crate::lease::Ttl;
+use crate::nodes::reconfiguration::{self, is_same};
 use crate::quorum::{MAX_NODES, Quorum};
-use crate::reconfiguration::{self, is_same};
 
 /// One flag for each cluster setting that the nodes store: the node list and `max_ttl`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

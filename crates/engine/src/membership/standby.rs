@@ -10,9 +10,9 @@
 use std::sync::Arc;
 
 use super::{MembershipRecordState, MembershipView};
-use crate::membership_record::{IncarnationId, MembershipRecord, RecoveryReason, STANDBY};
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord, RecoveryReason, STANDBY};
+use crate::nodes::reconfiguration::{self, NodeListMatch, is_same};
 use crate::quorum::NodeIndex;
-use crate::reconfiguration::{self, NodeListMatch, is_same};
 
 impl MembershipView {
     /// Returns whether a configured node is a spare: it is not in the stored node list, and belongs

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use super::MembershipView;
 use super::node_lists::NodeList;
-use crate::membership_record::{MembershipRecord, STANDBY};
+use crate::nodes::membership_record::{MembershipRecord, STANDBY};
+use crate::nodes::reconfiguration::{self, NodeListMatch, is_same};
 use crate::quorum::{NodeIndex, Quorum};
-use crate::reconfiguration::{self, NodeListMatch, is_same};
 
 /// The field that marks a membership record as written during an unfinished node list change.
 ///

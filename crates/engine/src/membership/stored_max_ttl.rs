@@ -8,9 +8,9 @@
 //! See `docs/design/protocol/reconfiguration.md`, "Changing the maximum TTL".
 
 use super::MembershipView;
-use crate::membership_record::MembershipRecord;
+use crate::nodes::membership_record::MembershipRecord;
+use crate::nodes::reconfiguration::NodeListMatch;
 use crate::quorum::{NodeIndex, Quorum};
-use crate::reconfiguration::NodeListMatch;
 
 impl MembershipView {
     /// Returns the longest TTL that may be granted, in milliseconds.

@@ -2,7 +2,7 @@
 use recovery::RESYNC_DELAY;
 
 use super::*;
-use crate::cluster_clocks::ALL_NODES_TIMEOUT;
+use crate::nodes::cluster_clocks::ALL_NODES_TIMEOUT;
 
 mod displacement;
 mod key_prefixes;
@@ -811,7 +811,7 @@ fn a_replication_id_recorded_by_another_proxy_causes_no_resync() {
 fn an_eviction_during_recovery_restarts_it_at_most_once_a_second() {
     let mut world = TestCluster::new(&format_1_record(RUN));
     let evict = |world: &mut TestCluster| {
-        world.texts[0] = world.texts[0].replace(RUN, crate::membership_record::EVICTED);
+        world.texts[0] = world.texts[0].replace(RUN, crate::nodes::membership_record::EVICTED);
         assert!(!world.settle()[0]);
         world.record(0).joining.unwrap().mark
     };

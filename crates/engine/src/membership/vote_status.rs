@@ -7,9 +7,9 @@ use std::time::Duration;
 use self::VoteStatus::OutNamed as Superseded;
 use super::phase::{Phase, UnfitReason};
 use super::{MembershipView, Recovering};
-use crate::membership_record::{RecoveryReason, STANDBY};
+use crate::nodes::membership_record::{RecoveryReason, STANDBY};
+use crate::nodes::reconfiguration;
 use crate::quorum::NodeIndex;
-use crate::reconfiguration;
 
 /// The remaining wait that is reported while a node's old primary might still vote.
 ///

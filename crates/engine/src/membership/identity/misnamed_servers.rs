@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Identity;
 use crate::membership::servers_in_use::IN_USE_TTL;
-use crate::node_identity::{IdentityReading, IdentityUpdate, NodeIdentity};
+use crate::nodes::node_identity::{IdentityReading, IdentityUpdate, NodeIdentity};
 use crate::quorum::NodeIndex;
 
 /// The time for which a server can vote under a name that is due to a stale DNS answer.

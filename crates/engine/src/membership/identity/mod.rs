@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::membership_record::{IncarnationId, MembershipRecord};
-use crate::node_identity::{ClusterId, IdentityError, IdentityReading};
+use crate::nodes::membership_record::{IncarnationId, MembershipRecord};
+use crate::nodes::node_identity::{ClusterId, IdentityError, IdentityReading};
 use crate::quorum::{NodeIndex, Quorum};
 
 mod misnamed_servers;

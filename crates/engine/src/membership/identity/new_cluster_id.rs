@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Identity, IdentityContext};
-use crate::node_identity::{
+use crate::nodes::node_identity::{
     ClusterId, EndpointStatus, IdentityError, IdentityReading, NewIdRemedy,
 };
 use crate::quorum::{NodeIndex, Quorum};

@@ -1,7 +1,7 @@
 //! Tests which new servers an in-use entry blocks.
 
 use super::*;
-use crate::node_identity::{IdentityReading, InUseEntry};
+use crate::nodes::node_identity::{IdentityReading, InUseEntry};
 
 /// Reads the identity of a node at `endpoint`. Another proxy uses the node `a` through a tunnel.
 fn read_identity(world: &mut TestCluster, node: NodeIndex, endpoint: &str) {

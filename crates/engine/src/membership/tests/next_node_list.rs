@@ -1,7 +1,7 @@
 //! Tests that proxies which reach different nodes do not split them between two node lists.
 
 use super::*;
-use crate::node_identity::InUseEntry;
+use crate::nodes::node_identity::InUseEntry;
 
 /// Returns the nodes a to e as a proxy sees them that has the first `addresses` of them.
 fn proxy_with(addresses: usize) -> TestCluster {

@@ -1,0 +1,320 @@
+//! Tombstones: records of ended leases.
+//!
+//! See `docs/design/protocol/recovery.md`, "Tombstones".
+//!
+//! They keep a node's recovery from restoring such a lease.
+//!
+//! If one healthy node stores a lease and another does not, either the grant or the release reached
+//! only one of them. The lock keys look the same in both cases, so a tombstone records the release.
+//! Tombstones are members of a Redis sorted set. `lua/tombstones.lua` builds the same members.
+
+use std::collections::BTreeMap;
+
+use sha1_smol::Sha1;
+
+use super::LockValue;
+use super::identity::{LeaseForm, LeaseIdentity, LeaseSecret, is_later_version};
+
+/// The marker that a node adds to its tombstone set when it drops entries to limit the set's size.
+const OVERFLOW_MARKER: &str = "overflow";
+
+/// The lowest attempt number that an adoption can have.
+const FIRST_ATTEMPT: u64 = 1;
+
+/// The way in which a lease has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TombstoneKind {
+    /// The lease was released on a quorum.
+    ///
+    /// The tombstone also covers the lease's next version. Another proxy that failed to adopt the
+    /// lease might have left that version on a minority of the nodes.
+    Released,
+    /// The lease was released in the node group that its lock is migrating away from.
+    ///
+    /// That group might have stored an outdated version of the lease, so the tombstone does not
+    /// cover later versions.
+    ReleasedInSource,
+    /// The lease was revoked, or released before its minimum hold time. It still blocks the lock.
+    Closed,
+    /// An operator deleted the lease. The tombstone applies to every lock value that the lease has
+    /// had.
+    Deleted,
+}
+
+impl TombstoneKind {
+    /// Returns the sorted set member that records the end of `value` under the Redis key `key`.
+    ///
+    /// A member is a letter for the kind, 32 hex digits of the SHA-1 hash of the lease secret and
+    /// the key, and for a release the highest version that it covers.
+    pub fn member(self, key: &str, value: &LockValue) -> String {
+        if mutant!("release-spares-the-next-version") && self == Self::Released {
+            return Self::ReleasedInSource.member(key, value);
+        }
+
+        let identity = value.identity();
+        let hash = lease_hash(key, identity.key);
+        match self {
+            Self::Released => format!("r{hash:032x}{:08x}", identity.version.wrapping_add(1)),
+            Self::ReleasedInSource => format!("r{hash:032x}{:08x}", identity.version),
+            Self::Closed => format!("c{hash:032x}"),
+            Self::Deleted => deletion_member(hash),
+        }
+    }
+
+    /// Returns a second member that names the released value, or `None` if none is needed.
+    ///
+    /// [`Self::member`] alone stands for the release of the previous version's first attempt. This
+    /// member is `v`, the same hash, and the released version and attempt in hex.
+    #[doc(hidden)]
+    pub fn released_value_member(self, key: &str, value: &LockValue) -> Option<String> {
+        let LeaseIdentity { key: secret, version, attempt, .. } = value.identity();
+        let is_needed = match self {
+            Self::Released => attempt > FIRST_ATTEMPT,
+            Self::ReleasedInSource => true,
+            Self::Closed | Self::Deleted => false,
+        };
+        if !is_needed {
+            return None;
+        }
+
+        Some(format!("v{:032x}{version:08x}{attempt:x}", lease_hash(key, secret)))
+    }
+}
+
+/// Returns the tombstone for a lease that an operator deleted, as a sorted set member.
+///
+/// `hash` identifies the lease. See [`TombstoneKind::Deleted`].
+pub(crate) fn deletion_member(hash: u128) -> String {
+    format!("d{hash:032x}")
+}
+
+/// Returns the hash that identifies a lease in a tombstone.
+///
+/// It includes the Redis key, because all keys of a hierarchical lock have the same
+/// [`LeaseSecret`].
+pub(crate) fn lease_hash(key: &str, lease: LeaseSecret) -> u128 {
+    let mut hasher = Sha1::from(lease.to_hex());
+    hasher.update(key.as_bytes());
+    let digest = hasher.digest().bytes();
+    u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
+}
+
+/// The position of a lock value among the values of its lease.
+#[derive(Clone, Copy)]
+struct Revision {
+    /// The [version](crate::lease::identity), which increases with each adoption.
+    version: u32,
+    attempt: u64,
+}
+
+impl Revision {
+    /// Parses the version and attempt of a `v` member.
+    fn parse(text: &str) -> Option<Self> {
+        let (version, attempt) = text.split_at_checked(8)?;
+        Some(Self {
+            version: u32::from_str_radix(version, 16).ok()?,
+            attempt: u64::from_str_radix(attempt, 16).ok()?,
+        })
+    }
+
+    fn is_later_than(self, other: Self) -> bool {
+        if self.version != other.version {
+            return is_later_version(self.version, other.version);
+        }
+        if mutant!("tombstone-ignores-the-attempt") {
+            return false;
+        }
+        self.attempt > other.attempt
+    }
+}
+
+/// The tombstones of one lease under one key.
+#[derive(Default)]
+struct LeaseTombstones {
+    /// The latest value of the lease that a quorum is known to have released.
+    released: Option<Revision>,
+    /// The highest version that a node with these tombstones refuses to renew.
+    refused_version: Option<u32>,
+    is_closed: bool,
+    is_deleted: bool,
+}
+
+impl LeaseTombstones {
+    fn add_release(&mut self, revision: Revision) {
+        if self.released.is_none_or(|known| revision.is_later_than(known)) {
+            self.released = Some(revision);
+        }
+    }
+
+    fn add_refused_version(&mut self, version: u32) {
+        if self.refused_version.is_none_or(|known| is_later_version(version, known)) {
+            self.refused_version = Some(version);
+        }
+
+        // The tombstone stands for the release of the previous version's first attempt.
+        self.add_release(Revision { version: version.wrapping_sub(1), attempt: FIRST_ATTEMPT });
+    }
+
+    fn refuses(&self, copy: &LeaseIdentity) -> bool {
+        self.refused_version.is_some_and(|version| !is_later_version(copy.version, version))
+    }
+
+    fn has_released(&self, copy: &LeaseIdentity) -> bool {
+        if mutant!("tombstone-ends-a-later-value") {
+            return self.refuses(copy);
+        }
+        let revision = Revision { version: copy.version, attempt: copy.attempt };
+        self.released.is_some_and(|released| !revision.is_later_than(released))
+    }
+}
+
+/// The records of ended leases that a node's recovery has read from the healthy nodes.
+#[derive(Default)]
+pub struct Tombstones {
+    leases: BTreeMap<u128, LeaseTombstones>,
+    has_overflowed: bool,
+}
+
+impl Tombstones {
+    /// Adds one member of a node's tombstone set. Ignores members in an unknown format.
+    pub fn add(&mut self, member: &str) {
+        if member == OVERFLOW_MARKER {
+            if mutant!("tombstone-overflow-ignored") {
+                return;
+            }
+            self.has_overflowed = true;
+            return;
+        }
+
+        let Some(digits) = member.get(1..33) else { return };
+        let Ok(hash) = u128::from_str_radix(digits, 16) else { return };
+
+        let lease = self.leases.entry(hash).or_default();
+        let suffix = &member[33..];
+        match &member[..1] {
+            "r" => {
+                if let Ok(version) = u32::from_str_radix(suffix, 16) {
+                    lease.add_refused_version(version);
+                }
+            }
+            "v" => {
+                if let Some(revision) = Revision::parse(suffix) {
+                    lease.add_release(revision);
+                }
+            }
+            "c" => lease.is_closed = true,
+            "d" => lease.is_deleted = true,
+            _ => {}
+        }
+    }
+
+    /// Returns whether a node has discarded tombstones to stay within its limit. If so, a lease
+    /// might have ended although it has no tombstone.
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.has_overflowed
+    }
+
+    /// Returns the state in which to restore a lease, or `None` if the lease has ended.
+    ///
+    /// Applies the recorded releases and revocations to the stored `copy`. The state is active,
+    /// revoked, or released but still blocking the lock for its minimum hold time.
+    pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
+        let Some(lease) = self.of_lease(key, copy) else { return Some(copy.form) };
+        if lease.is_deleted {
+            return None;
+        }
+        if mutant!("closed-lease-is-dropped") && lease.is_closed {
+            return None;
+        }
+
+        match copy.form {
+            LeaseForm::Active if lease.has_released(copy) => None,
+            // The holder may still be working, so the lease must keep blocking the lock.
+            LeaseForm::Active if lease.is_closed => Some(LeaseForm::Revoked),
+            form => Some(form),
+        }
+    }
+
+    /// Returns whether `copy` may have ended, although [`Self::form_of`] keeps it.
+    ///
+    /// Such a value comes from an adoption that overlapped the release. The adoption has either
+    /// failed, or has reached a quorum before the tombstone did.
+    pub(crate) fn is_in_doubt(&self, key: &str, copy: &LeaseIdentity) -> bool {
+        copy.form == LeaseForm::Active
+            && self.of_lease(key, copy).is_some_and(|lease| lease.refuses(copy))
+    }
+
+    fn of_lease(&self, key: &str, copy: &LeaseIdentity) -> Option<&LeaseTombstones> {
+        if mutant!("resync-ignores-tombstones") {
+            return None;
+        }
+        if self.leases.is_empty() {
+            return None;
+        }
+        self.leases.get(&lease_hash(key, copy.key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease::AcquireAttemptId;
+
+    fn with(kind: TombstoneKind, value: &LockValue) -> Tombstones {
+        let mut tombstones = Tombstones::default();
+        tombstones.add(&kind.member("lock:a", value));
+        tombstones.add(&kind.released_value_member("lock:a", value).unwrap_or_default());
+        tombstones
+    }
+
+    #[test]
+    fn each_kind_covers_its_versions_and_forms() {
+        let head = AcquireAttemptId { request: 1, attempt: 1, try_number: 1 };
+        let earlier = LockValue::with_head(u128::MAX, None, None);
+        let ended = earlier.adopted(head);
+        let copies = [
+            earlier.clone(),
+            ended.clone(),
+            ended.adopted(head),
+            ended.in_form(LeaseForm::Revoked),
+        ];
+        let forms = |kind| {
+            copies.each_ref().map(|copy| with(kind, &ended).form_of("lock:a", &copy.identity()))
+        };
+        for kind in [TombstoneKind::Released, TombstoneKind::ReleasedInSource] {
+            assert_eq!(
+                forms(kind),
+                [None, None, Some(LeaseForm::Active), Some(LeaseForm::Revoked)]
+            );
+            let is_next_in_doubt = with(kind, &ended).is_in_doubt("lock:a", &copies[2].identity());
+            assert_eq!(is_next_in_doubt, kind == TombstoneKind::Released);
+        }
+        assert_eq!(forms(TombstoneKind::Closed), [Some(LeaseForm::Revoked); 4]);
+        assert_eq!(forms(TombstoneKind::Deleted), [None; 4]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_release_ends_no_later_attempt(nonce: u128, released in 1..40_u32, stored in 1..40_u32) {
+            let adopted = |attempt| {
+                let head = AcquireAttemptId { request: 1, attempt, try_number: 1 };
+                LockValue::with_head(nonce, None, None).adopted(head)
+            };
+            let tombstones = with(TombstoneKind::Released, &adopted(released));
+            let form = tombstones.form_of("lock:a", &adopted(stored).identity());
+            assert_eq!(form.is_some(), stored > released);
+        }
+    }
+
+    #[test]
+    fn other_keys_and_leases_are_not_affected() {
+        let [ended, other] = [1, 2].map(|key| LockValue::with_head(key << 32, None, None));
+        let mut tombstones = with(TombstoneKind::Deleted, &ended);
+        ["", "x", "ü0000000000000000000000000000000ü"]
+            .into_iter()
+            .for_each(|member| tombstones.add(member));
+        assert_eq!(tombstones.form_of("lock:b", &ended.identity()), Some(LeaseForm::Active));
+        assert_eq!(tombstones.form_of("lock:a", &other.identity()), Some(LeaseForm::Active));
+        assert!(!tombstones.has_overflowed());
+    }
+}

@@ -1,0 +1,428 @@
+//! The membership record that each node stores as one line under `redlockd:member`.
+//!
+//! See `docs/design/protocol/membership.md`, "Membership records and incarnation IDs", and
+//! `docs/design/protocol/storage-format.md`, "Membership record".
+//!
+//! Proxies of format 1 write the line without `seen_ms`, `ahead_ms`, `id`, `seats`, `replid` and
+//! `before`, and ignore unknown fields. A missing incarnation ID is parsed as `0`, so nodes with
+//! such records agree with each other.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::keyspace::routing_table::RoutingTable;
+use crate::lease::is_hex;
+
+/// The source of fencing tokens. All proxies of a cluster must use the same kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FencingCounterKind {
+    /// One dedicated Redis server, the counter server, issues all tokens.
+    Designated,
+    /// Every lock node has its own fencing counters. A token is the highest counter value among the
+    /// nodes that granted the lock.
+    Quorum,
+}
+
+impl FencingCounterKind {
+    /// Returns the name used in the configuration and in membership records.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Designated => "designated",
+            Self::Quorum => "quorum",
+        }
+    }
+
+    /// Parses `designated` or `quorum`. Returns `None` for anything else.
+    pub fn parse(text: &str) -> Option<Self> {
+        [Self::Designated, Self::Quorum].into_iter().find(|kind| kind.as_str() == text)
+    }
+}
+
+/// The reason why a node must recover before it can vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RecoveryReason {
+    /// The node had no membership record: it lost its data or was replaced, or the cluster is new.
+    Missing,
+    /// The node restarted, failed over, evicted keys, or was replaced by another server.
+    Restarted,
+    /// The node's clock stepped forward.
+    Clock,
+}
+
+impl RecoveryReason {
+    /// All recovery reasons, each with the string that represents it in a node's membership record.
+    pub const ALL: [(Self, &'static str); 3] =
+        [(Self::Missing, "missing"), (Self::Restarted, "restarted"), (Self::Clock, "clock")];
+
+    /// Returns the name used in membership records and metric labels.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::Restarted => "restarted",
+            Self::Clock => "clock",
+        }
+    }
+}
+
+/// An ID that increases whenever a node might have lost data.
+///
+/// It identifies an incarnation: a period in which the node lost no data. An ID consists of a
+/// timestamp in microseconds since the Unix epoch and a random number. The greater ID supersedes
+/// the lesser one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct IncarnationId {
+    micros: u64,
+    random: u32,
+}
+
+impl IncarnationId {
+    /// The zero ID. It is assumed for membership records in the older format, which has no IDs.
+    pub const NONE: Self = Self { micros: 0, random: 0 };
+
+    /// Creates an ID from the current time. The result is greater than `seen`, the node's latest
+    /// known ID, even if the clock has gone backwards.
+    pub fn after(seen: Self, now_us: u64, random: u32) -> Self {
+        Self { micros: now_us.max(seen.micros.saturating_add(1)), random }
+    }
+
+    /// Returns the time at which the ID was created, in Unix milliseconds.
+    pub(crate) fn unix_ms(self) -> u64 {
+        self.micros / 1_000
+    }
+
+    /// Parses the `Display` form. Returns `None` if the text is malformed.
+    pub fn parse(text: &str) -> Option<Self> {
+        if text == "0" {
+            return Some(Self::NONE);
+        }
+
+        let (micros, random) = text.split_once('.')?;
+        if !is_hex(random, 8) {
+            return None;
+        }
+        Some(Self { micros: micros.parse().ok()?, random: u32::from_str_radix(random, 16).ok()? })
+    }
+}
+
+impl fmt::Display for IncarnationId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::NONE => f.write_str("0"),
+            Self { micros, random } => write!(f, "{micros}.{random:08x}"),
+        }
+    }
+}
+
+/// The record that each node stores about its membership in the cluster: its own identity, the
+/// identities of the other nodes, and the cluster settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MembershipRecord {
+    /// The Redis `run_id` of the server process that this record is valid for.
+    pub run_id: Arc<str>,
+    /// The recovery in progress, during which the node cannot vote. `None` if it is not recovering.
+    pub joining: Option<RecordedRecovery>,
+    /// The longest TTL that the cluster might have granted, in milliseconds.
+    pub max_ttl_ms: u64,
+    /// The cluster's source of fencing tokens.
+    pub counter: FencingCounterKind,
+    /// The time of the last node list change, in Unix milliseconds on this node's clock. 0 if the
+    /// list has never changed.
+    pub listed_ms: u64,
+    /// The ID of this node's current incarnation. The node gets a new ID whenever it starts to
+    /// recover from a possible data loss.
+    ///
+    /// The ID is stored separately from the list of all nodes' IDs (`seats`). Otherwise a replaced
+    /// server could mistake its successor's ID in that list for its own.
+    pub id: IncarnationId,
+    /// The latest known incarnation ID of each node, in the order of `nodes`. A node's ID changes
+    /// whenever it might have lost data.
+    pub seats: Vec<IncarnationId>,
+    /// The node's Redis replication ID (`master_replid`) when it was last recorded. Empty if
+    /// unknown.
+    pub replid: Arc<str>,
+    /// The previous node list. Empty if there was none, or if the node has recovered since the
+    /// change.
+    pub before: Vec<Arc<str>>,
+    /// The name of the node's group. Empty for the default group.
+    pub group: Arc<str>,
+    /// The routing table, which maps lock-name prefixes to groups.
+    pub routes: Arc<RoutingTable>,
+    /// The addresses of the cluster's configured nodes.
+    pub nodes: Vec<Arc<str>>,
+}
+
+/// The part of a membership record that describes a recovery in progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordedRecovery {
+    /// The unique ID of this recovery. A proxy can complete the recovery only if the stored ID is
+    /// unchanged.
+    ///
+    /// It is the node's new incarnation ID, or a random string after a clock step.
+    pub mark: Arc<str>,
+    /// The reason for the recovery.
+    pub because: RecoveryReason,
+    /// The time at which the node starts waiting for its lost leases to expire.
+    ///
+    /// It is in Unix milliseconds on the node's clock. The wait starts later than the recovery if
+    /// an old primary might still be running.
+    pub since_ms: u64,
+    /// The last heartbeat of the proxy that runs the recovery, in Unix milliseconds on the node's
+    /// clock.
+    pub seen_ms: u64,
+    /// The milliseconds by which the node's locks are extended after its clock jumped forward.
+    /// `None` if the recovery has another cause.
+    ///
+    /// The node must also wait this long before it votes again.
+    pub ahead_ms: Option<u64>,
+}
+
+impl RecordedRecovery {
+    fn parse(fields: Fields<'_>) -> Option<Self> {
+        let reason = fields.get("because")?;
+        let (because, _) = RecoveryReason::ALL.into_iter().find(|(_, name)| *name == reason)?;
+        let since_ms = fields.number("since_ms")?;
+
+        Some(Self {
+            mark: fields.get("joining")?.into(),
+            because,
+            since_ms,
+            seen_ms: fields.number("seen_ms").unwrap_or(since_ms),
+            ahead_ms: fields.number("ahead_ms"),
+        })
+    }
+}
+
+/// The space-separated `name=value` fields of a stored record.
+#[derive(Clone, Copy)]
+pub(crate) struct Fields<'a>(pub(crate) &'a str);
+
+impl<'a> Fields<'a> {
+    /// Returns the value of the first field with this name.
+    pub(crate) fn get(self, name: &str) -> Option<&'a str> {
+        self.0.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    fn number(self, name: &str) -> Option<u64> {
+        self.get(name)?.parse().ok()
+    }
+}
+
+/// The marker that replaces `run_id` in a node's membership record once Redis has evicted keys (see
+/// `lua/eviction.lua`).
+pub const EVICTED: &str = "evicted";
+
+/// The `run_id` that stands for every server whose `INFO` does not identify its process.
+#[doc(hidden)]
+pub const ANONYMOUS: &str = "anonymous";
+
+/// The marker that replaces `run_id` in the membership record of a spare node.
+///
+/// A spare node is configured but is not in the node list. No server has this `run_id`, so the node
+/// must recover before it can vote.
+pub(crate) const STANDBY: &str = "standby";
+
+const FORMAT_TAG: &str = "redlockd/1";
+
+/// The format tag of a membership record that names a node group or has a routing table.
+///
+/// Proxies without group support must fail to parse it, or they would serve names that belong to
+/// another group.
+const GROUPS_FORMAT_TAG: &str = "redlockd/2";
+
+fn list<T: ToString>(entries: &[T]) -> String {
+    entries.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+impl fmt::Display for MembershipRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let has_groups = !self.group.is_empty() || !self.routes.is_empty();
+        let tag = if has_groups { GROUPS_FORMAT_TAG } else { FORMAT_TAG };
+        write!(f, "{tag} run_id={}", self.run_id)?;
+
+        if let Some(RecordedRecovery { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining
+        {
+            write!(
+                f,
+                " joining={mark} because={} since_ms={since_ms} seen_ms={seen_ms}",
+                because.as_str()
+            )?;
+            if let Some(ms) = ahead_ms {
+                write!(f, " ahead_ms={ms}")?;
+            }
+        }
+
+        write!(
+            f,
+            " max_ttl_ms={} counter={} listed_ms={}",
+            self.max_ttl_ms,
+            self.counter.as_str(),
+            self.listed_ms
+        )?;
+        write!(f, " id={} seats={}", self.id, list(&self.seats))?;
+
+        if !self.replid.is_empty() {
+            write!(f, " replid={}", self.replid)?;
+        }
+        if !self.before.is_empty() {
+            write!(f, " before={}", list(&self.before).replace(' ', "%20"))?;
+        }
+        if !self.group.is_empty() {
+            write!(f, " group={}", self.group)?;
+        }
+        if !self.routes.is_empty() {
+            write!(f, " routes={}", self.routes)?;
+        }
+
+        // The node list comes last, because it is the only field that may contain spaces.
+        write!(f, " nodes={}", self.nodes.join(","))
+    }
+}
+
+impl MembershipRecord {
+    /// Parses a membership record as stored on a node, in the current or the older format. Returns
+    /// `None` if the text is malformed.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (fields, nodes) = text.split_once(" nodes=")?;
+        let (tag, fields) = fields.split_once(' ')?;
+        if tag != FORMAT_TAG && tag != GROUPS_FORMAT_TAG {
+            return None;
+        }
+        let fields = Fields(fields);
+
+        let is_recovering = fields.get("joining").is_some() || fields.get("because").is_some();
+        let joining = if is_recovering { Some(RecordedRecovery::parse(fields)?) } else { None };
+
+        // Format 1 has no incarnation IDs. With the zero ID, such nodes agree with each other.
+        let nodes: Vec<Arc<str>> = nodes.split(',').map(Arc::from).collect();
+        let id = match fields.get("id") {
+            Some(id) => IncarnationId::parse(id)?,
+            None => IncarnationId::NONE,
+        };
+        let incarnations: Vec<IncarnationId> = match fields.get("seats") {
+            Some(list) => list.split(',').map(IncarnationId::parse).collect::<Option<_>>()?,
+            None => vec![IncarnationId::NONE; nodes.len()],
+        };
+        if incarnations.len() != nodes.len() {
+            return None;
+        }
+
+        let before = match fields.get("before") {
+            Some(list) => list.split(',').map(|name| name.replace("%20", " ").into()).collect(),
+            None => Vec::new(),
+        };
+        let routes = match fields.get("routes") {
+            Some(routes) => RoutingTable::parse(routes)?,
+            None => RoutingTable::default(),
+        };
+
+        Some(Self {
+            run_id: fields.get("run_id")?.into(),
+            joining,
+            max_ttl_ms: fields.number("max_ttl_ms")?,
+            counter: FencingCounterKind::parse(fields.get("counter")?)?,
+            listed_ms: fields.number("listed_ms")?,
+            id,
+            seats: incarnations,
+            replid: fields.get("replid").unwrap_or_default().into(),
+            before,
+            group: fields.get("group").unwrap_or_default().into(),
+            routes: routes.into(),
+            nodes,
+        })
+    }
+
+    /// Returns the latest known incarnation ID of the node with this address, or `None` if it is
+    /// not a cluster member.
+    ///
+    /// A node gets a new ID whenever it might have lost data.
+    pub fn incarnation_of(&self, node: &str) -> Option<IncarnationId> {
+        let at = self.nodes.iter().position(|name| **name == *node)?;
+        self.seats.get(at).copied()
+    }
+
+    /// Records `id` for the node with this address, unless a later ID is already recorded.
+    pub fn update_incarnation(&mut self, node: &str, id: IncarnationId) {
+        if let Some(at) = self.nodes.iter().position(|name| **name == *node) {
+            self.seats[at] = self.seats[at].max(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const OLD: &str = "redlockd/1 run_id=abc max_ttl_ms=300000 counter=designated listed_ms=0 \
+        nodes=r1:6379,/run/my redis.sock";
+
+    #[test]
+    fn a_format_1_record_parses_with_zero_ids() {
+        let old = MembershipRecord::parse(OLD).unwrap();
+        assert_eq!((old.id, &*old.seats), (IncarnationId::NONE, &[IncarnationId::NONE; 2][..]));
+        assert_eq!(
+            (old.joining.is_none(), old.max_ttl_ms, &*old.nodes[1]),
+            (true, 300_000, "/run/my redis.sock")
+        );
+        let joining =
+            OLD.replace("run_id=abc", "run_id=abc joining=0f because=restarted since_ms=7");
+        let joining = MembershipRecord::parse(&joining).unwrap().joining.unwrap();
+        assert_eq!((joining.since_ms, joining.seen_ms, joining.ahead_ms), (7, 7, None));
+    }
+
+    #[test]
+    fn malformed_records_are_rejected() {
+        let too_few_ids = OLD.replace(" nodes", " id=0 seats=0 nodes");
+        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/3"), &too_few_ids]
+        {
+            assert_eq!(MembershipRecord::parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn later_ids_win() {
+        let (first, second) = (
+            IncarnationId::after(IncarnationId::NONE, 70, 9),
+            IncarnationId::after(IncarnationId { micros: 90, random: 0 }, 70, 1),
+        );
+        assert_eq!(
+            (first.to_string().as_str(), second.to_string().as_str()),
+            ("70.00000009", "91.00000001")
+        );
+        let mut record = MembershipRecord::parse(OLD).unwrap();
+        record.update_incarnation("r1:6379", second);
+        record.update_incarnation("r1:6379", first);
+        record.update_incarnation("r9", first);
+        assert_eq!(
+            (record.incarnation_of("r1:6379"), record.incarnation_of("r9")),
+            (Some(second), None)
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn records_round_trip(
+            ids in prop::collection::vec((0_u64..1 << 53, any::<u32>()), 3), mark in "[0-9a-f]{1,16}", joins: bool,
+            ahead_ms in prop::option::of(any::<u32>()), numbers: [u32; 4], replid in "[0-9a-f]{0,8}", listed_before: bool,
+            group in "[a-z]{0,3}", prefixes in prop::collection::vec("\\PC{1,5}", 0..3),
+        ) {
+            let seats: Vec<IncarnationId> = ids.iter().map(|(micros, random)| IncarnationId { micros: *micros + 1, random: *random }).collect();
+            let [since_ms, seen_ms, max_ttl_ms, listed_ms] = numbers.map(u64::from);
+            let joining =
+                RecordedRecovery { mark: mark.into(), because: RecoveryReason::Clock, since_ms, seen_ms, ahead_ms: ahead_ms.map(u64::from) };
+            let nodes: Vec<Arc<str>> = ["r1:6379", "/run/my redis.sock", "c"].map(Arc::from).into();
+            let before = if listed_before { nodes[..2].to_vec() } else { Vec::new() };
+            let record = MembershipRecord {
+                run_id: "r".into(), joining: joins.then_some(joining), max_ttl_ms, counter: FencingCounterKind::Quorum, listed_ms,
+                id: seats[0], seats, replid: replid.into(), before, group: group.as_str().into(), nodes,
+                routes: RoutingTable::initial(prefixes.iter().map(|prefix| (prefix.as_str().into(), "eu".into()))).into(),
+            };
+            prop_assert_eq!(MembershipRecord::parse(&record.to_string()), Some(record));
+        }
+
+        #[test]
+        fn the_parser_never_panics(text in "(redlockd/1)?( (run_id|joining|seats|id|before|nodes)=[a-z0-9., %]{0,9}){0,8}") {
+            let _ = MembershipRecord::parse(&text);
+        }
+    }
+}

@@ -1,0 +1,233 @@
+use super::index::entry_text;
+use super::*;
+use crate::lease::tombstone::{TombstoneKind, lease_hash};
+use crate::quorum::Quorum;
+use crate::quorum::node_incarnation::KnownIncarnations;
+use crate::quorum::vote_tally::MembershipProof;
+use crate::voting::reply::StoredLock;
+
+const KEY: &str = "lock:a";
+const GUARD: &str = "blocked:00000000000000000000000000000007";
+
+fn lease(number: u128) -> LockValue {
+    LockValue::with_head(number << 32, None, None)
+}
+
+/// Returns an index in which the first `nodes` nodes list the leases 1 and 2.
+fn index_on(nodes: usize) -> HoldIndex {
+    let mut index = HoldIndex::default();
+    for (node, number) in (0..nodes).flat_map(|node| [(node, 1), (node, 2)]) {
+        index.add(node, &entry_text(KEY, lease_hash(KEY, lease(number).identity().key)), 90_000);
+    }
+    index
+}
+
+fn index() -> HoldIndex {
+    index_on(5)
+}
+
+/// Returns the value for `g`, a guard, or for a lease number and a letter: `a` is active, `s`
+/// shared, `k` released, and a capital letter is the next version.
+fn value(word: &str) -> String {
+    let Ok(number) = word[..1].parse() else { return GUARD.to_owned() };
+    let form = if word[1..2].eq_ignore_ascii_case("k") {
+        LeaseForm::MinimumHold
+    } else {
+        LeaseForm::Active
+    };
+    let value = lease(number).in_form(form);
+    if word.as_bytes()[1].is_ascii_uppercase() { value.next_version() } else { value }
+        .as_str()
+        .to_owned()
+}
+
+/// Reads one word per node: `?` is unread and `-` is empty. Other words are a [`value`], then
+/// seconds.
+fn read<'a>(index: &'a HoldIndex, nodes: &str) -> LockValuesByNode<'a> {
+    let mut reading =
+        LockValuesByNode::new(KEY, index, Quorum::of(nodes.split(' ').count()).unwrap());
+    for (node, word) in nodes.split(' ').enumerate().filter(|(_, word)| *word != "?") {
+        let stored = (word != "-").then(|| StoredLock {
+            value: Some(value(word).as_bytes().into()),
+            left_ms: Some(word.get(2..).map_or(90, |seconds| seconds.parse().unwrap()) * 1_000),
+            sharers: word.contains('s').into(),
+        });
+        reading.record(
+            node,
+            stored,
+            Some(MembershipProof { names: KnownIncarnations::new([0; 5]), block_end: 0 }),
+        );
+    }
+    reading
+}
+
+/// Returns the nodes' words after the steps towards `goal`, as the script would apply them.
+fn apply(index: &HoldIndex, nodes: &str, goal: &DesiredHoldState<'_>) -> String {
+    let reading = read(index, nodes);
+    let after = nodes.split(' ').enumerate().map(|(node, word)| match reading.step(node, goal) {
+        _ if word == "?" => word.to_owned(),
+        NodeHoldUpdate::Delete(stored) if *stored == *value(word) => "-".to_owned(),
+        NodeHoldUpdate::Store(write)
+            if write.replaces.as_deref() == (word != "-").then(|| value(word)).as_deref() =>
+        {
+            let name = ["1a", "1A", "1k", "1K", "2a", "2k"]
+                .into_iter()
+                .find(|name| value(name) == write.value.as_str())
+                .unwrap();
+            let own_ms =
+                if word[..1] == name[..1] { word[2..].parse::<u64>().unwrap() * 1_000 } else { 0 };
+            format!(
+                "{name}{}",
+                own_ms.max(write.min_ms).min(write.max_ms.unwrap_or(u64::MAX)) / 1_000
+            )
+        }
+        _ => word.to_owned(),
+    });
+    Vec::from_iter(after).join(" ")
+}
+
+fn goal<'a>(source: &'a LockValuesByNode<'a>) -> DesiredHoldState<'a> {
+    DesiredHoldState { hold: source.best_copy(), witness: Some(source), longest_lease_ms: 10_000 }
+}
+
+fn repair(index: &HoldIndex, nodes: &str) -> String {
+    apply(index, nodes, &goal(&read(index, nodes)))
+}
+
+#[test]
+fn a_hold_is_copied_unless_a_quorum_lacks_it() {
+    for (before, after) in [
+        ("1a90 1a90 -", "1a90 1a90 1a90"),
+        ("1a90 - ?", "1a90 1a90 ?"),
+        ("1a90 1a90 - -", "1a90 1a90 1a90 1a90"),
+        ("1a90 1a90 g", "1a90 1a90 1a90"),
+        ("1a90 g -", "1a90 g 1a90"),
+        ("1a90 1a90 2a5", "1a90 1a90 1a90"),
+        ("1a90 1a90 3a5", "1a90 1a90 3a5"),
+        ("1a90 2a30 ?", "1a90 2a30 ?"),
+        ("1a90 - -", "- - -"),
+        ("1a90 1a90 - - 3a9", "- - - - 3a9"),
+        ("1a90 1s90 -", "1a90 1s90 -"),
+        ("3a90 3a90 -", "3a90 3a90 -"),
+        ("3a90 - -", "3a90 - -"),
+        ("g - -", "- - -"),
+        ("g - ?", "g - ?"),
+    ] {
+        assert_eq!(repair(&index(), before), after, "{before}");
+    }
+}
+
+#[test]
+fn every_node_gets_the_highest_version_the_latest_form_and_the_right_time() {
+    for (before, after, cause) in [
+        ("1A90 1A90 1a90", "1A90 1A90 1A90", "a node has missed an adoption"),
+        ("1a90 1k30 1k30", "1k30 1k30 1k30", "a node has missed the release"),
+        ("1a90 1k30 ?", "1k30 1k30 ?", "one released copy is enough"),
+        ("1k90 1K30 ?", "1K30 1K30 ?", "a node has missed a change"),
+        ("1k30 1k30 1K90", "1K90 1K90 1K90", "a change has reached one node"),
+        ("1k500 1k90 1k90", "1k90 1k90 1k90", "a clock has stepped back"),
+        ("1a500 1a90 1a90", "1a500 1a90 1a90", "a renewal may have extended one copy"),
+        ("1a90 1a5 ?", "1a90 1a90 ?", "a renewal has repaired one node"),
+        ("1a90 1a5 g", "1a90 1a90 1a90", "the guard may stand for a long copy"),
+        ("1a90 1k2 1k2", "1k10 1k2 1k2", "no key is shortened below the longest lease"),
+    ] {
+        assert_eq!(repair(&index(), before), after, "{cause}");
+        assert_eq!(repair(&index(), after), after, "{cause}: a second repair");
+    }
+}
+
+#[test]
+fn a_released_copy_that_missed_the_extension_does_not_set_the_time() {
+    assert_eq!(repair(&index_on(1), "1a90 1k5 ?"), "1k90 1k90 ?");
+}
+
+#[test]
+fn a_migration_replaces_whatever_the_source_proves_stale() {
+    let index = index();
+    for (source, before, after) in [
+        ("2k90 2k90 2k90", "1k50 1k50 -", "2k90 2k90 2k90"),
+        ("1k30 1k30 1k30", "1a90 1a90 1a90", "1k30 1k30 1k30"),
+        ("- - -", "1k50 1k50 1k50", "- - -"),
+        ("1k30 1k30 1k30", "1K90 1K90 -", "1K90 1K90 1k30"),
+    ] {
+        assert_eq!(apply(&index, before, &goal(&read(&index, source))), after, "from {source}");
+    }
+    let source = read(&index, "2k90 2k90 2k90");
+    let undecided = DesiredHoldState { witness: None, ..goal(&source) };
+    assert_eq!(
+        apply(&index, "1k50 1k50 -", &undecided),
+        "1k50 1k50 2k90",
+        "the destination may have granted the other hold"
+    );
+}
+
+#[test]
+fn nodes_without_a_vote_never_cause_a_deletion() {
+    let index = index();
+    let mut reading = read(&index, "1a90 - ?");
+    reading.record(2, None, None);
+    assert_eq!(
+        (reading.step(0, &goal(&reading)), reading.index_updates().len()),
+        (NodeHoldUpdate::Keep, 1),
+        "only lease 2 has ended"
+    );
+}
+
+#[test]
+fn a_tombstone_ends_a_hold_on_any_number_of_nodes() {
+    let mut index = index();
+    index.add(2, &TombstoneKind::Released.member(KEY, &lease(1)), 90_000);
+    assert_eq!(repair(&index, "1a90 1a90 -"), "- - -");
+    assert_eq!(read(&index, "1a90 - -").surviving_copy(), None);
+}
+
+#[test]
+fn one_copy_survives_a_quarantine() {
+    let (index, nodes) = (index(), "1a90 2a30 - g ?");
+    let source = read(&index, nodes);
+    let after = |hold| {
+        apply(&index, nodes, &DesiredHoldState { hold, witness: None, longest_lease_ms: 10_000 })
+    };
+    assert_eq!(after(source.surviving_copy()), "1a90 1a90 1a90 1a90 ?");
+    assert_eq!(after(source.surviving_copy().map(Hold::without_lease)), "1k90 1k90 1k90 1k90 ?");
+}
+
+#[test]
+fn only_a_released_hold_on_a_quorum_can_be_changed() {
+    let index = index();
+    let changed = |nodes| read(&index, nodes).best_copy().unwrap().with_time(20_000);
+    assert_eq!((changed("1a90 1a90 1a90"), changed("1k90 - ?")), (None, None));
+    let change =
+        DesiredHoldState { hold: changed("1k90 1k90 -"), witness: None, longest_lease_ms: 0 };
+    assert_eq!(apply(&index, "1k90 1k90 -", &change), "1K20 1K20 1K20");
+}
+
+#[test]
+fn an_ended_hold_has_a_tombstone_until_no_node_can_store_it() {
+    let mut index = index();
+    let updates = |index: &HoldIndex, nodes| {
+        let updates = read(index, nodes).index_updates();
+        Vec::from_iter(updates.iter().map(|(member, ms)| format!("{}{}", &member[..1], ms / 1_000)))
+            .join(" ")
+    };
+    assert_eq!(updates(&index, "- - -"), "h0 h0");
+    assert_eq!(updates(&index, "1a9 1a9 3a9"), "h0");
+    assert_eq!(updates(&index, "- - ?"), "d90 d90");
+    assert_eq!(updates(&index, "- g ?"), "");
+    (0..2).for_each(|node| index.add(node, &TombstoneKind::Deleted.member(KEY, &lease(1)), 90_000));
+    assert_eq!(updates(&index, "2a9 2a9 ?"), "", "the nodes have the tombstone");
+    assert_eq!(updates(&index, "2a9 2a9 -"), "d0 h0");
+}
+
+#[test]
+fn only_a_released_hold_has_metadata_for_its_whole_time() {
+    let index = index();
+    let renewal = |nodes, stored_s: u64| {
+        read(&index, nodes).best_copy().unwrap().metadata_renewal(stored_s * 1_000)
+    };
+    assert_eq!(
+        [renewal("1a9000", 1_500), renewal("1a9000", 1_100), renewal("1a90", 90)],
+        [None, Some(1_800_000), None]
+    );
+    assert_eq!([renewal("1k9000", 1_800), renewal("1k9000", 9_000)], [Some(9_000_000), None]);
+}

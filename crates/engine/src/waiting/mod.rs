@@ -1,0 +1,13 @@
+//! Decides which waiter attempts a busy lock next, and when.
+//!
+//! [`wait_queue`] orders the waiters of one proxy, and [`backoff`] spaces their attempts. `turn`
+//! shares a lock between proxies. Each proxy publishes a [`wait_report`], and [`deadlock`] finds
+//! the cycles in those reports.
+
+pub mod backoff;
+pub mod deadlock;
+pub mod semaphore_slot_cache;
+#[doc(hidden)]
+pub mod turn;
+pub mod wait_queue;
+pub mod wait_report;
