@@ -7,7 +7,7 @@
 --        0 otherwise
 --
 -- All values of a lease share the lease secret, the first 24 digits of the nonce. The last 8 digits
--- are the version. `lease_identity.rs` has the same rules.
+-- are the version. `lease/identity.rs` has the same rules.
 --
 -- This is a script so that the value and the TTL are from the same instant. Safe to repeat.
 

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use redlockd_cli::output;
-use redlockd_engine::permissions::{NamePatterns, Permission};
+use redlockd_engine::admission::permissions::{NamePatterns, Permission};
 
 use super::{USAGE, output_exit_code};
 use crate::commands::args::{CanArgs, TokenArgs};

@@ -8,7 +8,7 @@ use clap::{
     Subcommand, value_parser,
 };
 use clap_complete::Shell;
-use redlockd_engine::permissions::Permission;
+use redlockd_engine::admission::permissions::Permission;
 
 use crate::commands::help;
 use crate::commands::preflight::Format;

@@ -15,10 +15,12 @@ use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{BatchRoundTripLimit, Connection, ConnectionError, Node, Operation};
 use redlockd_cluster::tls::TlsError;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::node_identity::{ClusterId, IdentityReading, IdentityUpdate, NodeIdentity};
-use redlockd_engine::reply::Reply;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
+use redlockd_engine::nodes::node_identity::{
+    ClusterId, IdentityReading, IdentityUpdate, NodeIdentity,
+};
+use redlockd_engine::voting::reply::Reply;
 
 use super::args::{AddedServerCommand, ReassignArgs};
 use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors, runtime};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use redlock_types::text;
 use redlockd_cluster::node::address::topology::Topology;
-use redlockd_engine::routing_table::{
+use redlockd_engine::keyspace::routing_table::{
     DEFAULT_GROUP, MAX_PREFIXES, RoutingTable, is_valid_group_name, prefix_error,
 };
 

@@ -13,9 +13,9 @@ use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;
 use redlockd_engine::lease::TtlBounds;
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::validity::DriftFactor;
 use tracing_subscriber::filter::Targets;
 
 mod groups;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use redlockd_engine::node_identity::StartOptions;
+use redlockd_engine::nodes::node_identity::StartOptions;
 
 use super::keys::Setting;
 use super::settings::ON_DATA_LOSS;

@@ -9,7 +9,7 @@ use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::task::spawn_boxed;
 use redlockd_cluster::tls::server::{AlpnProtocols, ServerTls};
-use redlockd_engine::preflight::PLAINTEXT_TOKENS;
+use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;

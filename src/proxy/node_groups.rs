@@ -21,7 +21,7 @@ use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tracing::warn;

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::server::ServerTls;
-use redlockd_engine::preflight::PLAINTEXT_TOKENS;
+use redlockd_engine::membership::preflight::PLAINTEXT_TOKENS;
 use serde_json::json;
 use tokio::sync::Notify;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Op;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 
 use crate::faults::Fault;
 use crate::oracle::history::RunTime;

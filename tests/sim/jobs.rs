@@ -12,7 +12,7 @@ use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::groups::hold_change::HoldChange;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 
 use crate::faults::Fault;
 use crate::holds::{HOLD, LOCK, TTL_MS};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::tombstone::TombstoneKind;
+use redlockd_engine::lease::tombstone::TombstoneKind;
 
 use crate::partial::ttl;
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};

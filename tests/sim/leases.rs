@@ -11,8 +11,8 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::node::Op;
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::wait_report::HeldLease;
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::waiting::wait_report::HeldLease;
 
 use crate::partial::{name, ttl};
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};

@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 use tokio::task::JoinSet;
 
 use crate::availability::{Job, require_all_votes, violate};

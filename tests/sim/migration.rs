@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::revoke::RevokeMode;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::{LockName, Ttl};
-use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use crate::partial::is_lease_traffic;
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Op;
+use redlockd_engine::inspection::lock_listing::LockPageQuery;
+use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, RoutingTable};
 use redlockd_engine::lease::NamePrefix;
-use redlockd_engine::lock_listing::LockPageQuery;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, MigrationPhase, RoutingTable};
 
 use crate::partial::{name, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};

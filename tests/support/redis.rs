@@ -331,7 +331,7 @@ impl Cluster {
     /// Waits until all nodes store one cluster ID, and returns it.
     pub async fn wait_for_id(&self) -> String {
         let id = |node: &Redis| {
-            redlockd_engine::node_identity::NodeIdentity::parse(
+            redlockd_engine::nodes::node_identity::NodeIdentity::parse(
                 &node.cli(&["GET", "redlockd:identity"]),
             )
             .cluster

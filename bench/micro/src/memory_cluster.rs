@@ -15,10 +15,10 @@ use redlockd_cluster::node::link::{LinkConfig, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::trace::Trace;
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::validity::DriftFactor;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep};
 

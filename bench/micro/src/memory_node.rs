@@ -13,7 +13,7 @@ use redlockd_cluster::node::{
 };
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::membership::ReplicationInfo;
-use redlockd_engine::reply::{Reply, StoredLock};
+use redlockd_engine::voting::reply::{Reply, StoredLock};
 use tokio::time::Instant;
 
 use crate::env::WALL_CLOCK;

@@ -102,7 +102,7 @@ impl CommandTransport for CannedConnection {
 
 #[cfg(test)]
 mod tests {
-    use redlockd_engine::reply::Reply;
+    use redlockd_engine::voting::reply::Reply;
 
     use super::*;
 

@@ -5,8 +5,8 @@ use redlock_types::text;
 use redlockd::config::Layers;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
-use redlockd_engine::membership_record::{FencingCounterKind, MembershipRecord};
-use redlockd_engine::node_identity::{DataLossPolicy, NodeIdentity};
+use redlockd_engine::nodes::membership_record::{FencingCounterKind, MembershipRecord};
+use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
 
 use super::proxy::ProxyLauncher;
 use super::redis_access::RedisAccess;

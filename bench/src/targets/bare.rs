@@ -15,7 +15,7 @@ use redlockd_cluster::node::{
 };
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 

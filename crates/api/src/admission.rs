@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use redlockd_cluster::metrics::{Metrics, RequestOutcome, Rpc};
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::trace::{Trace, TraceSpan};
-use redlockd_engine::rate_limit;
+use redlockd_engine::admission::rate_limit;
 use tokio::time::Instant;
 
 #[doc(hidden)]

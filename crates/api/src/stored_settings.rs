@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use humantime::format_duration;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::membership::{MembershipView, StoredSettings};
-use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 /// Returns a description and a remedy for each setting of `group` whose value in effect differs
 /// from this proxy's configuration.

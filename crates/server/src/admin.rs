@@ -15,7 +15,7 @@ use redlockd_cluster::coordinator::ServerStatusSnapshot;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
 use redlockd_cluster::task::spawn_boxed;
-use redlockd_engine::permissions::Permission;
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_format::health::state_name;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;

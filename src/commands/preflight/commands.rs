@@ -7,7 +7,7 @@ use redlockd_cluster::node::{
 };
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use crate::config::Config;
 

@@ -6,8 +6,8 @@ use redlock_types::text::shell_quote;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::{DiscoveredPrimary, HashSlotProblem, claimed_slot};
+use redlockd_engine::membership::preflight::ServerProbe;
 use redlockd_engine::membership::{AnonymousServerConflict, MembershipView};
-use redlockd_engine::preflight::ServerProbe;
 
 use super::inspection::ObservedServerState;
 use crate::config::{Layers, Origin, ProxyConfig};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::node::{Connection, Key, Operation};
-use redlockd_engine::foreign_value::is_foreign;
-use redlockd_engine::preflight::{FindingSeverity, PreflightFinding};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
+use redlockd_engine::recovery::foreign_value::is_foreign;
+use redlockd_engine::voting::reply::Reply;
 
 use super::commands::call;
 use crate::config::Config;

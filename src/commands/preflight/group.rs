@@ -9,11 +9,11 @@ use redlockd_cluster::node::DiscoveredPrimary;
 use redlockd_cluster::node::HashSlotProblem;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::tls::TlsError;
-use redlockd_engine::membership::{MembershipView, listed_key_prefixes};
-use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
-use redlockd_engine::preflight::{
+use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
+use redlockd_engine::membership::{MembershipView, listed_key_prefixes};
+use redlockd_engine::nodes::node_identity::{ClusterId, DataLossPolicy};
 
 use super::correction::Correction;
 use super::inspection::{INSPECT_TIMEOUT, ObservedServerState, inspect_server};

@@ -14,9 +14,9 @@ use redlockd_cluster::node::{
 };
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::membership::listed_key_prefixes;
-use redlockd_engine::node_identity::{IdentityReading, IdentityUpdate};
-use redlockd_engine::preflight::{MembershipStatus, ServerProperties};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::membership::preflight::{MembershipStatus, ServerProperties};
+use redlockd_engine::nodes::node_identity::{IdentityReading, IdentityUpdate};
+use redlockd_engine::voting::reply::Reply;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

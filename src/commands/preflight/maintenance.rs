@@ -4,8 +4,8 @@ use humantime::format_duration;
 use redlockd_cluster::node::DiscoveredPrimary;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_engine::membership::MembershipView;
-use redlockd_engine::node_identity::DataLossPolicy;
-use redlockd_engine::preflight::{FindingSeverity, PreflightFinding};
+use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 
 use super::inspection::ObservedServerState;
 use crate::config::settings::{FAILOVER_MARGIN, ON_DATA_LOSS};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use redlockd_engine::clock_step::ClockSample;
-use redlockd_engine::membership::{MembershipView, VoteStatus};
-use redlockd_engine::node_identity::IdentityError;
-use redlockd_engine::preflight::{
+use redlockd_engine::membership::preflight::{
     FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
+use redlockd_engine::membership::{MembershipView, VoteStatus};
+use redlockd_engine::nodes::clock_step::ClockSample;
+use redlockd_engine::nodes::node_identity::IdentityError;
 
 use super::inspection::ObservedServerState;
 use crate::config::ProxyConfig;

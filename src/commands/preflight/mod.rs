@@ -9,7 +9,9 @@ use std::collections::HashSet;
 
 use redlockd_cli::output;
 use redlockd_cluster::tls::TlsError;
-use redlockd_engine::preflight::{self, FindingSeverity, PreflightFinding, ServerProbe};
+use redlockd_engine::membership::preflight::{
+    self, FindingSeverity, PreflightFinding, ServerProbe,
+};
 
 use crate::config::{Config, Layers, ProxyConfig};
 

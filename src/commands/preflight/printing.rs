@@ -1,7 +1,7 @@
 //! Formats a preflight report as text or as JSON.
 
 use redlockd_cli::text_width::pad;
-use redlockd_engine::preflight::{
+use redlockd_engine::membership::preflight::{
     self, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
 };
 use serde_json::{Value, json};

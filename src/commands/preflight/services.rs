@@ -1,9 +1,9 @@
 //! Preflight checks for hosted and compatible services, which report less than Redis does.
 
 use redlockd_cluster::node::address::RedisAddress;
+use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
 use redlockd_engine::membership::{AnonymousServerConflict, MembershipView};
-use redlockd_engine::membership_record::ANONYMOUS;
-use redlockd_engine::preflight::{FindingSeverity, PreflightFinding};
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use redlockd_engine::quorum::NodeIndex;
 
 use super::inspection::ObservedServerState;

@@ -11,7 +11,7 @@ use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::{
     ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem,
 };
-use redlockd_engine::preflight::{
+use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
 };
 use redlockd_engine::quorum::Quorum;

@@ -3,7 +3,7 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_cluster::tls::TlsError;
-use redlockd_engine::preflight::PreflightFinding;
+use redlockd_engine::membership::preflight::PreflightFinding;
 
 use crate::commands::preflight;
 pub use crate::commands::preflight::Format;

@@ -4,7 +4,7 @@
 pub(crate) mod root {
     /// A backward-compatible alias for the module that is now `engine::renewal_schedule`.
     pub mod tenure {
-        pub use redlockd_engine::renewal_schedule::{
+        pub use redlockd_engine::lease::renewal_schedule::{
             CompactInstant as Moment, RenewalAction as Due, RenewalBlocker as Hindrance,
             RenewalSchedule as Tenure,
         };
@@ -26,7 +26,7 @@ pub(crate) mod line {
 
 /// Backward-compatible aliases for renamed items of `engine::listing`.
 pub(crate) mod listing {
-    pub use redlockd_engine::lock_listing::NodeLockPage as Shelf;
+    pub use redlockd_engine::inspection::lock_listing::NodeLockPage as Shelf;
 }
 
 /// Backward-compatible aliases for renamed items of `engine::membership`.

@@ -49,7 +49,7 @@ pub mod lease {
     };
 }
 pub mod lease_id {
-    pub use redlockd_engine::lease_identity::lease_id;
+    pub use redlockd_engine::lease::identity::lease_id;
 }
 pub mod listing {
     pub use redlockd_cluster::coordinator::listing::{

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use humantime::{format_duration, parse_duration};
+use redlockd_engine::lease::validity::{DriftFactor, ceil_millis};
 use redlockd_engine::lease::{RESERVED_PREFIX, Ttl};
-use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
-use redlockd_engine::preflight::UNSAFE_FINDINGS;
-use redlockd_engine::validity::{DriftFactor, ceil_millis};
+use redlockd_engine::membership::preflight::UNSAFE_FINDINGS;
+use redlockd_engine::nodes::node_identity::{ClusterId, DataLossPolicy};
+use redlockd_engine::operations::long_hold::MAX_HOLD_LIMIT;
 
 use crate::config::{log_filter, trace_export};
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use redlockd_engine::lease::Ttl;
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::node_identity::{ClusterId, DataLossPolicy};
-use redlockd_engine::validity::DriftFactor;
+use redlockd_engine::nodes::node_identity::{ClusterId, DataLossPolicy};
 
 use super::Parser::{Entries, Text};
 use super::{ConfigValueKind, GroupRule, Key, Setting, parse};

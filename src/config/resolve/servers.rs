@@ -7,7 +7,7 @@ use std::sync::Arc;
 use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
 use redlockd_cluster::node::address::{Password, RedisAddress};
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::primary_selection::MIN_SENTINEL_MARGIN;
+use redlockd_engine::nodes::primary_selection::MIN_SENTINEL_MARGIN;
 use redlockd_engine::quorum::{MAX_NODES, Quorum};
 
 use super::ConfigValidator;

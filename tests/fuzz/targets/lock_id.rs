@@ -10,8 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use libfuzzer_sys::fuzz_target;
 use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId, MultiKeyLeaseLocks};
 use redlockd_engine::fencing::Token;
+use redlockd_engine::keyspace::multi_key::required_keys;
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel};
-use redlockd_engine::multi_key::required_keys;
 
 fuzz_target!(init: redlockd_fuzz::write_seeds(seeds()), |input: &[u8]| {
     let body = URL_SAFE_NO_PAD.encode([input, &crc32fast::hash(input).to_be_bytes()].concat());

@@ -18,15 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
-use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::fencing::next_block;
 use redlockd_engine::lease::Ttl;
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::membership::{
     ClusterConfig, FencingCounterKind, MembershipRecordChange, MembershipView, ReplicationInfo,
 };
-use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::nodes::clock_step::ClockSample;
+use redlockd_engine::nodes::membership_record::MembershipRecord;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::validity::DriftFactor;
 
 const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
 

@@ -9,7 +9,7 @@ use redlockd_cluster::node::lua_scripts::{LuaScriptOperation, RespValue};
 use redlockd_cluster::node::{Op, ReleaseNotification, resp, script_replies};
 use redlockd_engine::fencing::token_range;
 use redlockd_engine::lease::{LockValue, Ttl};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 const SEEDS: [&str; 15] = [
     "+OK\r\n",

@@ -5,13 +5,13 @@
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use redlockd_cluster::node::lua_scripts::{LockEvent, WaiterWakeupMessage};
-use redlockd_engine::deadlock::find_cycles;
 use redlockd_engine::fencing::{TokenBlockEnd, next_block};
+use redlockd_engine::keyspace::routing_table::{MigrationPhase, MigrationTransition, RoutingTable};
+use redlockd_engine::lease::metadata::LeaseMetadata;
 use redlockd_engine::lease::{LeaseId, LockValue};
-use redlockd_engine::lease_metadata::LeaseMetadata;
-use redlockd_engine::membership_record::MembershipRecord;
-use redlockd_engine::routing_table::{MigrationPhase, MigrationTransition, RoutingTable};
-use redlockd_engine::wait_report::WaitReport;
+use redlockd_engine::nodes::membership_record::MembershipRecord;
+use redlockd_engine::waiting::deadlock::find_cycles;
+use redlockd_engine::waiting::wait_report::WaitReport;
 
 const SEEDS: [&str; 12] = [
     "redlockd/1 run_id=r max_ttl_ms=10000 counter=designated listed_ms=0 nodes=a,b,/my redis.sock",

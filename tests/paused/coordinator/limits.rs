@@ -3,7 +3,7 @@
 use redlockd::api::convert;
 use redlockd::proto::{AcquireRequest, LockMode};
 use redlockd_engine::lease::TtlBounds;
-use redlockd_engine::wait_queue::WaitQueues;
+use redlockd_engine::waiting::wait_queue::WaitQueues;
 
 use super::*;
 

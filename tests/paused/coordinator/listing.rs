@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::coordinator::listing::{ListedLock, LockListPage};
 use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_engine::inspection::listing_progress::ListingPosition;
+use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::lease::NamePrefix;
-use redlockd_engine::listing_progress::ListingPosition;
-use redlockd_engine::lock_listing::LockPageQuery;
 
 use super::*;
 

@@ -3,8 +3,8 @@
 //! "Deadlock detection and lease metadata").
 
 use redlockd_cluster::coordinator::caller_info::CallerInfo;
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::wait_report::HeldLease;
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::waiting::wait_report::HeldLease;
 
 use super::*;
 

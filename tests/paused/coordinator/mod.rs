@@ -36,11 +36,11 @@ use redlockd_cluster::node::{
     PubSubChannel, PubSubConnection, ServerInfo, channel_number,
 };
 use redlockd_cluster::trace::Trace;
+use redlockd_engine::lease::validity::{DriftFactor, Validity};
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::validity::{DriftFactor, Validity};
-use redlockd_engine::wait_queue::QueueFull;
+use redlockd_engine::waiting::wait_queue::QueueFull;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 

@@ -1,7 +1,7 @@
 //! Tests of multi-name, path and subtree leases, which hold several keys (`docs/lock-types.md`).
 
 use redlockd_engine::fencing::TokenBlockEnd;
-use redlockd_engine::multi_key;
+use redlockd_engine::keyspace::multi_key;
 
 use super::*;
 

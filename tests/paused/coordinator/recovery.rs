@@ -2,12 +2,12 @@
 //! first routing table (`docs/design/protocol/groups.md`, "Routing table"), on the membership state
 //! machine alone.
 
-use redlockd_engine::clock_step::ClockSample;
+use redlockd_engine::keyspace::routing_table::RoutingTable;
 use redlockd_engine::membership::{
     MembershipView, NodeGroupConfig, RecoveryAction, ReplicationInfo,
 };
-use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
-use redlockd_engine::routing_table::RoutingTable;
+use redlockd_engine::nodes::clock_step::ClockSample;
+use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
 
 use super::*;
 

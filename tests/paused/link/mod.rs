@@ -18,11 +18,11 @@ use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
     PubSubConnection, ReleaseNotification, ReplyMetadata, ServerInfo, ServerSettings,
 };
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, ReplicationInfo};
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
-use redlockd_engine::validity::DriftFactor;
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, advance, sleep};
 

@@ -1,7 +1,7 @@
 //! Tests that the holds of finished jobs do not hide the locks that have a holder.
 
 use redlockd::proto;
-use redlockd_engine::lock_summary::MAX_FIRST_LOCKS;
+use redlockd_engine::inspection::lock_summary::MAX_FIRST_LOCKS;
 
 use crate::support::*;
 

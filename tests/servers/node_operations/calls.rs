@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use redlockd_cluster::node::lua_scripts::{MAX_BATCH, RECORD_KEY};
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use super::operations::{BLOCK, give_block};
 use super::*;

@@ -2,8 +2,8 @@
 
 use redlockd_cluster::node::lua_scripts::{RECORD_KEY, RespValue};
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::lease_identity::LeaseForm;
-use redlockd_engine::tombstone::TombstoneKind;
+use redlockd_engine::lease::identity::LeaseForm;
+use redlockd_engine::lease::tombstone::TombstoneKind;
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redlockd_cluster::node::{Op, lua_scripts};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use super::*;
 

@@ -23,7 +23,7 @@ mod watching;
 use node_under_test::NodeUnderTest;
 use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Op, ReleaseNotification};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::reply::{Reply, StoredLock};
+use redlockd_engine::voting::reply::{Reply, StoredLock};
 
 /// Runs the body of a test on the simulated node, then on each of the real servers.
 async fn on_every_node(mut body: impl AsyncFnMut(&mut NodeUnderTest)) {

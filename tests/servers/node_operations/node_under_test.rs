@@ -11,7 +11,7 @@ use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
     PubSubChannel, PubSubConnection, ServerInfo,
 };
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 use tokio::sync::mpsc;
 
 use super::real_servers::{RunningServer, ServerVersion};

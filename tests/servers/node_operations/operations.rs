@@ -9,8 +9,8 @@ use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{Node, NodeTimestamp, ReleaseNotification};
 use redlockd_engine::lease::LeaseId;
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::reply::{NodeErrorKind, Reply};
-use redlockd_engine::resync_writes::ResyncOp;
+use redlockd_engine::recovery::resync_writes::ResyncOp;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 
 use super::*;
 use crate::support::{Redis, TEST_TIMEOUT};

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use super::node_under_test::{ServerControl, StoredKey};
 use super::operations::{BLOCK, give_block};

@@ -2,7 +2,7 @@
 
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::resync_writes::ResyncOp;
+use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use super::*;
 

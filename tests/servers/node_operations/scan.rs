@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redlockd_cluster::node::{Op, lua_scripts};
-use redlockd_engine::reply::{Reply, StoredLock};
+use redlockd_engine::voting::reply::{Reply, StoredLock};
 
 use super::*;
 

@@ -3,8 +3,8 @@
 
 use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::reply::Reply;
-use redlockd_engine::resync_writes::ResyncOp;
+use redlockd_engine::recovery::resync_writes::ResyncOp;
+use redlockd_engine::voting::reply::Reply;
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use redlockd_cluster::node::pipeline::PipelinePlanner;
 use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Op};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use crate::fake_redis::{KeyChange, Server, scripts};
 

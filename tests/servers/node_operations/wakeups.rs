@@ -5,7 +5,7 @@ use redlockd_cluster::node::{
     ConnectionError, Op, PubSubChannel, PubSubConnection, ReleaseNotification, channel_number,
 };
 use redlockd_engine::lease::LockValue;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use super::node_under_test::NodeUnderTest;
 use super::{LONG, acquire, on_every_node, release, value};

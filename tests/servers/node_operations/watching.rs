@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redlockd_cluster::node::lua_scripts::{LockEvent, LockEventKind};
 use redlockd_cluster::node::{PubSubChannel, PubSubConnection, channel_number};
 use redlockd_engine::lease::{LockValue, OwnerLabel};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use super::{LONG, LONG_MS, acquire, handover, on_every_node, release, value};
 use crate::support::TEST_TIMEOUT;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlockd_engine::membership::MembershipView;
-use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 
 use super::{HEAL_TIMEOUT, LAST_PROXY, LOCAL_LOCK, PROXIES, Run};
 use crate::availability::{Job, require_all_votes};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlockd_engine::membership::MembershipView;
-use redlockd_engine::node_identity::DataLossPolicy::{self, Resume, Wait};
+use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
 
 use super::scenario;
 use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};

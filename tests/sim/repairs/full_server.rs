@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 
 use super::{MAX_TTL_MS, scenario};
 use crate::availability::Job;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{FencingCounterKind, MembershipView};
-use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario};
 use crate::world::WorldConfig;

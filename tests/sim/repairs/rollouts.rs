@@ -3,8 +3,8 @@
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{Announcement, MembershipView};
-use redlockd_engine::membership_record::{EVICTED, MembershipRecord};
-use redlockd_engine::node_identity::DataLossPolicy::{self, Resume, Wait};
+use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};
+use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
 
 use super::{MAX_TTL_MS, scenario};
 use crate::scripted::{ScenarioDriver, ScriptedScenario, boxed};

@@ -1,7 +1,7 @@
 //! Two recoveries of a majority, of which only the first reads a clock that is ahead
 //! (`docs/design/protocol/tokens.md`, "Restoring counters after data loss").
 
-use redlockd_engine::node_identity::DataLossPolicy::{self, Resume, Wait};
+use redlockd_engine::nodes::node_identity::DataLossPolicy::{self, Resume, Wait};
 
 use super::scenario;
 use crate::availability::Job;

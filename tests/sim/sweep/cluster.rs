@@ -7,7 +7,7 @@ use redlockd_cluster::coordinator::token::quorum_counter::bucket;
 use redlockd_cluster::node::Op;
 use redlockd_cluster::node::lua_scripts::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY, RespValue};
 use redlockd_engine::membership::{FencingCounterKind, VoteStatus};
-use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
+use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
 
 use super::case::{Fault, NodeSet};
 use crate::fake_redis::Snapshot;

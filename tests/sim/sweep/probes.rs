@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redlockd_cluster::node::Op;
+use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::lease::NamePrefix;
-use redlockd_engine::lock_listing::LockPageQuery;
 
 use super::case::{Case, Event, ListChange, NodeSet, Operation};
 use super::cluster::{Cluster, Endpoint, is_lock_traffic};

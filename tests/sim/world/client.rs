@@ -612,7 +612,7 @@ impl InFlightAcquire {
     async fn deliver(self, answer: oneshot::Sender<Result<Granted, &'static str>>) {
         let (client, shared) = (&self.client, &self.client.world.shared);
         let Some(proxy) = client.reach(self.proxy).await else { return };
-        let valid_until = |served_for, validity: redlockd_engine::validity::Validity| {
+        let valid_until = |served_for, validity: redlockd_engine::lease::validity::Validity| {
             client.clock.when(self.sent + served_for + validity.as_duration())
         };
         let Some(outcome) = proxy.acquire(&self.want, &self.cancel, valid_until).await else {

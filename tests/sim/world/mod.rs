@@ -28,9 +28,9 @@ use rand::{Rng, SeedableRng};
 use redis_host::RedisHost;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
-use redlockd_engine::node_identity::ClusterId;
-use redlockd_engine::validity::DriftFactor;
+use redlockd_engine::nodes::node_identity::ClusterId;
 use tokio::sync::mpsc;
 
 use crate::fake_redis::Snapshot;

@@ -14,7 +14,7 @@ use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node, Op,
     PubSubChannel, PubSubConnection, ServerInfo,
 };
-use redlockd_engine::node_identity::EndpointStatus;
+use redlockd_engine::nodes::node_identity::EndpointStatus;
 use tokio::sync::{mpsc, oneshot};
 
 use super::SharedWorld;

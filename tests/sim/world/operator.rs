@@ -6,8 +6,8 @@ use std::time::Duration;
 use rand::Rng;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::groups::prefix_migration::MigrationStartError;
+use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixMigrationError};
 use redlockd_engine::lease::LockName;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, PrefixMigrationError};
 
 use super::{EU, World};
 use crate::oracle::history::RunTime;

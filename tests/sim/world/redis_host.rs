@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY, RespValue};
 use redlockd_cluster::node::resp::RespReply;
 use redlockd_cluster::node::{NodeTimestamp, Op};
-use redlockd_engine::lease_identity::{LeaseForm, LeaseIdentity};
+use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use tokio::sync::mpsc;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use redlockd_cluster::node::{NodeTimestamp, Op};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use crate::oracle::history::{RunTime, UninformedRestart};
 

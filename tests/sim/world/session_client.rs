@@ -13,7 +13,7 @@ use redlockd_api::session::{LeaseNumber, Seq, SessionOptions};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::renewal_schedule::RenewalBlocker;
+use redlockd_engine::lease::renewal_schedule::RenewalBlocker;
 use tokio::time::Instant;
 
 use super::client::{Client, HeldLease, Workload};

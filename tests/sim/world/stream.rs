@@ -18,8 +18,8 @@ use redlockd_api::session::{
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::renewal_schedule::RenewalBlocker;
-use redlockd_engine::validity::Validity;
+use redlockd_engine::lease::renewal_schedule::RenewalBlocker;
+use redlockd_engine::lease::validity::Validity;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

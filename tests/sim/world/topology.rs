@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
 use redlockd_cluster::node::{DiscoveredPrimary, ServerInfo};
-use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::nodes::membership_record::MembershipRecord;
 
 use super::net::NetworkRoute;
 use super::redis_host::RedisHost;

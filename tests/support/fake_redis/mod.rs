@@ -23,7 +23,7 @@ use redlockd_cluster::node::{
     ServerInfo, ServerSettings,
 };
 use redlockd_engine::membership::ReplicationInfo;
-use redlockd_engine::membership_record::ANONYMOUS;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 /// An in-memory Redis server. It is cheap to create, because each thread shares one Lua
 /// interpreter.

@@ -4,12 +4,12 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::Criterion;
+use redlockd_engine::lease::validity::{DriftFactor, RequestTimeSpent, validity};
 use redlockd_engine::lease::{LockName, LockValue, Ttl};
 use redlockd_engine::membership::MembershipProof;
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::reply::{Reply, StoredLock};
-use redlockd_engine::round::{AcquireRound, AcquireStep};
-use redlockd_engine::validity::{DriftFactor, RequestTimeSpent, validity};
+use redlockd_engine::voting::reply::{Reply, StoredLock};
+use redlockd_engine::voting::round::{AcquireRound, AcquireStep};
 
 pub fn bench(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("engine");

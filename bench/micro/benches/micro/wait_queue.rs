@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion};
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::wait_queue::{ReleaseAction, WaitQueues};
+use redlockd_engine::waiting::wait_queue::{ReleaseAction, WaitQueues};
 use redlockd_micro::memory_cluster::name;
 
 const MAX_QUEUE_LENGTH: usize = 10_000;

@@ -14,7 +14,7 @@ use redlockd_cluster::node::{
     BatchRoundTripLimit, Connection, Key, Node, Operation, ReleaseNotification,
 };
 use redlockd_engine::lease::{LockValue, Ttl};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
 use super::SuiteRunner;

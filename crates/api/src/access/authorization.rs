@@ -9,10 +9,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redlockd_cluster::coordinator::history::{LeaseEvent, LeaseObserver};
 use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_engine::admission::permissions::{Permission, PermissionSet};
 use redlockd_engine::fencing::Token;
+use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::{LockName, LockSelector, LockValue, OwnerLabel, Ttl, TtlBounds};
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::permissions::{Permission, PermissionSet};
 use serde_json::json;
 
 use super::file::AccessFile;

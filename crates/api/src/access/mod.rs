@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use redlockd_cluster::hash::sha256;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
+use redlockd_engine::admission::permissions::{NamePatterns, Permission, PermissionSet};
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
-use redlockd_engine::permissions::{NamePatterns, Permission, PermissionSet};
+use redlockd_engine::operations::long_hold::MAX_HOLD_LIMIT;
 use toml::Value;
 
 use crate::admission::{CallerResourceUsage, IdentityLimits, Peer};

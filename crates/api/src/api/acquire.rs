@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, Grant};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
-use redlockd_engine::permissions::Permission;
+use redlockd_engine::admission::permissions::Permission;
 
 use super::error::ApiError;
 use super::handle::{Api, HandlerResult, RequestContext};

@@ -11,10 +11,10 @@ use std::time::Duration;
 use redlockd_cluster::coordinator::acquire::request::{AcquireOptions, CallerInfo};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::lease::{LockName, Ttl};
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::long_hold::{HoldRequestMetadata, MAX_HOLD_LIMIT};
-use redlockd_engine::wait_report::HeldLease;
+use redlockd_engine::operations::long_hold::{HoldRequestMetadata, MAX_HOLD_LIMIT};
+use redlockd_engine::waiting::wait_report::HeldLease;
 
 use super::convert::{duration, lock_id, name};
 use super::field_error::{format_days, invalid_field};

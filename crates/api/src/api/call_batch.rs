@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use redlockd_cluster::coordinator::acquire::attempt::Grant;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::mutant;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use super::acquire::{Queueing, has_wait};
 use super::convert;

@@ -5,8 +5,8 @@
 //! Without this confirmation, the node is excluded from quorums until a majority of the other nodes
 //! has recorded the failover.
 
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::membership::SettingsError;
-use redlockd_engine::permissions::Permission;
 use serde_json::json;
 
 use super::error::ApiError;

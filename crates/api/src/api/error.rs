@@ -6,8 +6,8 @@ use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
 use redlockd_cluster::coordinator::acquire::request::Deadlock;
 use redlockd_cluster::coordinator::{NoQuorum, NoQuorumCause, NodeDiagnostic};
 use redlockd_cluster::metrics::RequestOutcome;
-use redlockd_engine::deadlock::{DeadlockCycle, DeadlockParticipant};
-use redlockd_engine::wait_queue::QueueFull;
+use redlockd_engine::waiting::deadlock::{DeadlockCycle, DeadlockParticipant};
+use redlockd_engine::waiting::wait_queue::QueueFull;
 
 use super::convert::display_name;
 use super::unavailable_cause::UnavailableCause;

@@ -3,8 +3,8 @@
 use std::pin::pin;
 
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::LockName;
-use redlockd_engine::permissions::Permission;
 
 use super::convert;
 use super::error::ApiError;

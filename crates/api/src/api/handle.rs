@@ -11,7 +11,7 @@ use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::TtlBounds;
-use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
+use redlockd_engine::operations::long_hold::DEFAULT_MAX_HOLD;
 use tokio::time::Instant;
 
 use super::error::ApiError;

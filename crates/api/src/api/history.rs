@@ -5,8 +5,8 @@ use std::pin::pin;
 use redlockd_cluster::coordinator::history::{HistoryEntry, HistoryQueryResult};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::fencing::Token;
+use redlockd_engine::inspection::lock_history::LockActivityKind;
 use redlockd_engine::lease::LockSelector;
-use redlockd_engine::lock_history::LockActivityKind;
 
 use super::convert;
 use super::error::ApiError;

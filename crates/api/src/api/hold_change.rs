@@ -4,9 +4,9 @@
 use std::time::UNIX_EPOCH;
 
 use redlockd_cluster::groups::hold_change::HoldChange;
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::lease_metadata::LeaseMetadata;
-use redlockd_engine::permissions::Permission;
+use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::lease::metadata::LeaseMetadata;
 use serde_json::json;
 
 use super::acquire_options::{check_hold_length, hold_origin};

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
-use redlockd_engine::permissions::Permission;
+use redlockd_engine::admission::permissions::Permission;
 
 use super::error::ApiError;
 use super::handle::{Api, RequestContext};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::long_hold::HoldRequestMetadata;
+use redlockd_engine::operations::long_hold::HoldRequestMetadata;
 
 use super::handle::Api;
 use crate::proto::{self, get_response, proto_duration};

@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
-use redlockd_engine::listing_progress::ListingPosition;
+use redlockd_engine::inspection::listing_progress::ListingPosition;
 
 use super::error::ApiError;
 use super::handle::{Api, RequestContext};

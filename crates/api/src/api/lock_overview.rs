@@ -6,8 +6,8 @@ use std::time::Duration;
 use redlock_types::owner::is_on_host;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::task::spawn_boxed;
+use redlockd_engine::inspection::lock_summary::{LockFilter, owner_without_pid};
 use redlockd_engine::lease::OwnerLabel;
-use redlockd_engine::lock_summary::{LockFilter, owner_without_pid};
 
 use super::convert;
 use super::error::ApiError;

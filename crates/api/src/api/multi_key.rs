@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use redlockd_engine::keyspace::multi_key::{self, KeyToLock, MAX_BYTES, MAX_KEYS, MAX_NAMES};
 use redlockd_engine::lease::{HoldMode, LockName};
-use redlockd_engine::multi_key::{self, KeyToLock, MAX_BYTES, MAX_KEYS, MAX_NAMES};
 
 use super::field_error::{abbreviate, invalid_field};
 use crate::proto;

@@ -10,9 +10,11 @@ use std::pin::pin;
 use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, prefix_migration::MigrationStartError};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::keyspace::routing_table::{
+    PrefixMigrationError, PrefixPlacement, prefix_error,
+};
 use redlockd_engine::lease::LockName;
-use redlockd_engine::permissions::Permission;
-use redlockd_engine::routing_table::{PrefixMigrationError, PrefixPlacement, prefix_error};
 use serde_json::json;
 
 use super::error::{ApiError, ErrorCode};

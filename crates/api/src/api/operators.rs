@@ -9,9 +9,9 @@ use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLe
 use redlockd_cluster::coordinator::{ServerHealth, ServerStatusSnapshot};
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::node::operation_queue::Reachability;
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::{LeaseId, OwnerLabel};
 use redlockd_engine::membership::{Recovering, VoteStatus};
-use redlockd_engine::permissions::Permission;
 
 use super::acquire_options::MAX_REASON;
 use super::convert::{label, name};

@@ -10,8 +10,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_cluster::coordinator::background_scan::ScanConsumer;
 use redlockd_cluster::groups::NodeGroupRouter;
-use redlockd_engine::lock_summary::{LockFilter, LockSummary, ScannedLock};
-use redlockd_engine::lock_summary_builder::LockSummaryBuilder;
+use redlockd_engine::inspection::lock_summary::{LockFilter, LockSummary, ScannedLock};
+use redlockd_engine::inspection::lock_summary_builder::LockSummaryBuilder;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -225,7 +225,7 @@ impl ScanConsumer for OverviewCache {
 #[cfg(test)]
 mod tests {
     use redlockd_engine::lease::{LockName, NamePrefix};
-    use redlockd_engine::reply::StoredLock;
+    use redlockd_engine::voting::reply::StoredLock;
 
     use super::*;
 

@@ -7,8 +7,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use redlockd_engine::inspection::listing_progress::ListingPosition;
 use redlockd_engine::lease::{LockName, NamePrefix};
-use redlockd_engine::listing_progress::ListingPosition;
 
 const VERSION: u8 = 1;
 const UNORDERED_VERSION: u8 = 2;

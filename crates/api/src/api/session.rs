@@ -13,9 +13,9 @@ use redlockd_cluster::coordinator::acquire::request::CallerInfo;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::fencing::Token;
+use redlockd_engine::lease::renewal_schedule::RenewalBlocker;
+use redlockd_engine::lease::validity::Validity;
 use redlockd_engine::lease::{Ttl, TtlBounds};
-use redlockd_engine::renewal_schedule::RenewalBlocker;
-use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
 use super::acquire_options;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use humantime::format_duration;
 use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::node::address::RedisAddress;
+use redlockd_engine::admission::permissions::Permission;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{
     MembershipView, SettingChangeBlocker, SettingsError, StoredSettings,
 };
-use redlockd_engine::node_identity::DataLossPolicy;
-use redlockd_engine::permissions::Permission;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 use serde_json::json;
 
 use super::acquire_options::MAX_REASON;

@@ -7,9 +7,9 @@ use http::HeaderMap;
 use redlockd_cluster::coordinator::client_activity::ClientActivity;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::trace::Trace;
+use redlockd_engine::admission::permissions::PermissionSet;
 use redlockd_engine::forward_renamed;
 use redlockd_engine::lease::LockValue;
-use redlockd_engine::permissions::PermissionSet;
 use tokio::time::Instant;
 
 use crate::access::authorization::{AccessRules, AuditWriteError, CallerAuthorizer, Credentials};

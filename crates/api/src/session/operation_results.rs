@@ -8,8 +8,8 @@ use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::metrics::RequestOutcome;
 use redlockd_engine::lease::Ttl;
+use redlockd_engine::lease::renewal_schedule::RenewalBlocker;
 use redlockd_engine::mutant;
-use redlockd_engine::renewal_schedule::RenewalBlocker;
 
 use super::state::{PendingEvent, SessionLease};
 use super::{

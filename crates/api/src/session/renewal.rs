@@ -12,13 +12,13 @@ use redlockd_cluster::groups::NodeGroup;
 use redlockd_cluster::metrics::LossReason;
 use redlockd_cluster::node::link::STALL_GRACE;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::mutant;
-use redlockd_engine::permissions::Permission;
-use redlockd_engine::renewal_schedule::{
+use redlockd_engine::lease::renewal_schedule::{
     CompactInstant, RenewalAction, RenewalBlocker, RenewalSchedule,
 };
-use redlockd_engine::validity::Validity;
+use redlockd_engine::lease::validity::Validity;
+use redlockd_engine::mutant;
 use tokio::time::Instant;
 
 use super::lease_checks::CHECK_INTERVAL;

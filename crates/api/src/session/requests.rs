@@ -11,9 +11,9 @@ use redlockd_cluster::coordinator::acquire::request::{
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::metrics::Rpc;
+use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::lease::{LockName, Ttl, TtlBounds};
 use redlockd_engine::mutant;
-use redlockd_engine::permissions::Permission;
 use tokio::sync::oneshot;
 
 use super::state::SessionLease;

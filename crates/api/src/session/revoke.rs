@@ -12,8 +12,8 @@ use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
 use redlockd_cluster::coordinator::holder_queries::HolderInfo;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLease};
+use redlockd_engine::keyspace::multi_key::is_path;
 use redlockd_engine::lease::{HoldMode, LeaseId, LockName, OwnerLabel};
-use redlockd_engine::multi_key::is_path;
 use serde_json::{Value, json};
 use tracing::warn;
 

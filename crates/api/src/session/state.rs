@@ -14,10 +14,10 @@ use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, Grant};
 use redlockd_cluster::coordinator::acquire::request::QueuePosition;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_engine::lease::renewal_schedule::{CompactInstant, RenewalBlocker, RenewalSchedule};
+use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::lease::{LockName, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::renewal_schedule::{CompactInstant, RenewalBlocker, RenewalSchedule};
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::validity::{self, RequestTimeSpent, Validity};
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

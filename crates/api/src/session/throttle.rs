@@ -11,7 +11,7 @@ use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::lease::validity::ceil_millis;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of background releases in flight, not counting slow ones.

@@ -1,7 +1,7 @@
 //! Supports the deprecated `look_through` methods, which scan the locks stored on one node.
 
 use parking_lot::Mutex;
-use redlockd_engine::lock_summary::ScannedLock;
+use redlockd_engine::inspection::lock_summary::ScannedLock;
 
 use crate::coordinator::background_scan::ScanConsumer;
 

@@ -3,7 +3,7 @@
 //! The lease state machine has made them unnecessary.
 
 use redlockd_engine::lease::HoldMode;
-use redlockd_engine::lease_identity::LeaseIdentity;
+use redlockd_engine::lease::identity::LeaseIdentity;
 
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use redlockd_engine::resync_writes::ResyncOp;
+use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use crate::node::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, IDENTITY_KEY, TOMBSTONE_KEY};
 use crate::node::typed_operation::{HOLDER_CURSOR, Operation};

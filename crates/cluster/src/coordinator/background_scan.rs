@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use redlockd_engine::inspection::lock_listing::LockListingEntry;
+use redlockd_engine::inspection::lock_summary::ScannedLock;
 use redlockd_engine::lease::LockName;
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::lock_listing::LockListingEntry;
-use redlockd_engine::lock_summary::ScannedLock;
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::lease::validity::RequestTimeSpent;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeErrorKind, StoredLock};
-use redlockd_engine::validity::RequestTimeSpent;
-use redlockd_engine::vote_tally::{MembershipProof, ScanEligibility, VoteTally};
+use redlockd_engine::quorum::vote_tally::{MembershipProof, ScanEligibility, VoteTally};
+use redlockd_engine::voting::reply::{NodeErrorKind, StoredLock};
 use tokio::time::Instant;
 
 use super::Coordinator;

@@ -1,6 +1,6 @@
 //! Caller details that accompany an acquire request.
 
-use redlockd_engine::wait_report::HeldLease;
+use redlockd_engine::waiting::wait_report::HeldLease;
 
 /// Details about the caller of an acquire, used mainly for diagnostics and deadlock detection.
 #[derive(Clone, Debug, Default)]

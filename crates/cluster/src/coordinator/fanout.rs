@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use redlockd_engine::operations::semaphore::{SemaphoreSlotQuery, SlotAvailability};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
-use redlockd_engine::round::{
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::voting::round::{
     LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy, MetadataKeyQuery, MetadataKeyValue,
     SharedHolder, SharedHolderQuery,
 };
-use redlockd_engine::semaphore::{SemaphoreSlotQuery, SlotAvailability};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 

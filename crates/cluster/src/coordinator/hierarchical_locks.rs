@@ -2,8 +2,8 @@
 //! `//a/b` (`docs/design/protocol/lock-types.md`, "Keys of paths and subtrees").
 
 use futures::future::{join, try_join_all};
+use redlockd_engine::keyspace::multi_key::{ancestor_names, is_path};
 use redlockd_engine::lease::{HoldMode, LockName};
-use redlockd_engine::multi_key::{ancestor_names, is_path};
 
 use super::holder_queries::HolderInfo;
 use super::{Coordinator, NoQuorum};

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
+use redlockd_engine::admission::permissions::{Permission, PermissionSet};
 use redlockd_engine::fencing::Token;
+use redlockd_engine::inspection::lock_history::{
+    LockActivity, LockActivityKind, LockEventSubject, RecentLockEvents,
+};
+use redlockd_engine::lease::renewal_schedule::CompactInstant;
 use redlockd_engine::lease::{
     HoldMode, LeaseId, LockName, LockSelector, LockValue, OwnerLabel, Ttl,
 };
-use redlockd_engine::lock_history::{
-    LockActivity, LockActivityKind, LockEventSubject, RecentLockEvents,
-};
-use redlockd_engine::permissions::{Permission, PermissionSet};
-use redlockd_engine::renewal_schedule::CompactInstant;
-use redlockd_engine::semaphore::slot_of;
+use redlockd_engine::operations::semaphore::slot_of;
 use rustc_hash::FxBuildHasher;
 use tokio::time::Instant;
 
@@ -28,7 +28,7 @@ use super::Coordinator;
 use super::caller_info::CallerInfo;
 use super::lease_cache::EndedLease;
 use super::lock_id::LockId;
-use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease::identity::lease_id;
 
 /// The number of shards of the lock history. Each has its own mutex, so a query does not stall
 /// callers.

@@ -3,22 +3,22 @@
 //! A long hold is a lock key that outlives its lease. Each node lists its long holds in a sorted
 //! set, the hold index.
 //!
-//! `redlockd_engine::long_hold` makes every decision. This module reads the nodes and sends the
-//! writes, for a repair within one group, a migration to another group, or a quarantine.
+//! `redlockd_engine::operations::long_hold` makes every decision. This module reads the nodes and
+//! sends the writes, for a repair within one group, a migration to another group, or a quarantine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::long_hold::{
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::operations::long_hold::{
     DesiredHoldState, Hold, HoldIndex, LockValuesByNode, NodeHoldUpdate,
 };
-use redlockd_engine::node_incarnation::NodeSet;
+use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::{NodeErrorKind, Reply, StoredLock};
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
 
 use super::fanout::{ReplyWithMetadata, ask};
 use super::lease_metadata::{delete_metadata, metadata_key};

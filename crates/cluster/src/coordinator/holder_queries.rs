@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redlockd_engine::fencing::Token;
+use redlockd_engine::lease::identity::{is_minimum_hold, lease_id};
+use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::lease::{HoldMode, LeaseId, LockName, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::lease_identity::{is_minimum_hold, lease_id};
+use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{Reply, StoredLock};
-use redlockd_engine::round::{LockHolderQuery, LockOccupancy, SharedHolderQuery};
-use redlockd_engine::semaphore::slot_name;
-use redlockd_engine::validity::{self, RequestTimeSpent, Validity};
+use redlockd_engine::voting::reply::{Reply, StoredLock};
+use redlockd_engine::voting::round::{LockHolderQuery, LockOccupancy, SharedHolderQuery};
 use tokio::time::Instant;
 
 use super::fanout::FanOut;

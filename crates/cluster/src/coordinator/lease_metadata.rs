@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::join_all;
-use redlockd_engine::lease::{HoldMode, LeaseId, LockValue, Ttl};
-use redlockd_engine::lease_metadata::{
+use redlockd_engine::lease::metadata::{
     LeaseMetadata, hides_renewals, is_refresh_due, time_since_renewal,
 };
+use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::lease::{HoldMode, LeaseId, LockValue, Ttl};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::Reply;
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
 use super::Coordinator;
@@ -22,7 +22,7 @@ use super::fanout::{ask, post_to_all};
 use super::lock_id::LockId;
 use crate::node::operation_queue::DiscardReplyHandler;
 use crate::node::{Key, Operation, lua_scripts};
-use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease::identity::lease_id;
 
 pub(super) fn metadata_key(lease: LeaseId) -> Key {
     format!("redlockd:about:{lease}").into()

@@ -20,8 +20,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use redlockd_engine::fencing::Token;
+use redlockd_engine::keyspace::multi_key::{MAX_KEYS, is_implied_by, is_requested};
 use redlockd_engine::lease::{HoldMode, LockName, LockValue};
-use redlockd_engine::multi_key::{MAX_KEYS, is_implied_by, is_requested};
 
 const ID_PREFIX: &str = "rl";
 

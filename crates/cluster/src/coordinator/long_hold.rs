@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redlockd_engine::fencing::Token;
+use redlockd_engine::lease::tombstone::TombstoneKind;
+use redlockd_engine::lease::validity::{Validity, ceil_millis};
 use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::long_hold::{ACTIVE_METADATA_TTL, HoldRequestMetadata};
 use redlockd_engine::mutant;
-use redlockd_engine::node_incarnation::NodeSet;
-use redlockd_engine::reply::{NodeErrorKind, Reply};
-use redlockd_engine::round::{LeaseRound, LeaseVerdict};
-use redlockd_engine::tombstone::TombstoneKind;
-use redlockd_engine::validity::{Validity, ceil_millis};
+use redlockd_engine::operations::long_hold::{ACTIVE_METADATA_TTL, HoldRequestMetadata};
+use redlockd_engine::quorum::node_incarnation::NodeSet;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
+use redlockd_engine::voting::round::{LeaseRound, LeaseVerdict};
 use tokio::time::Instant;
 
 use super::acquire::grant::{Grant, GrantedLocks};

@@ -3,11 +3,13 @@
 //!
 //! The source group's nodes store the vote in a record called the ballot.
 //!
-//! `redlockd_engine::migration` interprets the replies.
+//! `redlockd_engine::operations::migration` interprets the replies.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use redlockd_engine::migration::{CommitVoteCounters, CommitVoteReading, CommitVoteTally};
+use redlockd_engine::operations::migration::{
+    CommitVoteCounters, CommitVoteReading, CommitVoteTally,
+};
 
 use super::Coordinator;
 use super::fanout::ask;

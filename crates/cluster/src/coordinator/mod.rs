@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
+use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement};
+use redlockd_engine::lease::validity::DriftFactor;
 use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, PrefixPlacement};
-use redlockd_engine::validity::DriftFactor;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};

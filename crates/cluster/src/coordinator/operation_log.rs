@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use redlockd_engine::lease::LockValue;
-use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::quorum::Quorum;
 use tracing::{Level, debug};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use redlockd_engine::reply::{NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 use tokio::sync::mpsc;
 
 use super::fanout::ask;

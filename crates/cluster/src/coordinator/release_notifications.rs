@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::lease::LockName;
+use redlockd_engine::operations::semaphore::slot_name;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::semaphore::slot_name;
 use tokio::time::Instant;
 use tracing::{debug, info};
 

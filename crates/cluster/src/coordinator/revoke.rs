@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::try_join_all;
-use redlockd_engine::foreign_value::parse_lease;
+use redlockd_engine::keyspace::multi_key::implied_keys;
 use redlockd_engine::lease::{LeaseId, LockName, LockValue, OwnerLabel};
-use redlockd_engine::multi_key::implied_keys;
+use redlockd_engine::recovery::foreign_value::parse_lease;
 
 use super::holder_queries::{HolderInfo, StoredLease};
 use super::lease::LeaseRequest;

@@ -13,7 +13,7 @@ use futures::future::{join_all, join3};
 use redlockd_engine::membership::{
     Announcement, AnnouncementReading, AnnouncementWatch, SettingFlags, StoredSettings,
 };
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 use tracing::{info, warn};
 
 use super::fanout::ask;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeError, Reply};
+use redlockd_engine::voting::reply::{NodeError, Reply};
 use tokio::time::Instant;
 
 use super::Coordinator;

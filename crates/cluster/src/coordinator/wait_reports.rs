@@ -11,9 +11,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use redlockd_engine::deadlock::{DeadlockParticipant, find_cycles};
-use redlockd_engine::round::{MetadataKeyQuery, MetadataKeyValue};
-use redlockd_engine::wait_report::WaitReport;
+use redlockd_engine::voting::round::{MetadataKeyQuery, MetadataKeyValue};
+use redlockd_engine::waiting::deadlock::{DeadlockParticipant, find_cycles};
+use redlockd_engine::waiting::wait_report::WaitReport;
 use tokio::time::Instant;
 use tracing::info;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
+use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::lease::{HoldMode, LockName, LockSelector, NamePrefix, OwnerLabel};
-use redlockd_engine::lock_listing::LockPageQuery;
 use redlockd_engine::quorum::NodeIndex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

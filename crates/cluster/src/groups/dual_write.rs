@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use redlockd_engine::fencing::Token;
-use redlockd_engine::routing_table::MigrationPhase;
-use redlockd_engine::validity::Validity;
+use redlockd_engine::keyspace::routing_table::MigrationPhase;
+use redlockd_engine::lease::validity::Validity;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};

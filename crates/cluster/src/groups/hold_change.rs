@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
+use redlockd_engine::lease::identity::lease_id;
+use redlockd_engine::lease::metadata::LeaseMetadata;
+use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::lease::{LockName, LockValue};
-use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::lease_metadata::LeaseMetadata;
-use redlockd_engine::long_hold::DesiredHoldState;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::operations::long_hold::DesiredHoldState;
+use redlockd_engine::voting::reply::NodeErrorKind;
 
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, routing_error};

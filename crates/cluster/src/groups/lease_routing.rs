@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::{LeaseId, LockName, Ttl};
-use redlockd_engine::lease_machine::{GroupRole, Outcome, ReleasedBy, Verdict};
 use redlockd_engine::mutant;
+use redlockd_engine::operations::lease_machine::{GroupRole, Outcome, ReleasedBy, Verdict};
 use tokio::time::Instant;
 
 use super::lock_routing::LockLocation;

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::backoff::RETRY;
+use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, PrefixPlacement};
 use redlockd_engine::lease::{LeaseId, LockName, LockValue};
 use redlockd_engine::mutant;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, MigrationPhase, PrefixPlacement};
+use redlockd_engine::waiting::backoff::RETRY;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

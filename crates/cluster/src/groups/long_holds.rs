@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlockd_engine::lease::{LeaseId, LockName, LockValue};
-use redlockd_engine::lease_metadata::LeaseMetadata;
-use redlockd_engine::mutant;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::routing_table::{
+use redlockd_engine::keyspace::routing_table::{
     DEFAULT_GROUP, MigrationPhase, PrefixPlacement, RoutingTable,
 };
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::lease::metadata::LeaseMetadata;
+use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::lease::{LeaseId, LockName, LockValue};
+use redlockd_engine::mutant;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 

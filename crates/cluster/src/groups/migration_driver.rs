@@ -1,18 +1,18 @@
 //! Takes a running prefix migration through its phases.
 //!
-//! `redlockd_engine::migration` chooses each step. Every proxy runs this loop.
+//! `redlockd_engine::operations::migration` chooses each step. Every proxy runs this loop.
 //! See `docs/design/protocol/groups.md`, "Phases".
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join};
-use redlockd_engine::migration::{
-    ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
+use redlockd_engine::keyspace::routing_table::{
+    MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable,
 };
 use redlockd_engine::mutant;
-use redlockd_engine::routing_table::{
-    MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable,
+use redlockd_engine::operations::migration::{
+    ABORT_TIMEOUT, CommitVoteCounters, CommitVoteReading, MigrationState, MigrationStep, next_step,
 };
 use tokio::time::Instant;
 use tracing::{info, warn};

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
 use redlockd_engine::lease::LockName;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, PrefixPlacement, RoutingTable};
-use redlockd_engine::validity::DriftFactor;
+use redlockd_engine::lease::validity::DriftFactor;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 

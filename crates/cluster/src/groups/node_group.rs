@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
+use redlockd_engine::keyspace::routing_table::affinity_key;
 use redlockd_engine::lease::LockName;
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::routing_table::affinity_key;
 
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
 use crate::node::link::LossHistory;

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join;
-use redlockd_engine::migration::CommitVoteCounters;
+use redlockd_engine::keyspace::routing_table::{
+    MigrationPhase, PrefixMigrationError, RoutingTable,
+};
 use redlockd_engine::mutant;
-use redlockd_engine::routing_table::{MigrationPhase, PrefixMigrationError, RoutingTable};
+use redlockd_engine::operations::migration::CommitVoteCounters;
 use tracing::{info, warn};
 
 use super::{NodeGroup, NodeGroupRouter, group_error};

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use redlockd_engine::admission::permissions::PermissionSet;
+use redlockd_engine::inspection::listing_progress::{ListingPosition, ListingProgress};
+use redlockd_engine::inspection::lock_listing::{LockListingEntry, LockPageQuery};
+use redlockd_engine::inspection::lock_summary::ScannedLock;
+use redlockd_engine::lease::metadata::LeaseMetadata;
 use redlockd_engine::lease::{LeaseId, LockName, LockSelector};
-use redlockd_engine::lease_metadata::LeaseMetadata;
-use redlockd_engine::listing_progress::{ListingPosition, ListingProgress};
-use redlockd_engine::lock_listing::{LockListingEntry, LockPageQuery};
-use redlockd_engine::lock_summary::ScannedLock;
-use redlockd_engine::permissions::PermissionSet;
-use redlockd_engine::wait_report::WaitReport;
+use redlockd_engine::waiting::wait_report::WaitReport;
 use tokio::time::Instant;
 
 use super::{NodeGroup, NodeGroupRouter};

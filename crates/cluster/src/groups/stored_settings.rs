@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use redlockd_engine::lease::{Ttl, TtlBounds};
 use redlockd_engine::membership::{MembershipView, SettingsError, StoredSettings};
-use redlockd_engine::node_identity::DataLossPolicy;
+use redlockd_engine::nodes::node_identity::DataLossPolicy;
 use redlockd_engine::quorum::NodeIndex;
 
 use super::{NodeGroup, NodeGroupRouter};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::LockSelector;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
 
 use super::NodeGroupRouter;
 use crate::coordinator::watch::{Watch, WatchEvent};

@@ -569,7 +569,7 @@ mod tests {
 
     #[test]
     fn every_error_that_a_node_can_report_has_a_series() {
-        use redlockd_engine::reply::NodeErrorKind;
+        use redlockd_engine::voting::reply::NodeErrorKind;
         let text = || "x".into();
         for kind in [
             NodeErrorKind::Timeout(Duration::ZERO),

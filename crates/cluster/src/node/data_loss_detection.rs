@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
 use redlockd_engine::membership::ReplicationInfo;
-use redlockd_engine::membership_record::ANONYMOUS;
 use redlockd_engine::mutant;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use tracing::warn;
 
 use super::lua_scripts::{RECORD_KEY, RespValue};

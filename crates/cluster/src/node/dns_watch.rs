@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::membership_record::ANONYMOUS;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::membership_record::MembershipRecord;
-use redlockd_engine::node_identity::{
+use redlockd_engine::lease::validity::ceil_millis;
+use redlockd_engine::nodes::membership_record::MembershipRecord;
+use redlockd_engine::nodes::node_identity::{
     AddressHash, IdentityReading, IdentityUpdate, InUseEntry, NodeIdentity,
 };
-use redlockd_engine::reply::Reply;
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::voting::reply::Reply;
 
 use super::reserved_keys::IDENTITY_KEY;
 use super::typed_operation::pack;

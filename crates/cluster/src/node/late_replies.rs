@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlockd_engine::late_reply;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
+use redlockd_engine::voting::late_reply;
 use tokio::time::Instant;
 
 use super::Operation;

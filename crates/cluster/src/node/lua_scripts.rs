@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::resync_writes::ResyncOp;
+use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use super::{Op, Operation, channel_number};
 

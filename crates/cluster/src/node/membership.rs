@@ -9,20 +9,20 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::fencing::TokenBlockEnd;
+use redlockd_engine::keyspace::routing_table::RoutingTable;
 use redlockd_engine::membership::{
     ClusterConfig, FencingCounterHandoff, MembershipProof, MembershipRecordChange, MembershipView,
     RecoveringNode, ResumptionDetector, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
 };
-use redlockd_engine::node_identity::{
+use redlockd_engine::nodes::clock_step::ClockSample;
+use redlockd_engine::nodes::node_identity::{
     ClusterId, DataLossPolicy, IdentityError, IdentityReading, IdentityUpdate, InUseEntry,
     StartOptions,
 };
-use redlockd_engine::node_incarnation::NodeSet;
+use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::Reply;
-use redlockd_engine::routing_table::RoutingTable;
+use redlockd_engine::voting::reply::Reply;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::{Level, debug, info, warn};

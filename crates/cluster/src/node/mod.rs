@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use redlockd_engine::membership::{MembershipProof, ReplicationInfo};
-use redlockd_engine::node_identity::EndpointStatus;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::nodes::node_identity::EndpointStatus;
+use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
 mod accepted_passwords;

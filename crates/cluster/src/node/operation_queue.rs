@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::{FxBuildHasher, FxHashSet};
 use tokio::sync::Notify;
 use tokio::time::Instant;

@@ -13,18 +13,20 @@ pub const BLOCK_KEY: &str = "redlockd:fence:ceiling";
 /// The key of the Redis hash in which a node stores its fencing token counters.
 pub const COUNTERS_KEY: &str = "redlockd:fence:buckets";
 
-/// The Redis key of a server's cluster ID and node name (see `redlockd_engine::node_identity`).
+/// The Redis key of a server's cluster ID and node name (see
+/// `redlockd_engine::nodes::node_identity`).
 pub(crate) const IDENTITY_KEY: &str = "redlockd:identity";
 
-/// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
+/// The key of the sorted set in which a node stores tombstones (see
+/// `redlockd_engine::lease::tombstone`).
 pub(crate) const TOMBSTONE_KEY: &str = "redlockd:ended";
 
 /// The key that stores the decision to commit or abort the migration of a lock name prefix.
 ///
-/// See `redlockd_engine::migration`.
+/// See `redlockd_engine::operations::migration`.
 pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
 
-/// The key of the hold index (see `redlockd_engine::long_hold`).
+/// The key of the hold index (see `redlockd_engine::operations::long_hold`).
 pub(crate) const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
 /// The Redis key that the proxy writes to test whether a server accepts writes. No lock can use it,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::routing_table::RoutingTable;
+use redlockd_engine::keyspace::routing_table::RoutingTable;
 use tokio::sync::Notify;
 
 /// A node group that is notified when the routing table changes.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use redlock_types::text;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
-use redlockd_engine::resync_guard;
+use redlockd_engine::lease::resync_guard;
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
 
 use super::lua_scripts::{LuaScriptOperation, RespValue, ScriptStep, notifying_proxy};
 use super::{BatchReplies, NodeTimestamp, Op, Operation};

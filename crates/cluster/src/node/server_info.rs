@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership::ReplicationInfo;
-use redlockd_engine::membership_record::ANONYMOUS;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
 
 use super::lua_scripts::RespValue;
 use super::resp::RespReply;

@@ -10,10 +10,10 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlockd_engine::lease::validity::ceil_millis;
 use redlockd_engine::membership::Announcement;
-use redlockd_engine::membership_record::IncarnationId;
 use redlockd_engine::mutant;
-use redlockd_engine::validity::ceil_millis;
+use redlockd_engine::nodes::membership_record::IncarnationId;
 use tokio::time::Instant;
 
 use super::Operation;

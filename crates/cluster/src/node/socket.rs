@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
-use redlockd_engine::membership_record::ANONYMOUS;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
 use rustls::ClientConfig;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;

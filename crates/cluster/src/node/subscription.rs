@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::backoff::Backoff;
+use redlockd_engine::waiting::backoff::Backoff;
 use tokio::sync::Notify;
 
 use super::time_and_random::Env;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use redlockd_engine::node_identity::EndpointStatus;
+use redlockd_engine::nodes::node_identity::EndpointStatus;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::sleep;
 

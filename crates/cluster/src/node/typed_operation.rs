@@ -7,9 +7,9 @@ use std::slice;
 use std::sync::Arc;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::long_hold::HoldWrite;
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::resync_writes::ResyncOp;
+use redlockd_engine::operations::long_hold::HoldWrite;
+use redlockd_engine::recovery::resync_writes::ResyncOp;
 
 use super::reserved_keys::{BALLOT_KEY, HOLD_INDEX_KEY, RECORD_KEY, TOMBSTONE_KEY};
 use super::{Key, NodeTimestamp, ReleaseNotification};

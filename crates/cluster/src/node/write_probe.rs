@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 
 use super::operation_queue::ReplyHandler;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use redlock_types::text;
-use redlockd_engine::lock_summary::owner_without_pid;
+use redlockd_engine::inspection::lock_summary::owner_without_pid;
 use redlockd_format::counts::count;
 use redlockd_format::duration::format_proto_duration;
 use redlockd_format::holder::{listed_hold, other_holders};

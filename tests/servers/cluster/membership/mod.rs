@@ -21,7 +21,7 @@ mod resume;
 mod resync;
 
 use redlockd::proto;
-use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
+use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
 
 use crate::support::*;
 

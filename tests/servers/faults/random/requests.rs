@@ -4,8 +4,8 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use redlockd::proto::{AcquireRequest, LockMode};
+use redlockd_engine::keyspace::multi_key;
 use redlockd_engine::lease::{HoldMode, LockName};
-use redlockd_engine::multi_key;
 
 pub const NAMES: [&str; 6] = ["orders/1", "orders/2", "orders/3", "/mail", "/cron", "/ledger"];
 

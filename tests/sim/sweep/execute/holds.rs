@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use redlockd_engine::routing_table::DEFAULT_GROUP;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 
 use super::{Run, STEP_MS};
 use crate::oracle::Violation;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
 use redlockd_cluster::node::Op;
+use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::membership::FencingCounterKind;
-use redlockd_engine::routing_table::DEFAULT_GROUP;
 use tokio::task::JoinHandle;
 
 use super::case::{Case, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Operation, Start};

@@ -10,12 +10,12 @@ use redlockd_cluster::coordinator::acquire::attempt::AcquireSpec;
 use redlockd_cluster::coordinator::acquire::request::CallerInfo;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::trace::Trace;
+use redlockd_engine::inspection::lock_listing::LockPageQuery;
+use redlockd_engine::inspection::lock_summary::owner_without_pid;
 use redlockd_engine::lease::{
     HoldMode, LockName, LockSelector, NamePrefix, OwnerLabel, Ttl, TtlBounds,
 };
-use redlockd_engine::lock_listing::LockPageQuery;
-use redlockd_engine::lock_summary::owner_without_pid;
-use redlockd_engine::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
+use redlockd_engine::operations::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
 use tokio::time::Instant;
 
 use super::field_error::{abbreviate, format_days, invalid_field};
@@ -253,7 +253,7 @@ pub fn keep_for(
 /// This proxy's configured limits do not apply, because a proxy with higher limits might have
 /// granted the lock. That is safe because `keep_for` never extends a key's expiry.
 pub(super) fn keep_for_any_hold(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
-    keep_for_within(field, redlockd_engine::long_hold::MAX_HOLD_LIMIT)
+    keep_for_within(field, redlockd_engine::operations::long_hold::MAX_HOLD_LIMIT)
 }
 
 fn keep_for_within(

@@ -11,10 +11,10 @@ use redlockd_cluster::coordinator::listing::{ListedLock, LockListPage};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::watch::WatchEvent;
 use redlockd_engine::fencing::Token;
+use redlockd_engine::lease::validity::Validity;
 use redlockd_engine::lease::{HoldMode, LockName, OwnerLabel};
-use redlockd_engine::reply::StoredLock;
-use redlockd_engine::semaphore::slot_of;
-use redlockd_engine::validity::Validity;
+use redlockd_engine::operations::semaphore::slot_of;
+use redlockd_engine::voting::reply::StoredLock;
 
 use crate::api::page_token;
 use crate::proto::{self, proto_duration};

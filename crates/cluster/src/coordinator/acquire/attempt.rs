@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::backoff::RETRY;
 use redlockd_engine::lease::LockName;
+use redlockd_engine::lease::validity::vote_timeout;
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::round::{AcquireRound, QuorumFailure};
-use redlockd_engine::validity::vote_timeout;
+use redlockd_engine::voting::reply::NodeErrorKind;
+use redlockd_engine::voting::round::{AcquireRound, QuorumFailure};
+use redlockd_engine::waiting::backoff::RETRY;
 use tokio::sync::oneshot;
 
 use super::debug_log;

@@ -5,7 +5,7 @@
 //! cleanup. Throughput would then fall as load rises.
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::attempt_backlog::{AttemptBacklog, CAPACITY, weight};
+use redlockd_engine::admission::attempt_backlog::{AttemptBacklog, CAPACITY, weight};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::grant::Grant;

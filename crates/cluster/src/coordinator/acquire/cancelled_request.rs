@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use redlockd_engine::semaphore::SlotAvailability;
+use redlockd_engine::operations::semaphore::SlotAvailability;
 
 use super::multi_key::request_of_keys;
 use super::request::{AcquireFailure, KeyRequest};

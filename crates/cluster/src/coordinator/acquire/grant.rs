@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use redlockd_engine::fencing::Token;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::validity::Validity;
+use redlockd_engine::lease::validity::Validity;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::request::AcquireFailure;

@@ -11,9 +11,9 @@ use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeErrorKind, Reply};
-use redlockd_engine::round::{AcquireRound, LeaseRound, LeaseVerdict};
-use redlockd_engine::vote_tally::VoteTally;
+use redlockd_engine::quorum::vote_tally::VoteTally;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
+use redlockd_engine::voting::round::{AcquireRound, LeaseRound, LeaseVerdict};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

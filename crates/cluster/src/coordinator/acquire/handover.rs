@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use redlockd_engine::lease::{LockName, LockValue};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::Reply;
-use redlockd_engine::round::AcquireRound;
+use redlockd_engine::voting::reply::Reply;
+use redlockd_engine::voting::round::AcquireRound;
 
 use super::request::KeyRequest;
 use super::vote_collector::{VoteCollector, prepare};

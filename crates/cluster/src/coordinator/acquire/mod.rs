@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use grant::Grant;
-use redlockd_engine::backoff::RETRY;
 use redlockd_engine::lease::LockValue;
+use redlockd_engine::lease::validity::{self, RequestTimeSpent};
 use redlockd_engine::mutant;
-use redlockd_engine::validity::{self, RequestTimeSpent};
+use redlockd_engine::waiting::backoff::RETRY;
 use request::{AcquireFailure, KeyRequest, QueuePosition, request_hash};
 use tokio::sync::oneshot;
 

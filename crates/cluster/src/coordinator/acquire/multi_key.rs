@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
-use redlockd_engine::backoff::RETRY;
 use redlockd_engine::fencing::Token;
+use redlockd_engine::keyspace::multi_key::{KeyToLock, is_requested, sole_owner};
+use redlockd_engine::lease::identity::{LeaseSecret, lease_id};
+use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::lease::{HoldMode, LockName};
-use redlockd_engine::lease_identity::{LeaseSecret, lease_id};
-use redlockd_engine::multi_key::{KeyToLock, is_requested, sole_owner};
 use redlockd_engine::mutant;
-use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::round::split_vote::retry_delay;
-use redlockd_engine::semaphore::slot_of;
-use redlockd_engine::validity::{self, RequestTimeSpent, Validity};
-use redlockd_engine::wait_report::HeldLease;
+use redlockd_engine::operations::semaphore::slot_of;
+use redlockd_engine::voting::reply::NodeErrorKind;
+use redlockd_engine::voting::round::split_vote::retry_delay;
+use redlockd_engine::waiting::backoff::RETRY;
+use redlockd_engine::waiting::wait_report::HeldLease;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

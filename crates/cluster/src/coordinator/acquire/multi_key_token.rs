@@ -11,7 +11,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use redlockd_engine::fencing::{BLOCK_SIZE, Token};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::round::{LeaseRound, LeaseVerdict};
+use redlockd_engine::voting::round::{LeaseRound, LeaseVerdict};
 
 use crate::coordinator::fanout::{ReplyWithMetadata, ask};
 use crate::coordinator::lock_id::LockId;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redlockd_engine::mutant;
-use redlockd_engine::round::split_vote::{SplitVoteAction, SplitVoteRetries, retry_delay};
+use redlockd_engine::voting::round::split_vote::{SplitVoteAction, SplitVoteRetries, retry_delay};
 use tokio::sync::oneshot;
 
 use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use redlockd_engine::deadlock::{DeadlockCycle, DeadlockParticipant};
 use redlockd_engine::lease::{LockName, OwnerLabel};
-use redlockd_engine::wait_queue;
-use redlockd_engine::wait_report::{self, MAX_REPORTED_WAITERS};
+use redlockd_engine::waiting::deadlock::{DeadlockCycle, DeadlockParticipant};
+use redlockd_engine::waiting::wait_queue;
+use redlockd_engine::waiting::wait_report::{self, MAX_REPORTED_WAITERS};
 use tokio::time::Instant;
 
 use super::request::KeyRequest;

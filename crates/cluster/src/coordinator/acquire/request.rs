@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::deadlock::DeadlockCycle;
+use redlockd_engine::keyspace::multi_key::{KeyToLock, is_requested};
+use redlockd_engine::lease::identity::LeaseSecret;
+use redlockd_engine::lease::validity::{self, DriftFactor};
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::lease_identity::LeaseSecret;
-use redlockd_engine::multi_key::{KeyToLock, is_requested};
 use redlockd_engine::mutant;
-use redlockd_engine::validity::{self, DriftFactor};
-use redlockd_engine::wait_queue::QueueFull;
+use redlockd_engine::waiting::deadlock::DeadlockCycle;
+use redlockd_engine::waiting::wait_queue::QueueFull;
 use tokio::time::Instant;
 
 pub use crate::coordinator::caller_info::CallerInfo;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::backoff::{Backoff, RETRY};
 use redlockd_engine::lease::LockName;
 use redlockd_engine::mutant;
-use redlockd_engine::semaphore::slot_name;
-use redlockd_engine::turn::{Turn, YieldStep};
+use redlockd_engine::operations::semaphore::slot_name;
+use redlockd_engine::waiting::backoff::{Backoff, RETRY};
+use redlockd_engine::waiting::turn::{Turn, YieldStep};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::LockName;
-use redlockd_engine::semaphore::{SemaphoreSlotQuery, SlotAvailability, slot_name};
+use redlockd_engine::operations::semaphore::{SemaphoreSlotQuery, SlotAvailability, slot_name};
 use tokio::sync::oneshot;
 
 use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use lru::LruCache;
 use parking_lot::Mutex;
 use redlockd_engine::lease::LockName;
-use redlockd_engine::semaphore::slot_of;
-use redlockd_engine::turn::{Turn, YieldStep};
+use redlockd_engine::operations::semaphore::slot_of;
+use redlockd_engine::waiting::turn::{Turn, YieldStep};
 use rustc_hash::FxBuildHasher;
 use tokio::time::Instant;
 

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::fencing::{QuorumTokenRound, Token, TokenRoundAction};
+use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::lease::{AcquireAttemptId, HoldMode, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::membership::MembershipProof;
 use redlockd_engine::mutant;
+use redlockd_engine::operations::semaphore::slot_of;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeErrorKind, Reply};
-use redlockd_engine::round::{AcquireRound, AcquireStep, FencingTokenVerdict, QuorumFailure};
-use redlockd_engine::semaphore::slot_of;
-use redlockd_engine::validity::{self, RequestTimeSpent, Validity};
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
+use redlockd_engine::voting::round::{
+    AcquireRound, AcquireStep, FencingTokenVerdict, QuorumFailure,
+};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

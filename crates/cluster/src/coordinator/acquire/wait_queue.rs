@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::deadlock::DeadlockCycle;
 use redlockd_engine::lease::{HoldMode, LockName};
 use redlockd_engine::mutant;
-use redlockd_engine::semaphore::slot_of;
-use redlockd_engine::wait_queue::{QueueFull, ReleaseAction, WaitQueues, WaiterTicket};
+use redlockd_engine::operations::semaphore::slot_of;
+use redlockd_engine::waiting::deadlock::DeadlockCycle;
+use redlockd_engine::waiting::wait_queue::{QueueFull, ReleaseAction, WaitQueues, WaiterTicket};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

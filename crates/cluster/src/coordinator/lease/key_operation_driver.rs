@@ -10,14 +10,14 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use redlockd_engine::lease::{HoldMode, LockValue};
-use redlockd_engine::lease_machine::{
+use redlockd_engine::operations::lease_machine::{
     DriverAction, GroupRole, KeyStateMachine, LeaseOperation, LeaseOperationStep, LeasedKey, Loss,
     NodeRequest, NodeResponse, Outcome, ReleasedBy, Verdict,
 };
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::Reply;
-use redlockd_engine::turn::Turn;
-use redlockd_engine::wait_queue::ReleaseAction;
+use redlockd_engine::voting::reply::Reply;
+use redlockd_engine::waiting::turn::Turn;
+use redlockd_engine::waiting::wait_queue::ReleaseAction;
 use tokio::sync::Notify;
 
 use crate::coordinator::acquire::handover::hand_over;

@@ -1,17 +1,17 @@
 //! Operations on a granted lease in one group of nodes.
 //!
-//! `redlockd_engine::lease_machine` makes every decision. `key_operation_driver` performs the I/O
-//! for one key, and `request_execution` starts a driver for each key of a lease. The `groups`
-//! module also uses both for leases that span several groups.
+//! `redlockd_engine::operations::lease_machine` makes every decision. `key_operation_driver`
+//! performs the I/O for one key, and `request_execution` starts a driver for each key of a lease.
+//! The `groups` module also uses both for leases that span several groups.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_engine::lease::tombstone::TombstoneKind;
+use redlockd_engine::lease::validity::{Validity, ceil_millis};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
-use redlockd_engine::lease_machine::ReleasedBy;
 use redlockd_engine::mutant;
-use redlockd_engine::tombstone::TombstoneKind;
-use redlockd_engine::validity::{Validity, ceil_millis};
+use redlockd_engine::operations::lease_machine::ReleasedBy;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::request::{LeaseRequestContext, digest};

@@ -5,13 +5,13 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity, ceil_millis};
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::lease_machine::{
+use redlockd_engine::mutant;
+use redlockd_engine::operations::lease_machine::{
     KeyStateMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
 };
-use redlockd_engine::mutant;
-use redlockd_engine::reply::Reply;
-use redlockd_engine::validity::{self, RequestTimeSpent, Validity, ceil_millis};
+use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 
 use super::key_operation_driver::{KeyNodeGroups, KeyOperationDriver};

@@ -12,20 +12,22 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use redlockd_engine::fencing::Token;
-use redlockd_engine::foreign_value::is_application_data;
+use redlockd_engine::inspection::lock_listing::{
+    LockListingEntry, LockPage, LockPageQuery, NodeLockPage,
+};
+use redlockd_engine::lease::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::lease::{LeaseId, LockName, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::lock_listing::{LockListingEntry, LockPage, LockPageQuery, NodeLockPage};
 use redlockd_engine::mutant;
+use redlockd_engine::quorum::vote_tally::{MembershipProof, ScanEligibility, VoteTally};
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
-use redlockd_engine::validity::{self, RequestTimeSpent, Validity};
-use redlockd_engine::vote_tally::{MembershipProof, ScanEligibility, VoteTally};
+use redlockd_engine::recovery::foreign_value::is_application_data;
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply, StoredLock};
 use tokio::time::Instant;
 
 use super::fanout::ask;
 use super::{Coordinator, NoQuorum};
 use crate::node::{Key, Operation, ReplyMetadata, lua_scripts};
-use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease::identity::lease_id;
 
 mod unordered;
 

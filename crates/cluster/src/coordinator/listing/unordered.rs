@@ -1,14 +1,16 @@
 //! Lists locks in no particular order, at a cost that is linear in the number of keys.
 //!
 //! Each step scans a few keys on one node and then reads those keys on all nodes. The copies are
-//! merged by the same rules as for a sorted page. `redlockd_engine::listing_progress` decides which
-//! node to scan and when the listing is complete.
+//! merged by the same rules as for a sorted page. `redlockd_engine::inspection::listing_progress`
+//! decides which node to scan and when the listing is complete.
 
-use redlockd_engine::listing_progress::ListingProgress;
-use redlockd_engine::lock_listing::{LockListingEntry, LockPage, LockPageQuery, NodeLockPage};
-use redlockd_engine::node_incarnation::NodeSet;
+use redlockd_engine::inspection::listing_progress::ListingProgress;
+use redlockd_engine::inspection::lock_listing::{
+    LockListingEntry, LockPage, LockPageQuery, NodeLockPage,
+};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::NodeErrorKind;
+use redlockd_engine::quorum::node_incarnation::NodeSet;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::{NodeLockScan, SCAN_COMPLETED, SCAN_HAS_NO_VOTE, SCAN_RETRY_TIMEOUT, ScanBatch};

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use redlockd_engine::long_hold::{Hold, LockValuesByNode};
 use redlockd_engine::membership::RecoveringNode;
 use redlockd_engine::mutant;
-use redlockd_engine::node_incarnation::NodeSet;
-use redlockd_engine::reply::NodeErrorKind;
+use redlockd_engine::operations::long_hold::{Hold, LockValuesByNode};
+use redlockd_engine::quorum::node_incarnation::NodeSet;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tracing::{debug, warn};
 
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError};

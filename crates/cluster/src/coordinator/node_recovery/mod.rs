@@ -16,11 +16,11 @@ use redlockd_engine::fencing::{Token, TokenBlockEnd};
 use redlockd_engine::membership::{
     self, FencingCounterKind, RecoveringNode, RecoveryAction, ResumptionDetector,
 };
-use redlockd_engine::migration::CommitVoteCounters;
 use redlockd_engine::mutant;
-use redlockd_engine::node_incarnation::NodeSet;
+use redlockd_engine::operations::migration::CommitVoteCounters;
+use redlockd_engine::quorum::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 use tracing::{info, warn};
 

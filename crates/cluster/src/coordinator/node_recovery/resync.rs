@@ -13,15 +13,15 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::long_hold::{self, HoldIndex};
+use redlockd_engine::lease::tombstone::Tombstones;
 use redlockd_engine::membership::RecoveringNode;
 use redlockd_engine::mutant;
-use redlockd_engine::node_incarnation::NodeSet;
+use redlockd_engine::operations::long_hold::{self, HoldIndex};
+use redlockd_engine::quorum::node_incarnation::NodeSet;
+use redlockd_engine::quorum::vote_tally::ScanEligibility;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::{NodeErrorKind, Reply, StoredLock};
-use redlockd_engine::resync_writes::{HashSeed, ResyncOp, ResyncState, SourceNodeLocks};
-use redlockd_engine::tombstone::Tombstones;
-use redlockd_engine::vote_tally::ScanEligibility;
+use redlockd_engine::recovery::resync_writes::{HashSeed, ResyncOp, ResyncState, SourceNodeLocks};
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
 use tracing::warn;
 
 use super::{

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use redlockd_engine::fencing::next_block;
 use redlockd_engine::mutant;
+use redlockd_engine::quorum::vote_tally::VoteTally;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::{NodeErrorKind, Reply};
-use redlockd_engine::vote_tally::VoteTally;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::{FanOut, QuorumReplyCounter, post_to_all};
 use crate::node::link::NodeLink;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::mutant;
-use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::Quorum;
-use redlockd_engine::reply::{NodeErrorKind, Reply};
+use redlockd_engine::quorum::node_incarnation::NodeSet;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
 use crate::coordinator::hold_repair::{GroupRoleInRepair, HoldStore, is_denied};

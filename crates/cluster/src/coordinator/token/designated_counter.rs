@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::fencing::{self, BLOCK_SIZE, Token, TokenBlockEnd, TokenReservationLimiter};
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 use tracing::{info, warn};
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use redlockd_engine::fencing::BUCKETS;
 use redlockd_engine::mutant;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
-use redlockd_engine::vote_tally::ScanEligibility;
+use redlockd_engine::quorum::vote_tally::ScanEligibility;
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
 use crate::node::link::NodeLink;

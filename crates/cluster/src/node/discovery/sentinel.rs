@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use redlock_types::text;
-use redlockd_engine::primary_selection::{SentinelAnswer, confirmed_primary};
+use redlockd_engine::nodes::primary_selection::{SentinelAnswer, confirmed_primary};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};

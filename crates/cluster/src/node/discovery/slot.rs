@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlockd_engine::mutant;
-use redlockd_engine::primary_selection::{RecordOrigin, voting_slot};
+use redlockd_engine::nodes::primary_selection::{RecordOrigin, voting_slot};
 
 use super::cluster_members::{ClusterMembers, SlotMap};
 use super::dialer::{Dialer, ServerEndpoint};

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use redlockd_engine::lease::validity::vote_timeout;
 use redlockd_engine::mutant;
-use redlockd_engine::reply::{NodeErrorKind, Reply, StoredLock};
-use redlockd_engine::validity::vote_timeout;
+use redlockd_engine::voting::reply::{NodeErrorKind, Reply, StoredLock};
 use tokio::time::Instant;
 
 use super::{CallTimeoutState, NodeLink};

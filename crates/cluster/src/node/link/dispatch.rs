@@ -12,7 +12,7 @@ use std::task::Poll;
 
 use futures::future::BoxFuture;
 use redlockd_engine::mutant;
-use redlockd_engine::reply::NodeErrorKind;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::NodeLink;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::membership::ReplicationReport;
-use redlockd_engine::membership_record::MembershipRecord;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::nodes::membership_record::MembershipRecord;
+use redlockd_engine::voting::reply::Reply;
 
 use super::NodeLink;
 use crate::node::lua_scripts::RECORD_KEY;

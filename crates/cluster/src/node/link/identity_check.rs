@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlockd_engine::mutant;
-use redlockd_engine::node_identity::{EndpointStatus, IdentityError, IdentityUpdate};
+use redlockd_engine::nodes::node_identity::{EndpointStatus, IdentityError, IdentityUpdate};
 use redlockd_engine::quorum::NodeIndex;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 use tokio::time::Instant;
 use tracing::warn;
 

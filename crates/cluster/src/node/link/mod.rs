@@ -7,10 +7,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_engine::backoff::Backoff;
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
+use redlockd_engine::waiting::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_engine::membership_record::ANONYMOUS;
-use redlockd_engine::node_identity::EndpointStatus;
+use redlockd_engine::nodes::membership_record::ANONYMOUS;
+use redlockd_engine::nodes::node_identity::EndpointStatus;
 
 use super::NodeLink;
 use crate::node::operation_queue::Reachability;

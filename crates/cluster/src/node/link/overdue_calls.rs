@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
-use redlockd_engine::reply::NodeErrorKind;
+use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::{CallTimeoutState, NodeLink, STALL_GRACE};

@@ -5,7 +5,7 @@ use std::mem::discriminant;
 use std::sync::atomic::Ordering;
 
 use redlockd_engine::membership::VoteStatus;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::time::Instant;
 
 use super::{CallTimeoutState, NodeLink};

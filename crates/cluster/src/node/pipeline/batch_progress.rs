@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use redlockd_engine::mutant;
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use super::{
     LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner, RoundTripCommands,

@@ -6,7 +6,7 @@
 
 use std::iter::repeat_n;
 
-use redlockd_engine::reply::Reply;
+use redlockd_engine::voting::reply::Reply;
 
 use crate::node::Operation;
 

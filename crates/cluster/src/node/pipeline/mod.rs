@@ -39,9 +39,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use redlockd_engine::membership_record::{EVICTED, MembershipRecord};
 use redlockd_engine::mutant;
-use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};
+use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::FxHashSet;
 
 use super::acquire_transaction::{self, AcquireTransactionState, TransactionSupport, bucket_of};

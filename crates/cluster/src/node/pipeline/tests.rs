@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use futures::FutureExt as _;
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::membership::MembershipRecordChange;
-use redlockd_engine::reply::StoredLock;
+use redlockd_engine::voting::reply::StoredLock;
 
 use super::*;
 use crate::node::lua_scripts::RECORD_KEY;
