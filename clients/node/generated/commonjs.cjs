@@ -6,14 +6,15 @@ __getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNod
 value:mod,enumerable:true}):target,mod));var __toCommonJS=mod=>__copyProps(__defProp({},"__esModule",{value:true}),mod);var stdin_exports={};__export(stdin_exports,{dropIn:()=>drop_in_exports,index:()=>index_exports,nodeCron:()=>node_cron_exports,testing:()=>testing_exports});module.
 exports=__toCommonJS(stdin_exports);var index_exports={};__export(index_exports,{Client:()=>Client,Contended:()=>import_error_classes.Contended,Invalid:()=>import_error_classes.Invalid,Lost:()=>import_error_classes.Lost,
 NotAllowed:()=>import_error_classes.NotAllowed,RedlockdError:()=>import_error_classes.RedlockdError,Unavailable:()=>import_error_classes.Unavailable,attach:()=>attach,
-forceRelease:()=>forceRelease,lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks2=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
-Invalid:import_error_classes.Invalid};var deserializeError=({kind,message,fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu,
-character=>`\\u{${character.codePointAt(0)?.toString(16)}}`);var closedError=()=>new import_error_classes.Unavailable("the client was closed");function contendedError({
-name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":` until ${new Date(Date.
-now()+holdLeft).toISOString()}`;const message=`${sanitize(name)} is held by ${owner||"an unnamed client"}${until}${reason&&`: ${reason}`}`;return Object.assign(
-new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
-`the lease of ${sanitize(subject)} is lost: ${reason}`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\
-ed",0);var goneAtReleaseError=name=>lostError(name,"it had ended before its release",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held2,stopSignal){
+forceRelease:()=>forceRelease,lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks2=require("node:async_hooks");var import_promises4=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
+Invalid:import_error_classes.Invalid};var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var deserializeError=({kind:kind2,message,
+fields})=>Object.assign(new(ERROR_CLASSES[kind2]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu,character=>`\\u{${character.
+codePointAt(0)?.toString(16)}}`);var closedError=()=>new import_error_classes.Unavailable("the client was closed");function contendedError({name,retryAfter,holdLeft,
+...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":` until ${new Date(Date.now()+holdLeft).toISOString()}`;
+const message=`${sanitize(name)} is held by ${owner||"an unnamed client"}${until}${reason&&`: ${reason}`}`;return Object.assign(new import_error_classes.Contended(
+message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(`the lease of ${sanitize(
+subject)} is lost: ${reason}`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revoked",0);var goneAtReleaseError=name=>lostError(
+name,"it had ended before its release",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held2,stopSignal){
 this.name=held2.name;this.token=held2.token;this.slot=held2.slot;this.signal;Object.defineProperty(this,"signal",_Lease.#SIGNAL);this.#combinedSignal=stopSignal&&
 AbortSignal.any([held2.signal,stopSignal]);this.#held=held2;this.#isOutermost=held2.holders++===0}get isValid(){return!this.#released&&this.#held.isValid}get validFor(){
 return this.#released?0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held2=this.#held;if(this.#isOutermost)held2.
@@ -59,7 +60,9 @@ return"a proxy address must not contain a user name or password";if(url.pathname
 ry or fragment"}function address(text){const trimmed=text.trim();if(trimmed.startsWith(UNIX)){const path=trimmed.slice(UNIX.length).replace(/^\/\/(?=\/)/,"");if(path.
 startsWith("/"))return UNIX+path;throw new import_error_classes.Invalid(`${sanitize(trimmed)}: the socket path must be absolute`)}const full=trimmed.includes(":\
 //")?trimmed:`http://${trimmed}`;const reason=URL.canParse(full)?problem(new URL(full)):"not a valid URL";if(!reason)return new URL(full).origin;throw new import_error_classes.Invalid(
-`${sanitize(trimmed.replace(/\/\/.*@/s,"//***@"))}: ${reason}; expected a URL such as http://127.0.0.1:50051`)}var DEFAULT_SERVER="http://127.0.0.1:50051";var EXAMPLE='{ servers: ["http://host:50051"] }';var MAX_OWNER_BYTES=128;var CREDENTIAL_VARIABLES={caFile:"REDLOCKD_\
+`${sanitize(trimmed.replace(/\/\/.*@/s,"//***@"))}: ${reason}; expected a URL such as http://127.0.0.1:50051`)}function route(address2){if(address2.startsWith(UNIX))
+return{target:{path:address2.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,hostname,port}=new URL(address2);const isEncrypted=protocol===
+"https:";const target={host:hostname.replace(/^\[|\]$/g,""),port:Number(port||(isEncrypted?443:80))};return{target,authority:host,isEncrypted}}var DEFAULT_SERVER="http://127.0.0.1:50051";var EXAMPLE='{ servers: ["http://host:50051"] }';var MAX_OWNER_BYTES=128;var CREDENTIAL_VARIABLES={caFile:"REDLOCKD_\
 CA_FILE",certFile:"REDLOCKD_CERT_FILE",keyFile:"REDLOCKD_KEY_FILE",tokenFile:"REDLOCKD_TOKEN_FILE",serverName:"REDLOCKD_SERVER_NAME"};var CLIENT_OPTIONS=["serve\
 rs",...Object.keys(CREDENTIAL_VARIABLES),"owner","onRenewalError","batching"];function user(){try{return import_node_os.default.userInfo().username}catch{return"\
 unknown"}}function ownerLabel(label,suffix=""){const bytes=Buffer.from(label.replace(/[\p{C};]/gu,""));return bytes.subarray(0,MAX_OWNER_BYTES-suffix.length).toString().
@@ -81,17 +84,165 @@ uptimeOffset(source),uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offs
 awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-
 this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(
 Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);
-Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
-new SharedArrayBuffer(CELLS_PER_PAGE*BigInt64Array.BYTES_PER_ELEMENT)),index:0}}var toWholeMs=instant=>BigInt(Math.floor(instant));var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock,notice,{page,index}){this.#clock=clock;this.#notice=notice;this.#page=page;this.#index=
-index}static from(clock,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock,notice,cell)}get#value(){return Atomics.
-load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.abs(Number(
-this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
-if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
-const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
-const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var REJECTION_STATUSES=[400,403,404,405,413,501];var RATE_LIMITED={http:429,grpc:8};var UNAVAILABLE_CODES=["unavailable",14,"deadline_exceeded",4];var CODE_NAMES={
+3:"invalid_argument",7:"permission_denied",9:"failed_precondition",16:"unauthenticated"};var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
+unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(
+error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\d+(?:\.\d+)?)s$/.
+exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");return Number(
+match[1])*1e3}var formatDuration=ms=>`${(ms/1e3).toFixed(3)}s`;function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.
+isArray(value)?value:void 0}catch{return void 0}}function redact(message,requests,token){const secrets=[...requests.flatMap(({lockId,requestId})=>[lockId,requestId]),
+token];let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(secret,"***");return text.split("\n").map(sanitize).join("; ")}function decodeResponse({
+status,contentType,text},requests,token){const body=parseObject(text);if(status===200&&body)return body;const isMethodRejected=REJECTION_STATUSES.includes(status)||
+body?.code==="unimplemented";const isRateLimited=status===RATE_LIMITED.http;if(typeof body?.code!=="string"){const kind2=sanitize(contentType??"no content type");
+const error2=new import_error_classes.Unavailable(`not a redlockd response (HTTP ${status}, ${kind2}); check the address and any load balancer`);throw withFailureDetails(
+error2,{isMethodRejected,isRateLimited})}const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(redact(body.message??body.code,requests,token));
+const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===`google.rpc.${type}`)?.debug;const info=detail(
+"ErrorInfo");if(info?.reason==="MIXED_GROUPS")throw withFailureDetails(error,{isResponse:true,mixedPrefixes:String(info.metadata?.prefixes??"")});const delay=detail(
+"RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;const isUnavailable=UNAVAILABLE_CODES.includes(body.code);throw withFailureDetails(
+error,{isResponse:true,isUnavailable,isMethodRejected,isRateLimited,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,requests,token){
+const{results}=decodeResponse(response,requests,token);if(!Array.isArray(results)||results.length!==requests.length){throw new import_error_classes.Unavailable(
+"the batch response does not have one result per call; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>result?.failed?decodeFailure(
+result.failed,requests[index],token):result??{})}}function decodeFailure({code,message,field,retryAfter},request,token){const text=redact(message||`the call fai\
+led with gRPC status ${code}`,[request],token);const error=new(FINAL_ERRORS[CODE_NAMES[code]]??import_error_classes.Unavailable)(text);const isRateLimited=code===
+RATE_LIMITED.grpc;const isUnavailable=UNAVAILABLE_CODES.includes(code);try{return withFailureDetails(error,{isResponse:true,isUnavailable,isRateLimited,field,retryAfter:retryAfter?
+parseDuration(retryAfter):void 0})}catch(malformed2){return malformed2}}var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
+new SharedArrayBuffer(CELLS_PER_PAGE*BigInt64Array.BYTES_PER_ELEMENT)),index:0}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock,sent,{
+servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock.now())+parseDuration(validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock,notice,{
+page,index}){this.#clock=clock;this.#notice=notice;this.#page=page;this.#index=index}static from(clock,notice,end,cell){Atomics.compareExchange(cell.page,cell.index,
+0n,toWholeMs(end-notice));return new _Deadline(clock,notice,cell)}get#value(){return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.
+compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.
+max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;
+if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<
+0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(
+this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises2=require("node:timers/promises");var import_node_crypto=require("node:crypto");var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.
+length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
+function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=spec;const exclusiveMode=and?.length||subtree||
+atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),
+requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;return message}function parseContended(requestedName,{owner="",
+reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||
+requestedName,owner,reason,...times})}function parseGrant(clock,sent,granted,minValidity){const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);
+if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a valid grant nor \
+a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock,sent,granted);if(expiry-minValidity<=clock.now())throw new import_error_classes.Unavailable(
+"the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock,sent,{...granted,validity:granted.holdFor});return{
+lockId,token,slot,expiry,holdEnd}}var import_node_fs2=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\ufeff/,"").trim();if(token.length<=
+MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(`${file}: expected one token of printable ASCII without spaces`)}var contexts=new WeakMap;
+function tlsContext(credentials){const{caFile,certFile,keyFile}=credentials;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs2.default.readFileSync(
+file,"utf8"):void 0);const latest=contexts.get(credentials);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
+key]=contents;for(const[index,file]of[caFile,certFile,keyFile].entries()){if(file&&!contents[index]?.includes("-----BEGIN "))throw new Error(`${file}: expected \
+a file in PEM format`)}const context=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials,{contents,context});return context}var import_node_net=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\/1\.[01] [1-5]\d\d(?: [^\r\n]*)?(?:\r\n[\w!#$%&'*+.^`|~-]+:[^\r\n]*)*$/;
+var USED_HEADER=/\r\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\da-f]{1,16}[ \t]*(?:;.*)?$/i;var malformed=problem2=>new Error(
+`the response ${problem2}; check that the address is a redlockd proxy`);var ResponseParser=class{#state="head";#input="";#body="";#missing=0;#status=0;#contentType;#isKeepAlive=false;bytesReceived=0;get isReusable(){
+return this.#state==="done"&&this.#isKeepAlive&&this.#input===""}push(bytes){this.bytesReceived+=bytes.length;if(this.bytesReceived>MAX_RESPONSE_BYTES)throw malformed(
+"is larger than 4 MiB");this.#input+=bytes;while(this.#state!=="done")if(!this.#advance())return void 0;return this.#response()}end(){return this.#state==="unti\
+lClose"?this.#response():void 0}#response(){const text=/[\x80-\xff]/.test(this.#body)?Buffer.from(this.#body,"latin1").toString():this.#body;return{status:this.#status,
+contentType:this.#contentType,text}}#advance(){const state=this.#state;if(state==="body"||state==="chunk"||state==="untilClose"){const count=Math.min(this.#missing,
+this.#input.length);this.#body+=this.#input.slice(0,count);this.#input=this.#input.slice(count);this.#missing-=count;if(this.#missing>0)return false;this.#state=
+state==="chunk"?"chunkEnd":"done";return true}if(state==="head"&&!VERSION_PREFIX.startsWith(this.#input.slice(0,VERSION_PREFIX.length)))throw malformed("is not \
+HTTP/1.1");const text=this.#takeUntil(state==="head"?"\r\n\r\n":"\r\n");if(text===void 0)return false;if(state==="head"){this.#parseHead(text)}else if(state==="\
+chunkSize"){if(!CHUNK_SIZE.test(text))throw malformed("has an invalid chunk size");this.#missing=parseInt(text,16);this.#state=this.#missing>0?"chunk":"trailer"}else if(state===
+"chunkEnd"){if(text!=="")throw malformed("has a chunk that exceeds its declared size");this.#state="chunkSize"}else if(text===""){this.#state="done"}return true}#takeUntil(delimiter){
+const input=this.#input;const index=input.indexOf(delimiter);const size=index<0?input.length:index+delimiter.length;if(size>MAX_HEAD_BYTES)throw malformed("has \
+a header section or line that is larger than 16 KiB");if(index<0)return void 0;this.#input=input.slice(size);return input.slice(0,index)}#parseHead(head){if(!HEAD.
+test(head))throw malformed("has an invalid status line or header");const status=Number(head.slice(9,12));if(status===101)throw malformed("switches to another pr\
+otocol");if(status<200)return;this.#status=status;const{contentType,length,encoding,connection}=parseHeaders(head);this.#contentType=contentType;this.#isKeepAlive=
+!/\bclose\b/.test(connection)&&(head.startsWith("HTTP/1.1")||/\bkeep-alive\b/.test(connection));if(status===204||status===304){this.#state="done"}else if(encoding!==
+void 0){if(encoding!=="chunked")throw malformed("has an unsupported transfer encoding");if(length!==void 0)throw malformed("has both a content length and a tran\
+sfer encoding");this.#state="chunkSize"}else{if(length!==void 0&&!/^\d{1,15}$/.test(length))throw malformed("has an invalid content length");this.#missing=Number(
+length??Infinity);this.#state=length===void 0?"untilClose":"body"}}};function parseHeaders(head){const text=head.toLowerCase();const headers={contentType:void 0,
+length:void 0,encoding:void 0,connection:""};for(let match;match=USED_HEADER.exec(text);){const value=match[2].trim();if(match[1]==="content-type")headers.contentType=
+value;else if(match[1]==="connection")headers.connection+=`,${value}`;else if(match[1]==="content-length")headers.length=headers.length===void 0?value:`${headers.
+length},${value}`;else headers.encoding=headers.encoding===void 0?value:`${headers.encoding},${value}`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var MAX_JOIN_AGE=500;var REFRESH_TIMEOUT=100;var pending=new Map;var lastAnswers=new Map;var unresolved=new Set;async function refresh(host,options){const started=performance.now();const latest=pending.get(host);if(latest&&started-latest.started<MAX_JOIN_AGE)return latest.
+answer;const answer=new Promise(resolve=>import_node_dns.default.lookup(host,options,(...result2)=>resolve(result2)));pending.set(host,{started,answer});unresolved.
+delete(host);const result=await answer;if(pending.get(host)?.answer===answer)pending.delete(host);if(!result[0])lastAnswers.set(host,result);return result}async function resolveHost(host,options){
+const refreshed=refresh(host,options);for(const other of unresolved)refresh(other,options).catch(()=>{});if(!lastAnswers.has(host))return refreshed;await Promise.
+race([refreshed,new Promise(resolve=>setTimeout(resolve,REFRESH_TIMEOUT).unref())]);return lastAnswers.get(host)??refreshed}function sharedLookup(host,options,callback){
+resolveHost(host,options).then(answer=>callback(...answer),error=>callback(error,[]))}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
+target,isEncrypted},credentials,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net.default.connect(options);const servername=credentials.
+serverName||("host"in target&&!import_node_net.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
+credentials),servername})}function nameMismatch(socket,{target,isEncrypted},{serverName}){if(!process.versions.bun||!isEncrypted||!("host"in target))return void 0;
+return import_node_tls2.default.checkServerIdentity(serverName||target.host,socket.getPeerCertificate())}var closedEarlyError=()=>Object.assign(new Error("the c\
+onnection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{openedAt=performance.now();#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials,onIdle){
+this.#onIdle=onIdle;const callback=(size,buffer)=>{this.#receive(buffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials,{buffer:readBuffer,
+callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=nameMismatch(
+this.#socket,route2,credentials);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.
+parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),
+false))}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){return this.#isReused}send(encode2,onOutcome){const exchange={
+isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode:encode2,parser:new ResponseParser,onOutcome};if(this.#isConnected)
+this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
+encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
+this.#closeTimer=setTimeout(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;
+try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(
+new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.
+writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??
+"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{
+clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(`the ${what} must consist of printable ASCII without spaces`)}var RequestEncoder=class{#fixedHead;constructor(authority){
+this.#fixedHead=` HTTP/1.1\r
+host: ${checkPrintable("host",authority)}\r
+content-type: application/json\r
+`}prepare(path,token,body,proxyTimeout,headers){const authorization=token===void 0?"":`authorization: Bearer ${checkPrintable("bearer token",token)}\r
+`;const timeout=proxyTimeout===void 0?"":`connect-timeout-ms: ${proxyTimeout}\r
+`;const head=`POST ${checkPrintable("path",path)}${this.#fixedHead}${authorization}${timeout}${headers}`;return()=>{const text=typeof body==="string"?body:body();
+return`${head}content-length: ${Buffer.byteLength(text)}\r
+\r
+${text}`}}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\r\n";var METHOD_PATHS={Acquire:"/redlock.v1.LockSe\
+rvice/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/\
+Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"";var STATE={held:0,releaseQueued:1,releaseSent:2,released:3,taken:4};var LEASES_PER_PAGE=256;function newLeasePage(){const buffer=new SharedArrayBuffer(LEASES_PER_PAGE*
+(BigInt64Array.BYTES_PER_ELEMENT+1));const deadlines=new BigInt64Array(buffer,0,LEASES_PER_PAGE);return{deadlines,states:new Int8Array(buffer,deadlines.byteLength)}}
+var advance=({states,index},state)=>Atomics.compareExchange(states,index,state-1,state)===state-1;var import_node_timers=__toESM(require("node:timers"),1);var import_promises=require("node:timers/promises");var{setTimeout:setTimeout2,clearTimeout:clearTimeout2}=import_node_timers.default;var MAX_IDLE_PERIODS=3;var DirectConnection=class{#connection;#encoder;#timer;#idlePeriods=0;#isBusy=false;#isRetired=false;#onTimeout=()=>{};constructor(address2,credentials){
+const target=route(address2);this.#encoder=new RequestEncoder(target.authority);this.#connection=new HttpConnection(target,credentials,()=>{});this.#timer=setTimeout2(
+()=>this.#onTimer(),CALL_TIMEOUT).unref()}get isOpen(){return this.#connection.isOpen}get hasConnected(){return this.#connection.hasConnected}get isReady(){return!this.#isBusy&&
+this.hasConnected&&this.isOpen}post(path,token,body,onOutcome){this.#isBusy=true;this.#idlePeriods=0;this.#timer.refresh();const exchange=this.#connection.send(
+this.#encoder.prepare(path,token,body,PROXY_TIMEOUT,extraHeaders(path)),outcome=>{this.#isBusy=false;if(this.#isRetired)this.destroy();onOutcome(outcome)});this.#onTimeout=
+()=>{exchange.close(CALL_TIMEOUT);onOutcome(withFailureDetails(new import_error_classes.Unavailable("the request timed out"),{isTimeout:true}))}}retire(){this.#isRetired=
+true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout2(this.#timer);this.#connection.destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.
+yield();if(this.#idlePeriods===0)return;if(this.#isBusy)this.#onTimeout();else if(this.isReady&&this.#idlePeriods<MAX_IDLE_PERIODS)this.#timer.refresh();else this.
+destroy()}};var MAX_CONNECTIONS=8;var OFFER_TIMEOUT=5e3;var FAILURE_PAUSE=5e3;var MIN_OFFERS=8;var DirectPool=class{proxy=0;#settings;#clock;#connections=[];#offers=0;#offeredUntil=0;#pausedUntil=0;constructor(settings,clock){
+this.#settings=settings;this.#clock=clock}offer(proxy){const now=this.#clock.now();if(now<this.#pausedUntil)return;const wasIdle=now>this.#offeredUntil&&!this.#connections.
+some(({isOpen})=>isOpen);if(wasIdle||proxy!==this.proxy)this.#reset();this.proxy=proxy;this.#offers++;this.#offeredUntil=now+OFFER_TIMEOUT}pause(){this.#pausedUntil=
+this.#clock.now()+FAILURE_PAUSE;this.#reset()}find(){if(this.#offers<MIN_OFFERS||this.#clock.now()>this.#offeredUntil)return void 0;const ready=this.#connections.
+find(({isReady})=>isReady);if(!ready)this.#grow();return ready}#grow(){const latest=this.#connections.at(-1);if(latest&&!latest.hasConnected){if(!latest.isOpen)
+this.pause();return}this.#connections=this.#connections.filter(({isOpen})=>isOpen);if(this.#connections.length===MAX_CONNECTIONS)return;try{this.#connections.push(
+new DirectConnection(this.#settings.servers[this.proxy],this.#settings.credentials))}catch{this.pause()}}#reset(){this.#offers=0;for(const connection of this.#connections.
+splice(0))connection.retire()}};var MAX_BATCH_CALLS=32;var MIN_TTL=1e3;function isPlain({ttl,wait,slots,atMostEvery,atMostFor,shared,and,subtree,owner,reason=""}){const isExclusive=slots===1&&
+!shared&&and===void 0&&subtree===void 0;const hasHoldLimit=atMostEvery>0||atMostFor<Infinity;return isExclusive&&!hasHoldLimit&&wait===0&&ttl>=MIN_TTL&&typeof owner===
+"string"&&typeof reason==="string"}var kind=call=>"spec"in call?"acquire":"release";function encode(calls){if(calls.length===1)return{path:METHOD_PATHS["spec"in
+calls[0]?"Acquire":"Release"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acquire:call.request}:{release:call.request});return{path:CALL_BATCH_PATH,
+message:{calls:items}}}function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(()=>outcome instanceof Error?outcome:new Error(String(outcome)));
+const requests=calls.map(({request})=>request);try{if(calls.length===1)return[decodeResponse(outcome,requests,token)];const{results}=decodeBatchResponse(outcome,
+requests,token);return calls.map((call,index)=>results[index]instanceof Error?results[index]:results[index][kind(call)]??{})}catch(error){const isRejected=calls.
+length>1&&(error instanceof import_error_classes.Invalid||failureDetails(error).isMethodRejected);return isRejected?void 0:calls.map(()=>error)}}var DirectCalls=class{#clock;#tokenFile;#owner;#unsent;#inFlight=new Set;#page=newLeasePage();#nextIndex=0;#isClosed=false;#onDrained=()=>{};constructor(settings,clock,owner){
+this.pool=new DirectPool(settings,clock);this.#clock=clock;this.#tokenFile=settings.credentials.tokenFile;this.#owner=owner}acquire(id,spec){const batch=this.#openBatch();
+if(batch)this.#add(batch,{id,request:firstRequest(spec,newRequestId()),spec});else this.#owner.postAcquire(id,spec)}release(task,lease){const batch=advance(lease,
+STATE.releaseQueued)&&this.#openBatch();if(batch&&batch.proxy===lease.proxy)this.#add(batch,{id:task.id,request:{lockId:lease.lockId},lease,task});else this.#owner.
+post(task)}flush(){const batch=this.#unsent;if(!batch)return;this.#unsent=void 0;const token=this.#readToken();batch.calls=batch.calls.filter(call=>{const canSend=batch.
+connection.isReady&&("spec"in call||advance(call.lease,STATE.releaseSent));if(!canSend)this.#handOver(call);return canSend});if(batch.calls.length===0)return;const{
+path,message}=encode(batch.calls);const sent=this.#clock.now();this.#inFlight.add(batch);batch.connection.post(path,token,JSON.stringify(message),outcome=>{const results=decode(
+batch.calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,sent,results);else this.#releaseLateGrants(batch,results);if(this.#inFlight.size===
+0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)
+if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{
+connection,calls,proxy}of this.#inFlight){connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.
+clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;import_promises2.scheduler.
+yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){
+try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.
+length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];
+if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(
+call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.
+id);grants.push(grant)});if(ids.length===0)return;const announcement={ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;
+this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof
+Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){const{name,ttl,notice}=call.spec;let grant;try{if(response.contended)return this.#owner.
+settle(call.id,{error:serializeError(parseContended(name,response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(
+call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;const index=this.#nextIndex++;const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.
+deadlines,index});const direct={lockId,proxy,states:this.#page.states,index};this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,
+lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTC\
+OME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.
+id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){const details=failureDetails(error);const mayHaveRun="spec"in call?!details.
+isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();
+this.#handOver(call,first)}#handOver(call,first){if("lease"in call)this.#owner.post({...call.task,first});else if(!this.#isClosed)this.#owner.postAcquire(call.id,
+call.spec,first&&{...first,requestId:call.request.requestId})}#withdraw({spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,
+requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
 watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===
-0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
+0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
 this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared);this.#periodEnd=
 spec.atMostEvery?Date.now()+spec.atMostEvery:0}get signal(){return this.#loss.signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)
 this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&this.#isLost?this.signal.reason:void 0}get hasUndecidedPeriod(){return this.#periodEnd>
@@ -101,9 +252,9 @@ const name=sanitize(this.name);if(this.#isShared&&!inner.shared){throw new impor
 t \`shared\` or lock the outer block exclusively`)}const{slots}=this.#spec;if(slots>Math.max(inner.slots,1)){throw new import_error_classes.Invalid(`cannot re-e\
 nter the semaphore ${name} with fewer than its ${slots} slots; set the same \`slots\` on both blocks`)}}release(){this.#released??=this.#backend.release(this.hasFailed);
 this.#noticeWait?.abort();return this.#released}async shutDown(){const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was \
-closed",notice);this.#noticeWait??=new AbortController;if(!this.#released)await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(
+closed",notice);this.#noticeWait??=new AbortController;if(!this.#released)await(0,import_promises3.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(
 ()=>{});if(!this.hasUndecidedPeriod)await this.release().catch(()=>{})}async waitForDecision(){const options={signal:this.#noticeWait?.signal,ref:false};while(this.
-hasUndecidedPeriod){await(0,import_promises.setTimeout)(Math.min(this.#periodEnd-Date.now(),MAX_TIMER_DELAY),void 0,options).catch(()=>{})}await this.release().
+hasUndecidedPeriod){await(0,import_promises3.setTimeout)(Math.min(this.#periodEnd-Date.now(),MAX_TIMER_DELAY),void 0,options).catch(()=>{})}await this.release().
 catch(()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid("downgrade requi\
 res an exclusive lock; do not call it on a `shared` or `subtree` lock")}this.#isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.isValid)this.
 signal.throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.
@@ -117,38 +268,49 @@ word).startsWith("-"))current=optionName(word);return!names.includes(current)});
 process.env.NODE_OPTIONS??"",LOADER_OPTIONS);for(;;){try{return new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData,
 execArgv:[],env:{...process.env,NODE_OPTIONS:options}})}catch(error){const{code,message}=error;if(code!=="ERR_WORKER_INVALID_EXEC_ARGV"||!options)throw error;const accepted=withoutOptions(
 options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","lockFixed","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(
-outcome.error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
-this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){return signal?
-this.#lockCancellably(spec,signal):this.#startLease(++this.#lastId,"lock",spec)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;
-const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener(
-"abort",cancel)}}async lockFixed(spec,observer){const id=++this.#lastId;const grant=unwrap(await this.#send({id,task:"lockFixed",spec},response=>{this.#fixedLeases.
-set(id,observer);return response}));return{token:grant.token,validFor:()=>grant.validUntil-this.#clock.now(),extend:async duration=>{grant.validUntil=await this.#call(
-{task:"extend",lease:id,name:spec.name,duration})},release:async()=>this.#fixedLeases.delete(id)&&this.#call({task:"release",lease:id,validUntil:null})}}attach(lockId,spec){
-return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async revoke(revocation){return this.#call(
-{task:"revoke",revocation})}async close(){this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.
-values()].map(lease=>lease.shutDown()));flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];
-const stopped=this.#stopAfter(undecided);if(undecided.length===0)await stopped}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));
-await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(
-this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(
-message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(
-await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);
-if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.
-unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){
-const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
-if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(
-message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end(
-{task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrad\
-e",lease:id})});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});const removeExitHook=onProcessExit(
-done=>{publishTime(timeCell);for(const[id,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id});worker.postMessage({task:"f\
-lush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(
-messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();
-this.#onExit(reason)});worker.unref();return worker}#onMessage(message){if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(message);const lease=this.#leases.
-get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
-message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({id,lost,isReleased}){const observer=this.#fixedLeases.
-get(id);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
-deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
-settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason);for(const id of[...this.#fixedLeases.
-keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
+outcome.error);return outcome.result}var identity=value=>value;var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#direct;#releasing=new Set;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
+this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){if(signal)
+return this.#lockCancellably(spec,signal);if(this.#direct&&isPlain(spec)&&!this.#releasing.has(spec.name))return this.#lockDirectly(this.#direct,spec);return this.#startLease(
+++this.#lastId,"lock",spec)}async#lockDirectly(direct,spec){const id=++this.#lastId;const call=this.#expectLease(id,"lock",spec);direct.acquire(id,spec);return unwrap(
+await call.settled)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener(
+"abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){const id=++this.#lastId;
+const grant=unwrap(await this.#send({id,task:"lockFixed",spec},response=>{this.#fixedLeases.set(id,observer);return response}));return{token:grant.token,validFor:()=>grant.
+validUntil-this.#clock.now(),extend:async duration=>{grant.validUntil=await this.#call({task:"extend",lease:id,name:spec.name,duration})},release:async()=>this.#fixedLeases.
+delete(id)&&this.#call({task:"release",lease:id,validUntil:null})}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){
+return this.#call({task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){const drained=this.#direct?.close();
+this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
+await this.#keepAliveUntil(drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(
+undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,"wait",identity);await promise;call.settle(
+{})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));
+await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id,task,spec,lockId);const call=this.#expectLease(
+id,task,spec);call.cell=cell;return unwrap(await call.settled)}#postAcquire(id,task,spec,lockId,first){const cell=nextCell(this.#lastCell);const message={id,task,
+spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)message.page=cell.page;this.#post(message);
+return this.#lastCell=cell}#expectLease(id,task,spec){const call=this.#expect(id,task,response=>{if(response.offeredProxy!==void 0)this.#direct?.pool.offer(response.
+offeredProxy);return this.#addLease(id,spec,call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline,response)});return call}async#release(lease,name,failed,deadline,direct){
+if(!this.#leases.delete(lease))return false;const validUntil=deadline.isLost?null:deadline.end;const task={id:++this.#lastId,task:"release",lease,failed:Boolean(
+failed),validUntil};const call=this.#expect(task.id,task.task,identity);call.releasedName=name;if(direct&&this.#direct&&validUntil!==null)this.#direct.release(task,
+direct);else this.#post(task);return unwrap(await call.settled)}async#call(message){message.id=++this.#lastId;return unwrap(await this.#send(message,identity))}#send(message,convert){
+this.#prepareWorker();this.#post(message);return this.#expect(message.id,message.task,convert).settled}#prepareWorker(){this.#worker??=this.#start();this.#direct?.
+flush()}#post(message){const name=this.#calls.get(message.id)?.releasedName;if(name)this.#releasing.add(name);this.#worker?.postMessage(message)}#expect(id,task,convert){
+if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(call.releasedName)
+this.#releasing.delete(call.releasedName);if(this.#calls.size===0)this.#worker?.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.
+response)})}});const call={task,settle,settled,cell:void 0,releasedName:void 0};this.#calls.set(id,call);return call}#cancel(id,reason){const call=this.#calls.get(
+id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(
+task))this.#cancel(id,closedError())}#addLease(id,spec,deadline,{name,token,slot,direct}){const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>this.#release(
+id,name,failed,deadline,direct),detach:async()=>this.#leases.delete(id)&&this.#call({task:"detach",lease:id}),downgrade:()=>{direct=void 0;return this.#call({task:"\
+downgrade",lease:id})}});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});this.#direct=
+new DirectCalls(this.#settings,this.#clock,{settle:(id,outcome)=>this.#calls.get(id)?.settle(outcome),post:message=>this.#post(message),postAcquire:(id,spec,first)=>{
+const call=this.#calls.get(id);if(call)call.cell=this.#postAcquire(id,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);
+this.#direct?.abort();for(const[id,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});
+let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(
+message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});
+worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(
+message);const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.
+renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({
+id,lost,isReleased}){const observer=this.#fixedLeases.get(id);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{
+name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=
+void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
+reason)});for(const lease of leases)lease.lose(reason);for(const id of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
 aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))
 throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);
 checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(
@@ -169,13 +331,13 @@ const held2=await this.#campaign(spec,signal);if(!held2)continue;const{failure,l
 held2.signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.error;if(!failure&&options.repeat===false)return}}finally{keepAlive.close()}}#runBlock(held2,work,stopSignal){
 if(held2.holders>0||!held2.hasUndecidedPeriod)return runBlock(held2,work,stopSignal);const ended=Promise.resolve().then(()=>runBlock(held2,work,stopSignal));const job={
 held:held2,ended};this.#jobs.add(job);return ended.finally(()=>this.#jobs.delete(job))}async#campaign(spec,signal){try{return await this.#backend.lock(spec,signal)}catch(error){
-if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,
+if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))throw error;return(0,import_promises4.setTimeout)(LEAD_RETRY_DELAY,
 void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async forceRelease(name,options={}){if(typeof name!=="string")throw new import_error_classes.Invalid(
 "the lock name must be a string");checkKeys(options,["reason"],'{ reason: "the worker was replaced" }');return this.#openBackend().revoke({name,reason:options.reason||
 "released by name"})}async close(){const jobsEnded=this.#interruptJobs();if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await Promise.
 all([this.#closed,jobsEnded])}async#interruptJobs(){const jobs=[...this.#jobs].filter(({held:held2})=>held2.hasUndecidedPeriod);const others=jobs.filter(({held:held2})=>!isInsideJob(
 held2));for(const{held:held2}of others)held2.isInterrupted=true;if(others.length===0||others.length<jobs.length)return;const timer=new AbortController;await Promise.
-race([Promise.all(others.map(({ended})=>ended)),(0,import_promises2.setTimeout)(JOB_STOP_TIMEOUT,void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){
+race([Promise.all(others.map(({ended})=>ended)),(0,import_promises4.setTimeout)(JOB_STOP_TIMEOUT,void 0,{signal:timer.signal})]);timer.abort()}async[Symbol.asyncDispose](){
 await this.close()}[INTERNALS](){return{backend:this.#openBackend(),owner:this.#owner}}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid("\
 the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().tryLock(name,options);var attach=async(lockId,options)=>defaultClient().
 attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,work);var lead=async(name,options,work)=>defaultClient().lead(name,
@@ -195,26 +357,26 @@ get(`${task?.name}:${date.toISOString()}`)}async#isOnHold(name){try{if(await thi
 release().catch(()=>{});return false}catch(error){if(error instanceof import_error_classes.Contended)return error.holdLeft!==null;if(error instanceof import_error_classes.NotAllowed)
 return false;throw error}}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.
 has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,
-now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){
-const firstTtl=Math.max(duration,MIN_TTL);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,
-and,ttl:firstTtl,atMostEvery:0}:{...common,ttl:MIN_TTL,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var RETRY_TIMEOUT=1e4;var MIN_TTL2=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;function fixedSpec([name,...and],duration,wait,owner){
+const firstTtl=Math.max(duration,MIN_TTL2);const common={name,owner,firstTtl,wait,notice:0,slots:1,atMostFor:Infinity,isFixed:true};return and.length>0?{...common,
+and,ttl:firstTtl,atMostEvery:0}:{...common,ttl:MIN_TTL2,atMostEvery:firstTtl}}var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
-const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
-ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
+const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL2);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
+ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL2?Math.min(wanted,
 expiry):wanted}finally{this.#schedule()}}release(){this.stop();return this.#stored.release(this.#storedUntil)}stop(){this.#isStopped=true;this.#unschedule()}async#renew(ttl,retryUntil){
 const expiry=await this.#stored.renew(ttl,retryUntil);this.#storedUntil=Math.max(this.#storedUntil,expiry);return expiry}#unschedule(){this.#generation++;for(const cancel of this.#cancelTimers.
 splice(0))cancel()}#schedule(){this.#unschedule();if(this.#isStopped)return;const{at,now}=this.#stored;this.#cancelTimers.push(at(this.#end,()=>this.#finish()));
 if(this.#storedUntil>=this.validUntil)return;const left=this.#storedUntil-now();this.#cancelTimers.push(at(now()+left/3,()=>this.#renewInBackground()));this.#cancelTimers.
 push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy renewed it in time")))}async#renewInBackground(){const{at,now}=this.#stored;const generation=this.#generation;
-const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL),retryUntil).then(()=>void 0,error2=>error2);
-if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or was revoked");else
-this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.onLost(reason)}#finish(){
-this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL2),retryUntil).then(()=>void 0,
+error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or \
+was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.
+onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var import_node_timers2=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
 2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
-child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY2=2**31-1;var{setImmediate}=import_node_timers.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY2=2**31-1;var{setImmediate}=import_node_timers2.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
 if(instant===Infinity&&!keepsAlive)return()=>{};let timer;const cancel=()=>{clearTimeout(timer);this.#pending.remove(entry)};const fire=()=>{cancel();callback()};
 const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY2?()=>arm(left-MAX_TIMER_DELAY2):fire,Math.min(left,MAX_TIMER_DELAY2));if(!keepsAlive)timer.unref?.()};const entry=this.#pending.
 add(instant,fire);arm(Math.max(instant-Date.now(),0));return cancel}catchUp(){if(this.#isCatchingUp)return;this.#isCatchingUp=true;while(this.#pending.minKey<=Date.
@@ -235,7 +397,7 @@ quired with `shared` or `subtree`");this.#locks.downgrade(this.#entry)}async det
 if(this.#isReleased)return false;this.#isReleased=true;this.#forget();return this.#locks.release(this.#entry,!failed)}#forget(){this.#entry.holders.delete(this);
 this.#cancelLoss();this.#cancelMaxHold();this.#onForget()}#scheduleEnd(){const{alarms}=this.#locks;this.#cancelLoss();if(!this.#isLost)this.#cancelLoss=alarms.at(
 Math.min(this.#expiry,this.#maxHoldEnd)-this.#notice,()=>this.#signalLoss());this.#locks.expireAt(this.#entry,Math.max(...[...this.#entry.holders].map(holder=>holder.#expiry)))}#signalLoss(){
-this.held.lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL2=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL2,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
+this.held.lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL3=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL3,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
 owner:128,reason:256,keys:16<<10};var MAX_SLOTS=1e3;var MAX_NAMES=64;var MAX_KEYS=256;function check(isValid,message){if(!isValid)throw new import_error_classes.Invalid(
 message)}function checkRange(what,value,min,max,setting){const isInRange=typeof value==="number"&&value>=min&&value<=max;check(isInRange,`${what} is ${sanitize(
 value)}; the allowed range is ${min} to ${max}${setting?` (${setting})`:""}`)}function checkText(what,text,maxBytes){if(typeof text!=="string")throw new import_error_classes.Invalid(
@@ -253,16 +415,16 @@ map(({key})=>key);const bytes=Buffer.byteLength(keys.join(""));const size=`count
 subtree,slots}){check(typeof(subtree??false)==="boolean","subtree must be true or false");check(!(shared&&subtree),"a subtree lock is always exclusive; omit `su\
 btree` or `shared`");check(Number.isInteger(slots),"slots must be a whole number");if(slots===0||slots===1)return;checkRange("slots",slots,1,MAX_SLOTS);check(!shared&&
 !subtree&&!and?.length,"a semaphore cannot be `shared`, lock a `subtree` or have more names; omit `slots` or that option");checkText("the name of a semaphore",name,
-MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL2,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&
-spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,MIN_TTL2,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??
+MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL3,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&
+spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,MIN_TTL3,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??
 "",MAX_BYTES.owner);check(!spec.owner?.includes(";"),`the owner "${sanitize(spec.owner)}" must not contain a semicolon`);checkReason(spec.reason??"")}var LOCK_ID_PREFIX="fake-";var unavailableError=()=>new import_error_classes.Unavailable("the fake service is unavailable; set `isAvailable` to true");var FakeLocks=class{alarms=new Alarms;#isAvailable=true;#entries=new Set;#keys=new Map;#waiters=new Set;#lastToken=0;constructor(limits){
 this.limits=limits}get isAvailable(){return this.#isAvailable}set isAvailable(value){this.alarms.catchUp();this.#isAvailable=value;for(const{holders}of this.#entries)
 for(const holder of holders)holder.setRenewed(value);if(!value)this.fail([...this.#waiters],unavailableError)}connect(){this.alarms.catchUp();if(!this.#isAvailable)
 throw unavailableError()}findLease(lockId){return[...this.#entries].find(entry=>entry.lockId===lockId&&entry.isLease)}holderOf(key){return this.holdersOf(key).at(
 -1)}holdersOf(key){return[...this.#keys.get(key)?.keys()??[]]}covering(name){this.alarms.catchUp();return[...this.#entries].filter(({spec,slot})=>namesOf(spec).
 some(own=>own===name||slotName(own,slot)===name||spec.subtree&&name.startsWith(`${own}/`)))}enqueue(waiter){this.#waiters.add(waiter);this.#serveWaiters()}refuse(waiter){
-this.fail([waiter],()=>this.#contended(waiter.spec,waiter.blockedAt))}fail(waiters,error){const failures=waiters.filter(waiter=>this.#waiters.delete(waiter)).map(
-waiter=>({waiter,error:error()}));if(failures.length>0)this.#serveWaiters();for(const{waiter,error:error2}of failures)waiter.onFailure(error2)}expireAt(entry,instant){
+this.fail([waiter],()=>this.#contended(waiter.spec,waiter.blockedAt))}fail(waiters,error){const failures2=waiters.filter(waiter=>this.#waiters.delete(waiter)).map(
+waiter=>({waiter,error:error()}));if(failures2.length>0)this.#serveWaiters();for(const{waiter,error:error2}of failures2)waiter.onFailure(error2)}expireAt(entry,instant){
 if(!entry.isLease)return;entry.cancelExpiry();entry.expiry=instant;entry.cancelExpiry=this.alarms.at(instant,()=>this.release(entry,true))}release(entry,keepsHold){
 const wasHeld=entry.isLease;keepsHold&&=entry.holdUntil>Date.now();if(!wasHeld&&(keepsHold||!this.#entries.has(entry)))return false;this.#endLease(entry);const remove=()=>{
 this.#remove(entry);this.#serveWaiters()};if(!keepsHold){remove()}else{this.#setClaims(entry,entry.claims.filter(({isShared})=>!isShared));entry.cancelExpiry=this.
@@ -293,7 +455,7 @@ this.#waiters.delete(waiter);signal?.removeEventListener("abort",cancel)};const 
 reject(error)}};const cancel=()=>locks.fail([waiter],()=>signal?.reason);const cancelTimeout=locks.alarms.at(Date.now()+spec.wait,()=>locks.refuse(waiter),true);
 this.#waiters.add(waiter);signal?.addEventListener("abort",cancel);locks.enqueue(waiter);if(spec.wait===0)locks.refuse(waiter)})}async attach(lockId,spec){this.#locks.
 connect();if(!lockId.startsWith(LOCK_ID_PREFIX))throw new import_error_classes.Invalid("the lock ID is malformed; pass the string to which `detach` resolved");const entry=this.#locks.
-findLease(lockId);if(!entry)throw notAttachedError();checkRange("ttl",Math.round(spec.ttl),MIN_TTL2,Infinity);return this.#addLease(spec,entry)}async leader(name){
+findLease(lockId);if(!entry)throw notAttachedError();checkRange("ttl",Math.round(spec.ttl),MIN_TTL3,Infinity);return this.#addLease(spec,entry)}async leader(name){
 this.#locks.connect();checkName(name);const holder=this.#locks.holderOf(name);return holder?holder.spec.owner??"":null}async revoke({name,reason,ownerSuffix:ownerSuffix2=""}){
 this.#locks.connect();checkName(name);checkReason(reason);const holders=this.#locks.holdersOf(name).filter(({spec})=>(spec.owner??"").endsWith(ownerSuffix2));for(const entry of holders)
 this.#locks.revokeName(entry,name);return holders.length>0}async close(){this.#locks.fail([...this.#waiters],closedError);await Promise.all([...this.#leases].map(
@@ -302,24 +464,24 @@ const held2=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held2))
 this.#locks.isAvailable=value}client(options={}){return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const locks=this.#locks;
 const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
 granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
-covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto2=require("node:crypto");var import_promises3=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
-()=>clearTimeout(timer))})}var import_node_buffer=require("node:buffer");var import_node_crypto=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto.createHash)(
+covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};var drop_in_exports={};__export(drop_in_exports,{defineRedlock:()=>defineRedlock});var import_node_crypto3=require("node:crypto");var import_promises5=require("node:timers/promises");function waitAtMost(promise,timeout){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve("overdue"),timeout);promise.then(resolve,reject).finally(
+()=>clearTimeout(timer))})}var import_node_buffer=require("node:buffer");var import_node_crypto2=require("node:crypto");var MAX_KEY_BYTES=400;var HASH_PREFIX="sha256:";var sha256=data=>(0,import_node_crypto2.createHash)(
 "sha256").update(data).digest("hex");var toBytes=key=>Buffer.isBuffer(key)?key:Buffer.from(String(key??""));function nameMapping(namespace,clients){const[{db,prefix}]=[
 ...clients].map(({isCluster,options})=>({db:isCluster?0:Number(options?.db??0),prefix:toBytes(options?.keyPrefix)})).sort((one,other)=>one.db-other.db||one.prefix.
-compare(other.prefix));return resource=>{const key=Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPlain=key.length<=MAX_KEY_BYTES&&
-(0,import_node_buffer.isUtf8)(key)&&!new RegExp("\\p{Cc}","u").test(text)&&!text.startsWith(HASH_PREFIX);return`${namespace}/${db}/${isPlain?text:HASH_PREFIX+sha256(
+compare(other.prefix));return resource=>{const key=Buffer.concat([prefix,toBytes(resource)]);const text=key.toString();const isPlain2=key.length<=MAX_KEY_BYTES&&
+(0,import_node_buffer.isUtf8)(key)&&!new RegExp("\\p{Cc}","u").test(text)&&!text.startsWith(HASH_PREFIX);return`${namespace}/${db}/${isPlain2?text:HASH_PREFIX+sha256(
 key)}`}}var held=new Map;var FAILOVER_TIMEOUT=100;var keyOf=({names,value})=>[value,...[...names].sort()].join("\n");var ownerSuffix=value=>` #${sha256(value).slice(0,32)}`;
-async function acquireLease(client2,identity,{duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity;const key=keyOf(identity);
+async function acquireLease(client2,identity2,{duration,wait,onLost}){const{backend,owner}=client2[INTERNALS]();const{names,value}=identity2;const key=keyOf(identity2);
 let hasEnded=false;const observer={onLost(reason){const lock2=held.get(key)?.lock;if(lock2)lock2.expiration=0;onLost(lostError(names[0],reason,0))},onEnded(){hasEnded=
 true;held.delete(key)}};const spec=fixedSpec(names,duration,wait,ownerLabel(owner,ownerSuffix(value)));const handle=await backend.lockFixed(spec,observer).catch(
 error=>{if(!(error instanceof import_error_classes.Invalid)||names.length===1)throw error;throw new import_error_classes.Invalid(`${error.message}; lock at most\
- 64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity){
-const lease=held.get(keyOf(identity));if(lease)return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity.names[0])}; \
-to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){try{const holder=value===void 0?{}:{ownerSuffix:ownerSuffix(
-value)};return await client2[INTERNALS]().backend.revoke({name,reason:"released by name",retryFor:FAILOVER_TIMEOUT,...holder})}catch{return false}}async function releaseLease(client2,identity){
-const key=keyOf(identity);const lease=held.get(key);held.delete(key);const revocation={reason:"released with the lock's value",ownerSuffix:ownerSuffix(identity.
-value)};const releases=lease?[lease.handle.release()]:identity.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));if((await Promise.all(
-releases)).includes(false))throw lostError(identity.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
+ 64 resources together, for at most \`limits.max_ttl\`, and then call \`extend\``)});const lease={handle};if(!hasEnded)held.set(key,lease);return lease}function requireLease(identity2){
+const lease=held.get(keyOf(identity2));if(lease)return lease;throw new import_error_classes.Lost(`this process holds no lease of ${sanitize(identity2.names[0])}\
+; to extend a lock in another process, use \`detach\` and \`attach\``)}async function tryRevoke(client2,name,value){try{const holder=value===void 0?{}:{ownerSuffix:ownerSuffix(
+value)};return await client2[INTERNALS]().backend.revoke({name,reason:"released by name",retryFor:FAILOVER_TIMEOUT,...holder})}catch{return false}}async function releaseLease(client2,identity2){
+const key=keyOf(identity2);const lease=held.get(key);held.delete(key);const revocation={reason:"released with the lock's value",ownerSuffix:ownerSuffix(identity2.
+value)};const releases=lease?[lease.handle.release()]:identity2.names.map(name=>client2[INTERNALS]().backend.revoke({name,...revocation}));if((await Promise.all(
+releases)).includes(false))throw lostError(identity2.names[0],"it had ended before its release",0)}var STAGES=["redis","both","redlockd"];var NAMESPACE=/^[A-Za-z0-9._-]{1,64}$/;var describe=value=>value?`"${sanitize(value)}"`:"missing";function migrationSettings(settings,scripts){
 const{stage=process.env.REDLOCKD_STAGE?.trim(),namespace=process.env.REDLOCKD_NAMESPACE?.trim(),client:client2}=settings;if(!STAGES.includes(stage)){throw new import_error_classes.Invalid(
 `the stage is ${describe(stage)}; set \`stage\` or REDLOCKD_STAGE to one of ${STAGES.join(", ")}`)}if(typeof namespace!=="string"||!NAMESPACE.test(namespace)){throw new import_error_classes.Invalid(
 `the namespace is ${describe(namespace)}; set \`namespace\` or REDLOCKD_NAMESPACE to 1 to 64 letters, digits, ".", "_" or "-"`)}if(client2!==void 0&&!client2?.[INTERNALS])
@@ -334,41 +496,41 @@ clients,settings,scripts);const{stage,namespace,client:client2}=migrationSetting
 this.#ownClient=client2}get#client(){return this.#ownClient??defaultClient()}async acquire(resources,duration,overrides){if(this.#isLibraryCall(resources,duration))
 return markAcquired(await super.acquire(resources,duration,overrides));this.#checkDuration(duration);const settings={...this.settings,...overrides};const unique=[
 ...new Map([...resources].map(resource=>[this.#nameOf(resource),resource])).values()];if(this.#stage==="both")return this.#acquireBoth(unique,duration,settings);
-const lock2=new library.Lock(this,unique,(0,import_node_crypto2.randomBytes)(16).toString("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(
+const lock2=new library.Lock(this,unique,(0,import_node_crypto3.randomBytes)(16).toString("hex"),this.#attempts(),Infinity);return this.#bind(lock2,await this.#acquireLease(
 lock2,duration,waitLimit(settings),settings),duration,settings)}async extend(existing,duration,settings){const{resources,value,expiration}=existing;if(this.#isLibraryCall(
 resources,duration)||expiration<Date.now()){const lock2=await super.extend(existing,duration,settings);return acquiredHere.has(existing)?markAcquired(lock2):lock2}
 this.#checkDuration(duration);const copy=new library.Lock(this,resources,value,this.#attempts(),Infinity);const start=Date.now();try{const lease=requireLease(this.#identify(
 existing));await lease.handle.extend(duration);const lock2=this.#stage==="both"?await super.extend(copy,duration,settings):copy;existing.expiration=0;return this.#bind(
-lock2,lease,duration,settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises3.setTimeout)(
+lock2,lease,duration,settings)}catch(error){existing.expiration=Math.min(existing.expiration,start+this.#validity(duration,settings));await(0,import_promises5.setTimeout)(
 Math.max(Math.min(EXTEND_FAILURE_DELAY,existing.expiration-Date.now()),0));throw this.#libraryError(error)}}async release(lock2,settings){if(!acquiredHere.has(lock2)&&
 lock2.resources.length>0)return this.#releaseByValue(lock2,settings);if(!this.#needsLease(lock2.resources))return super.release(lock2,settings);if(this.#stage===
 "both")acquiredHere.delete(lock2);lock2.expiration=0;const failure=await releaseLease(this.#client,this.#identify(lock2)).then(()=>void 0,error=>error);const result=this.#stage===
 "both"?await super.release(lock2,settings):{attempts:this.#attempts()};if(failure)throw this.#libraryError(failure);return result}async#releaseByValue(lock2,settings){
-const identity=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){await Promise.all(identity.names.map(name=>tryRevoke(this.#client,name,lock2.value)));
-return super.release(lock2,settings)}const failure=await releaseLease(this.#client,identity).then(()=>void 0,error=>error);const release=super.release(lock2,this.#stage===
-"both"&&failure?settings:NO_RETRIES);const hadKey=await(this.#stage==="both"?release.then(()=>true,()=>false):succeeds(release));if(failure&&!(hadKey&&failure instanceof
-import_error_classes.Lost))throw this.#libraryError(failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){const routine=lastArgument??
-settingsOrRoutine;if(this.#stage==="redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);const controller=new AbortController;
-const signal=controller.signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,duration,{...lastArgument&&settingsOrRoutine,
-[WATCHER2]:watcher},inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){
-const name=this.#nameOf(resource);const lease=this.#stage==="redis"?tryRevoke(this.#client,name):this.#client.forceRelease(name);await Promise.allSettled([lease]);
-const keys=[...this.clients].map(async redis=>redis.del(resource));return(await Promise.all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).some(Boolean)}#needsLease(resources){
-return this.#stage!=="redis"&&resources.length>0}#isLibraryCall(resources,duration){return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){
-if(duration>0&&duration<Infinity)return;throw this.#libraryError(new RangeError(`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({
-resources,value}){return{names:[...new Set([...resources].map(this.#nameOf))],value}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(
-settings);const timeLeft=()=>Math.max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=Math.floor(timeLeft()/meanDelay(settings))){const first=await super.
-acquire(resources,duration,{...settings,retryCount});const lease=await this.#acquireLease(first,duration,0,settings).catch(async error=>{await super.release(first,
-NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||error.cause instanceof import_error_classes.Unavailable;if(!isTemporary||
-timeLeft()===0)throw error;return this.#acquireLease(first,duration,timeLeft(),settings)});try{first.expiration=(await this.#restart(first,duration,settings)).expiration;
-return this.#bind(first,lease,duration,settings)}catch(error){await releaseLease(this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({
-resources,value},duration,settings){const once={...settings,...NO_RETRIES};try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,
-once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER2]:watcher}){
-const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,
-wait,onLost});if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){throw this.#libraryError(error)}}#validity(duration,settings){return Math.
-floor(duration*(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){const leaseEnd=Date.now()+Math.min(Math.floor(lease.
-handle.validFor()),this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,{expiration:Math.min(lock2.expiration,leaseEnd),
-fencingToken:lease.handle.token})}#attempts(error){const clients=[...this.clients];return[Promise.resolve({membershipSize:clients.length,quorumSize:Math.floor(clients.
-length/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(error&&clients.map(redis=>[redis,error]))})]}#libraryError(cause){if(cause instanceof import_error_classes.Invalid||
-cause instanceof library.ExecutionError)return cause;const vote=cause instanceof import_error_classes.Contended||cause instanceof import_error_classes.Lost?new library.
-ResourceLockedError(cause.message):cause;this.emit("error",vote);const message="The operation was unable to achieve a quorum during its retry window.";return Object.
-assign(new library.ExecutionError(message,this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});
+const identity2=this.#identify(lock2);lock2.expiration=0;if(this.#stage==="redis"){await Promise.all(identity2.names.map(name=>tryRevoke(this.#client,name,lock2.
+value)));return super.release(lock2,settings)}const failure=await releaseLease(this.#client,identity2).then(()=>void 0,error=>error);const release=super.release(
+lock2,this.#stage==="both"&&failure?settings:NO_RETRIES);const hadKey=await(this.#stage==="both"?release.then(()=>true,()=>false):succeeds(release));if(failure&&
+!(hadKey&&failure instanceof import_error_classes.Lost))throw this.#libraryError(failure);return{attempts:this.#attempts()}}async using(resources,duration,settingsOrRoutine,lastArgument){
+const routine=lastArgument??settingsOrRoutine;if(this.#stage==="redis"||typeof routine!=="function")return super.using(resources,duration,settingsOrRoutine,lastArgument);
+const controller=new AbortController;const signal=controller.signal;const watcher={abort(error){signal.error??=error;controller.abort()}};return super.using(resources,
+duration,{...lastArgument&&settingsOrRoutine,[WATCHER2]:watcher},inner=>{inner.addEventListener("abort",()=>watcher.abort(inner.error));return routine(Object.assign(
+signal,{fencingToken:watcher.fencingToken}))})}async forceRelease(resource){const name=this.#nameOf(resource);const lease=this.#stage==="redis"?tryRevoke(this.#client,
+name):this.#client.forceRelease(name);await Promise.allSettled([lease]);const keys=[...this.clients].map(async redis=>redis.del(resource));return(await Promise.
+all([lease,...this.#stage==="redlockd"?keys.map(succeeds):keys])).some(Boolean)}#needsLease(resources){return this.#stage!=="redis"&&resources.length>0}#isLibraryCall(resources,duration){
+return!this.#needsLease(resources)||Math.floor(duration)!==duration}#checkDuration(duration){if(duration>0&&duration<Infinity)return;throw this.#libraryError(new RangeError(
+`the duration is ${duration}; pass a positive number of milliseconds`))}#identify({resources,value}){return{names:[...new Set([...resources].map(this.#nameOf))],
+value}}async#acquireBoth(resources,duration,settings){const deadline=Date.now()+waitLimit(settings);const timeLeft=()=>Math.max(deadline-Date.now(),0);for(let{retryCount}=settings;;retryCount=
+Math.floor(timeLeft()/meanDelay(settings))){const first=await super.acquire(resources,duration,{...settings,retryCount});const lease=await this.#acquireLease(first,
+duration,0,settings).catch(async error=>{await super.release(first,NO_RETRIES).catch(()=>{});const isTemporary=error.cause instanceof import_error_classes.Contended||
+error.cause instanceof import_error_classes.Unavailable;if(!isTemporary||timeLeft()===0)throw error;return this.#acquireLease(first,duration,timeLeft(),settings)});
+try{first.expiration=(await this.#restart(first,duration,settings)).expiration;return this.#bind(first,lease,duration,settings)}catch(error){await releaseLease(
+this.#client,this.#identify(first)).catch(()=>{});if(timeLeft()===0)throw error}}}async#restart({resources,value},duration,settings){const once={...settings,...NO_RETRIES};
+try{return await super.extend(new library.Lock(this,resources,value,[],Infinity),duration,once)}catch{return super.acquire.call(Object.create(this,{_random:{value:()=>value}}),
+resources,duration,once)}}async#acquireLease(lock2,duration,wait,{[WATCHER2]:watcher}){const onLost=cause=>{const error=this.#libraryError(cause);watcher?.abort(
+error)};try{const lease=await acquireLease(this.#client,this.#identify(lock2),{duration,wait,onLost});if(watcher)watcher.fencingToken=lease.handle.token;return lease}catch(error){
+throw this.#libraryError(error)}}#validity(duration,settings){return Math.floor(duration*(1-(settings?.driftFactor??this.settings.driftFactor)))-2}#bind(lock2,lease,duration,settings){
+const leaseEnd=Date.now()+Math.min(Math.floor(lease.handle.validFor()),this.#validity(duration,settings));lease.lock=markAcquired(lock2);return Object.assign(lock2,
+{expiration:Math.min(lock2.expiration,leaseEnd),fencingToken:lease.handle.token})}#attempts(error){const clients=[...this.clients];return[Promise.resolve({membershipSize:clients.
+length,quorumSize:Math.floor(clients.length/2)+1,votesFor:new Set(error?[]:clients),votesAgainst:new Map(error&&clients.map(redis=>[redis,error]))})]}#libraryError(cause){
+if(cause instanceof import_error_classes.Invalid||cause instanceof library.ExecutionError)return cause;const vote=cause instanceof import_error_classes.Contended||
+cause instanceof import_error_classes.Lost?new library.ResourceLockedError(cause.message):cause;this.emit("error",vote);const message="The operation was unable \
+to achieve a quorum during its retry window.";return Object.assign(new library.ExecutionError(message,this.#attempts(vote)),{cause})}}}0&&(module.exports={dropIn,index,nodeCron,testing});

@@ -6,7 +6,10 @@ to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=__ge
 value:mod,enumerable:true}):target,mod));var require_error_classes=__commonJS({"lib/error-classes.cjs"(exports2){var RedlockdError2=class extends Error{};exports2.RedlockdError=RedlockdError2;exports2.
 Contended=class Contended extends RedlockdError2{get name(){return"Contended"}};exports2.Lost=class Lost extends RedlockdError2{get name(){return"Lost"}};exports2.
 Unavailable=class Unavailable extends RedlockdError2{get name(){return"Unavailable"}};exports2.NotAllowed=class NotAllowed extends RedlockdError2{get name(){return"\\
-NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises4=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
+NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_promises4=require("node:timers/promises");var import_node_crypto=require("node:crypto");var import_error_classes=__toESM(require_error_classes(),1);var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
+Invalid:import_error_classes.Invalid};var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var deserializeError=({kind,message,
+fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.
+codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
 assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
@@ -33,24 +36,35 @@ led with gRPC status \${code}\`,[request],token);const error=new(FINAL_ERRORS[CO
 RATE_LIMITED.grpc;const isUnavailable2=UNAVAILABLE_CODES.includes(code);try{return withFailureDetails(error,{isResponse:true,isUnavailable:isUnavailable2,isRateLimited,
 field,retryAfter:retryAfter?parseDuration(retryAfter):void 0})}catch(malformed2){return malformed2}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
 validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock2,notice,{page,index}){this.#clock=clock2;this.#notice=notice;this.#page=page;
-this.#index=index}static from(clock2,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock2,notice,cell)}get#value(){
-return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
-abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
-if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
-const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
-const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
+this.#index=index}static from(clock2,notice,end,cell){Atomics.compareExchange(cell.page,cell.index,0n,toWholeMs(end-notice));return new _Deadline(clock2,notice,
+cell)}get#value(){return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){
+return Math.abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){
+for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){
+for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){
+for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.
+length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
+function firstRequest(spec,requestId){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=spec;const exclusiveMode=and?.length||subtree||
+atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),
+requestId,attempt:1,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;return message}function parseContended(requestedName,{owner="",
+reason="",name,retryAfter,holdLeft}){const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return contendedError({name:name||
+requestedName,owner,reason,...times})}function parseGrant(clock2,sent,granted,minValidity){const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);
+if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a valid grant nor \\
+a holder; check that the address is a redlockd proxy")}const expiry=leaseExpiry(clock2,sent,granted);if(expiry-minValidity<=clock2.now())throw new import_error_classes.Unavailable(
+"the lease had expired, or was about to, when the grant arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});
+return{lockId,token,slot,expiry,holdEnd}}var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
 max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back=[];constructor(permits){this.#free=permits}async run(work){if(this.#free>0)this.#free--;else
 await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{this.addPermit()}}addPermit(){if(this.#front.length===0&&this.#back.length>0)this.#front=
 this.#back.splice(0).reverse();if(this.#free>=0&&this.#front.length>0)this.#front.pop()?.();else this.#free++}removePermit(){this.#free--}};var isFinal=error=>[
 import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(
-proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2;for(const proxy of all)
-proxy.alternatives=all.filter(other=>other!==proxy)}get size(){return this.#all.length}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===
-proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;
-try{return await semaphore.run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||
-isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=
-new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.
-now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(
-wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{onFailure=()=>{};#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2;
+for(const proxy of all)proxy.alternatives=all.filter(other=>other!==proxy)}get size(){return this.#all.length}at(index){return this.#all[index]}get currentIndex(){
+return this.#index}get current(){return this.#all[this.#index]}markFailed(proxy){this.onFailure();if(this.current===proxy)this.#index=(this.#index+1)%this.#all.
+length}async retry(attempt,{semaphore,first,until,cancellation,previous}){let errors;for(let failures2=0;;){let proxy=this.current;try{if(previous?.failure){proxy=
+this.at(previous.proxy);throw proxy.adoptFailure(previous.failure)}return await semaphore.run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(
+proxy)})}catch(error){previous=void 0;if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?
+proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.
+length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time: \${[...errors.
+values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
 function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -99,50 +113,55 @@ this.#onIdle=onIdle;const callback=(size,buffer)=>{this.#receive(buffer.toString
 callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{const error=nameMismatch(
 this.#socket,route2,credentials2);if(error)return this.#finish(error,false);this.#isConnected=true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.
 parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),
-false))}get isOpen(){return!this.#socket.destroyed}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={isSent:false,close:readFor=>this.#halfClose(
-exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();return exchange}destroy(){this.#socket.
-destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){if(this.#current?.
-exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=setTimeout(()=>this.destroy(),readFor).
-unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){return this.#finish(
-error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection timed out"),{isStaleConnection:true}),
-false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;
-this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.
-parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(
-\`the \${what} must consist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.
-resolve();#suspectUntil=-Infinity;#lastFailedConnect=-Infinity;constructor(address,credentials2){this.address=address;this.#route=route(address);if("host"in this.#route.
-target)registerHost(this.#route.target.host);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
-host: \${checkPrintable("host",this.#route.authority)}\\r
+false))}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={
+isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();
+return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){
+if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=setTimeout(()=>this.
+destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){
+return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection tim\\
+ed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){
+const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&
+current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(
+outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must consist of printable ASCII without spaces\`)}var RequestEncoder=class{#fixedHead;constructor(authority){
+this.#fixedHead=\` HTTP/1.1\\r
+host: \${checkPrintable("host",authority)}\\r
 content-type: application/json\\r
-\`}post(path,token,body,onOutcome,proxyTimeout,headers=""){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
+\`}prepare(path,token,body,proxyTimeout,headers){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
 \`;const timeout=proxyTimeout===void 0?"":\`connect-timeout-ms: \${proxyTimeout}\\r
-\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;const connection=this.#takeConnection();const exchange=connection.
-send(()=>{const text=typeof body==="string"?body:body();return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
+\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}\${timeout}\${headers}\`;return()=>{const text=typeof body==="string"?body:body();
+return\`\${head}content-length: \${Buffer.byteLength(text)}\\r
 \\r
-\${text}\`},connection.isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)});exchange.isReplacement=!connection.isReused&&this.hasIdleConnection;
-return exchange}get hasIdleConnection(){return this.#idle.length>0}markSuspect(){this.#suspectUntil=performance.now()}onTimeout({isReplacement,isSent}){if(isReplacement)
-return this.#keepSuspects();if(isSent)for(const{connection}of this.#idle.splice(0))connection.destroy()}#keepSuspects(){this.#suspectUntil=-Infinity;this.#lastFailedConnect=
-performance.now()}#onFirstOutcome(outcome){if(outcome instanceof Error)return this.#keepSuspects();for(const{connection}of this.#idle)if(this.#needsReplacement(
-connection))connection.destroy()}#needsReplacement({openedAt}){return openedAt<=this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=
-RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(-1)?.connection.isOpen===false)this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&
-!this.#needsReplacement(connection)?connection:void 0}pace(){if(this.#route.isEncrypted&&!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
+\${text}\`}}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;var RECONNECT_INTERVAL=1e3;var HttpPool=class{#route;#credentials;#encoder;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.
+resolve();#suspectUntil=-Infinity;#lastFailedConnect=-Infinity;constructor(address,credentials2){this.address=address;this.#route=route(address);if("host"in this.#route.
+target)registerHost(this.#route.target.host);this.#credentials=credentials2;this.#encoder=new RequestEncoder(this.#route.authority)}post(path,token,body,onOutcome,proxyTimeout,headers=""){
+const encode=this.#encoder.prepare(path,token,body,proxyTimeout,headers);const connection=this.#takeConnection();const exchange=connection.send(encode,connection.
+isReused?onOutcome:outcome=>{this.#onFirstOutcome(outcome);onOutcome(outcome)});exchange.isReplacement=!connection.isReused&&this.hasIdleConnection;return exchange}get hasIdleConnection(){
+return this.#idle.length>0}markSuspect(){this.#suspectUntil=performance.now()}onTimeout({isReplacement,isSent}){if(isReplacement)return this.#keepSuspects();if(isSent)
+for(const{connection}of this.#idle.splice(0))connection.destroy()}#keepSuspects(){this.#suspectUntil=-Infinity;this.#lastFailedConnect=performance.now()}#onFirstOutcome(outcome){
+if(outcome instanceof Error)return this.#keepSuspects();for(const{connection}of this.#idle)if(this.#needsReplacement(connection))connection.destroy()}#needsReplacement({
+openedAt}){return openedAt<=this.#suspectUntil&&performance.now()-Math.max(openedAt,this.#lastFailedConnect)>=RECONNECT_INTERVAL}#nextIdle(){while(this.#idle.at(
+-1)?.connection.isOpen===false)this.#idle.pop();const connection=this.#idle.at(-1)?.connection;return connection&&!this.#needsReplacement(connection)?connection:
+void 0}pace(){if(this.#route.isEncrypted&&!this.#nextIdle())return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
 const idle=this.#nextIdle();if(idle){this.#idle.pop();return idle}return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.push({connection,
 since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-IDLE_TIMEOUT/
 IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.isOpen);
 if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var RENEW_BATCH_PATH="/r\\
 edlock.v1.BatchService/RenewBatch";var CALL_BATCH_PATH="/redlock.v1.CallBatchService/CallBatch";var SINGLE_GROUP_HEADER="redlock-single-group: 1\\r\\n";var METHOD_PATHS={
 Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
-/redlock.v1.LockService/Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var decodeHealthResponse=response=>{if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(
-response,[]);return{isNotServing:response.text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+/redlock.v1.LockService/Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"";var decodeHealthResponse=response=>{
+if(GATEWAY_ERRORS.includes(response.status))return decodeResponse(response,[]);return{isNotServing:response.text.includes('"NOT_SERVING"')}};var isUnavailable=result=>failureDetails(
+result).isUnavailable;var RedlockProxy=class{alternatives=[];#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
-METHOD_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}pace(){
-return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(response,renewals,token),
-options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{onUnanswered})}#send(path,message,decode,{timeout=CALL_TIMEOUT,isWaiting=false,
-cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&path!==HEALTH_PATH?readToken(
-this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;const exchange=this.#pool.
-post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(outcome,token);if(Array.
-isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(error))this.#pool.
-markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},isWaiting?void 0:PROXY_TIMEOUT,
-path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"");const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=
+METHOD_PATHS[method],message,(response,token)=>decodeResponse(response,[message],token),options)}get hasIdleConnection(){return this.#pool.hasIdleConnection}adoptFailure({
+error,details}){if(details.isTimeout)this.#pool.onTimeout({isSent:true});if(details.isUnavailable)this.#pool.markSuspect();return withFailureDetails(deserializeError(
+error),details)}pace(){return this.#pool.pace()}renewBatch(renewals,options){return this.#send(RENEW_BATCH_PATH,{renewals},(response,token)=>decodeBatchResponse(
+response,renewals,token),options)}callBatch(encode,decode,onUnanswered){return this.#send(CALL_BATCH_PATH,encode,decode,{onUnanswered})}#send(path,message,decode,{
+timeout=CALL_TIMEOUT,isWaiting=false,cancellation,onStart,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
+path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=typeof message==="function"?message:JSON.stringify(message);const sent=this.#clock.now();let isPending2=true;
+const exchange=this.#pool.post(path,token,body,outcome=>{const wasPending=isPending2;stopWaiting();try{if(outcome instanceof Error)throw outcome;const response=decode(
+outcome,token);if(Array.isArray(response.results)&&response.results.every(isUnavailable))this.#pool.markSuspect();resolve({sent,response})}catch(error){if(isUnavailable(
+error))this.#pool.markSuspect();if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}},isWaiting?
+void 0:PROXY_TIMEOUT,extraHeaders(path));const stopWaiting=()=>{if(!isPending2)return;isPending2=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=
 void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{if(!isPending2)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.
 now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise((...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>{this.#pool.onTimeout(
 exchange);fail(new import_error_classes.Unavailable("the request timed out"))},timeout);onStart?.(()=>this.#pool.onTimeout(exchange));if(cancellation)cancellation.
@@ -152,51 +171,45 @@ if(problem)for(const fail of waiting)fail(new import_error_classes.Unavailable(p
 if(health==="silent")return"the proxy did not respond to a health check";if(health==="serving")return void 0;for(const other of this.alternatives){if(await other.#checkHealth()===
 "serving")return"the proxy has no quorum or is shutting down"}return void 0}async#checkHealth(){try{const{response}=await this.#send(HEALTH_PATH,{service:"redlo\\
 ck.v1.LockService"},decodeHealthResponse);return response.isNotServing?"notServing":"serving"}catch(error){const{isResponse,isStaleConnection}=failureDetails(error);
-if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0}){const lane=batcher2.lanes.find(name);const wasHeld=clock2.
-now()<expiry;let mayHaveReleased=false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;const onUnanswered=late=>{wasSent=true;
-late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.call(proxy,"Release",message,{onUnanswered},
-lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||
-clock2.now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){
-const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;throw error}};return proxies2.retry(attempt,
-{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd)})}var MAX_REQUEST_WAIT=1e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
-it","abandon"];var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===
-randomPool.length){(0,import_node_crypto.randomFillSync)(randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}
-var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId=newRequestId();#attempt=0;#wasContended=false;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
+if(isStaleConnection)return this.#checkHealth();return isResponse?"serving":"silent"}}};function release({proxies:proxies2,clock:clock2,batcher:batcher2},{name,lockId,expiry,first,periodEnd=0,minHoldUntil=0},previous){const lane=batcher2.lanes.find(
+name);const wasHeld=clock2.now()<expiry;let mayHaveReleased=previous?.mayHaveRun??false;const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();let wasSent=false;
+const onUnanswered=late=>{wasSent=true;late.catch(()=>{})};try{const message=keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId};const{response}=await batcher2.
+call(proxy,"Release",message,{onUnanswered},lane);wasSent=true;if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCO\\
+ME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.now()>=expiry);throw new import_error_classes.Unavailable("the release response has no outcome; check that\\
+ the address is a redlockd proxy")}catch(error){const{isResponse,isRateLimited}=failureDetails(error);if((wasSent||isResponse)&&!isRateLimited)mayHaveReleased=true;
+throw error}};return proxies2.retry(attempt,{semaphore:lane.permits,first,until:Math.max(expiry,periodEnd),previous})}var MAX_REQUEST_WAIT=1e4;var TRIAL_WAIT=1500;var MAX_FURTHER_WAIT=31536e7;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","furtherWa\\
+it","abandon"];var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#lane;#requestId;#previous;#attempt=0;#wasContended=false;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation,previous){
 this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait;this.#lane=context2.batcher.lanes.find(
-spec.name)}async acquire(){try{return await this.#waitForGrant()}catch(error){for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#abandon(
-proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>
-clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation};const result=await proxies2.
-retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;this.#wasContended=true;const delay=clock2.now()-result.sent>=
-MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(
-delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();if(turn)await turn;const{sent,response}=await this.#send(proxy,
-false);if(response.contended){const{owner="",reason="",name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?
-parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,
-response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const maxWait=this.#needsTrial(
-proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);const message=this.#message(now,wait,
-isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
+spec.name);this.#requestId=previous?.requestId??newRequestId();this.#previous=previous;if(!previous)return;this.#attempt=1;if(previous.failure?.details.isTimeout)
+this.#waitDeadline-=CALL_TIMEOUT;if(previous.mayHaveRun)this.#unanswered.set(context2.proxies.at(previous.proxy),Promise.resolve(false))}withdraw(response){for(const[
+proxy,isAnswered]of this.#unanswered){if(response)this.#releaseUnwanted(proxy,response);else this.#context.cleanup.add(this.#abandon(proxy,isAnswered))}}async acquire(){
+try{return await this.#waitForGrant()}catch(error){this.withdraw();throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;
+let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:this.#lane.permits;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,
+cancellation:this.#cancellation,previous:this.#previous};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;
+first=result.proxy;this.#wasContended=true;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)
+throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();
+if(turn)await turn;const{sent,response}=await this.#send(proxy,false);const{name,notice}=this.#spec;if(response.contended)return{sent,proxy,error:parseContended(
+name,response.contended)};try{const{lockId,token,slot,expiry,holdEnd}=parseGrant(this.#context.clock,sent,response.granted??{},notice);return{name,lockId,token,
+slot,expiry,holdEnd,sent,proxy}}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.
+now();const maxWait=this.#needsTrial(proxy,now)?TRIAL_WAIT:MAX_REQUEST_WAIT;const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),maxWait);
+const message=this.#message(now,wait,isAbandon);const options={timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
 proxy,late)};try{if(isAbandon||this.#spec.wait>0)return await proxy.call("Acquire",message,options);return await this.#context.batcher.call(proxy,"Acquire",message,
 options,this.#lane)}catch(error){this.#adaptOrThrow(error,message)}}}#needsTrial(proxy,now){if(this.#wasContended||this.#context.proxies.size>1)return false;if(this.#firstSent===
-void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,
-atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?
-"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(
-notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
+void 0)return proxy.hasIdleConnection;return now-this.#firstSent<RETRY_TIMEOUT}#message(now,wait,isAbandon){const{ttl,atMostEvery}=this.#spec;const message=firstRequest(
+this.#spec,this.#requestId);message.attempt=++this.#attempt;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
 ttl)});if(this.#ttlError&&this.#spec.isFixed)delete message.ttl;if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==
 void 0)message.waited=formatDuration(now-this.#firstSent);const furtherWait=Math.min(Math.round(this.#waitDeadline-now-wait),MAX_FURTHER_WAIT);if(wait>0&&furtherWait>
 0)message.furtherWait=formatDuration(furtherWait);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){
 const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.
 holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(
-\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#parseGrant(proxy,sent,granted){
-const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
-"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(
-clock2,sent,granted);if(expiry-this.#spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the gran\\
-t arrived");const holdEnd=granted.holdFor&&leaseExpiry(clock2,sent,{...granted,validity:granted.holdFor});return{name:this.#spec.name,lockId,token,slot,expiry,holdEnd,
-sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(
-error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
-const{cleanup:cleanup2,clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={
-semaphore:semaphores2.calls,first:proxy,until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),
-options)}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.
-name,lockId:granted.lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.
-message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{this.#unsupportedFields=[];throw error}}#watchLateResponse(proxy,late){
+const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.
+set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,clock:clock2,
+proxies:proxies2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;const options={semaphore:semaphores2.calls,first:proxy,
+until:clock2.now()+RETRY_TIMEOUT};await proxies2.retry(async at=>this.#releaseUnwanted(at,(await this.#send(at,true)).response),options)}#releaseUnwanted(proxy,{
+granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{name:this.#spec.name,lockId:granted.
+lockId,first:proxy,expiry:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes(
+"LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
@@ -207,29 +220,30 @@ this.items=[first];this.#bytes=EMPTY_BATCH_BYTES+bytes}tryAdd(item,bytes){const 
 MAX_BATCH_BYTES)return false;this.items.push(item);this.#bytes=total;return true}};var BatchRejections=class{#clock;#until=new Map;constructor(clock2){this.#clock=
 clock2}has(proxy){const until=this.#until.get(proxy);return until!==void 0&&this.#clock.now()<until}record(proxy,error){const{isMethodRejected=false}=failureDetails(
 error);if(isMethodRejected)this.#until.set(proxy,this.#clock.now()+BATCH_RETRY_INTERVAL);return isMethodRejected}};var MAX_CALL_CONNECTIONS=64;var MAX_LANES=256;var newLane=(prefix,permits)=>({prefix,permits,lentPermits:0,open:new Map});var Lanes=class{#default;#prefixed=[];constructor(permits){
-this.#default=newLane("",permits)}find(name){return this.#prefixed.find(({prefix})=>(name.startsWith("//")?\`\${name}/\`:name).startsWith(prefix))??this.#default}add(prefix){
-if(!prefix||this.#prefixed.length===MAX_LANES||this.#prefixed.some(lane=>lane.prefix===prefix))return;this.#prefixed.push(newLane(prefix,new Semaphore(MAX_CALL_CONNECTIONS)));
-this.#prefixed.sort((a,b)=>b.prefix.length-a.prefix.length)}};var MAX_LENT_PERMITS=1024;var isPending=call=>call.isPending;var CallBatcher=class{#cleanup;#rejections;#isEnabled;constructor({clock:clock2,semaphores:semaphores2,
+this.#default=newLane("",permits)}get hasPrefixes(){return this.#prefixed.length>0}find(name){return this.#prefixed.find(({prefix})=>(name.startsWith("//")?\`\${name}\\
+/\`:name).startsWith(prefix))??this.#default}add(prefix){if(!prefix||this.#prefixed.length===MAX_LANES||this.#prefixed.some(lane=>lane.prefix===prefix))return;this.#prefixed.
+push(newLane(prefix,new Semaphore(MAX_CALL_CONNECTIONS)));this.#prefixed.sort((a,b)=>b.prefix.length-a.prefix.length)}};var MAX_LENT_PERMITS=1024;var isPending=call=>call.isPending;var CallBatcher=class{#cleanup;#rejections;#isEnabled;constructor({clock:clock2,semaphores:semaphores2,
 cleanup:cleanup2},isEnabled=true){this.lanes=new Lanes(semaphores2.calls);this.#isEnabled=isEnabled;this.#cleanup=cleanup2;this.#rejections=new BatchRejections(
-clock2)}call(proxy,method,message,options={},lane=this.lanes.find("")){if(!this.#isEnabled||this.#rejections.has(proxy))return proxy.call(method,message,options);
-return new Promise((resolve,reject)=>{const{cancellation}=options;cancellation?.throwIfCancelled();const json=\`{"\${method==="Acquire"?"acquire":"release"}":\${JSON.
-stringify(message)}}\`;const call={lane,method,message,options,json,isPending:true,isSent:false,hasLentPermit:false,resolve,reject};if(cancellation)cancellation.
-onCancel=error=>this.#interrupt(call,error);this.#enqueue(proxy,call)})}#enqueue(proxy,call){const{lane}=call;const bytes=Buffer.byteLength(call.json);if(!lane.
-open.get(proxy)?.tryAdd(call,bytes)){const batch=new Batch(call,bytes);lane.open.set(proxy,batch);this.#cleanup.add(new Promise(resolve=>setImmediate(()=>resolve(
-this.#flush(proxy,batch)))))}else if(lane.lentPermits<MAX_LENT_PERMITS){call.hasLentPermit=true;lane.lentPermits++;lane.permits.addPermit()}}#flush(proxy,batch){
-const{open}=batch.items[0].lane;if(open.get(proxy)===batch)open.delete(proxy);const calls=batch.items.filter(isPending);if(calls.length>1)return this.#sendBatch(
-proxy,calls);if(calls.length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){if(!call.isPending)return;try{this.#settle(call,await proxy.call(
-call.method,call.message,call.options))}catch(error){this.#settle(call,error)}}async#sendBatch(proxy,calls){const encode=()=>{calls=calls.filter(isPending);for(const call of calls)
-call.isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(response,calls.map(({message})=>message),
-token);const deliver=({sent,response})=>calls.forEach((call,index)=>{const result=response.results[index];this.#settle(call,result instanceof Error?result:{sent,
-response:result[call.method==="Acquire"?"acquire":"release"]??{}})});const fail=error=>calls.forEach(call=>this.#settle(call,error));let late;try{deliver(await proxy.
-callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;for(const prefix of failureDetails(error).mixedPrefixes?.split("\\n")??
-[])this.lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.record(proxy,error)){await Promise.all(calls.map(call=>call.isPending?
-this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)this.#interrupt(call,error);late.then(deliver,fail)}else{fail(error)}}}#resend(proxy,call){
-call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(proxy,call)};return call.hasLentPermit?call.lane.permits.run(send):send()}#interrupt(call,error){
-if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.options.onUnanswered?.(new Promise((resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){
-if(call.isPending&&call.options.cancellation)call.options.cancellation.onCancel=void 0;if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.
-permits.removePermit()}call.isPending=false;if(outcome instanceof Error)call.reject(outcome);else call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
+clock2)}canBatchAll(proxy){return this.#isEnabled&&!this.#rejections.has(proxy)&&!this.lanes.hasPrefixes}call(proxy,method,message,options={},lane=this.lanes.find(
+"")){if(!this.#isEnabled||this.#rejections.has(proxy))return proxy.call(method,message,options);return new Promise((resolve,reject)=>{const{cancellation}=options;
+cancellation?.throwIfCancelled();const json=\`{"\${method==="Acquire"?"acquire":"release"}":\${JSON.stringify(message)}}\`;const call={lane,method,message,options,json,
+isPending:true,isSent:false,hasLentPermit:false,resolve,reject};if(cancellation)cancellation.onCancel=error=>this.#interrupt(call,error);this.#enqueue(proxy,call)})}#enqueue(proxy,call){
+const{lane}=call;const bytes=Buffer.byteLength(call.json);if(!lane.open.get(proxy)?.tryAdd(call,bytes)){const batch=new Batch(call,bytes);lane.open.set(proxy,batch);
+this.#cleanup.add(new Promise(resolve=>setImmediate(()=>resolve(this.#flush(proxy,batch)))))}else if(lane.lentPermits<MAX_LENT_PERMITS){call.hasLentPermit=true;
+lane.lentPermits++;lane.permits.addPermit()}}#flush(proxy,batch){const{open}=batch.items[0].lane;if(open.get(proxy)===batch)open.delete(proxy);const calls=batch.
+items.filter(isPending);if(calls.length>1)return this.#sendBatch(proxy,calls);if(calls.length===1)this.#sendSingle(proxy,calls[0])}async#sendSingle(proxy,call){
+if(!call.isPending)return;try{this.#settle(call,await proxy.call(call.method,call.message,call.options))}catch(error){this.#settle(call,error)}}async#sendBatch(proxy,calls){
+const encode=()=>{calls=calls.filter(isPending);for(const call of calls)call.isSent=true;return\`{"calls":[\${calls.map(({json})=>json).join(",")}]}\`};const decode=(response,token)=>decodeBatchResponse(
+response,calls.map(({message})=>message),token);const deliver=({sent,response})=>calls.forEach((call,index)=>{const result=response.results[index];this.#settle(
+call,result instanceof Error?result:{sent,response:result[call.method==="Acquire"?"acquire":"release"]??{}})});const fail=error=>calls.forEach(call=>this.#settle(
+call,error));let late;try{deliver(await proxy.callBatch(encode,decode,reply=>(late=reply).catch(()=>{})))}catch(caught){const error=caught;for(const prefix of failureDetails(
+error).mixedPrefixes?.split("\\n")??[])this.lanes.add(prefix);if(error instanceof import_error_classes.Invalid||this.#rejections.record(proxy,error)){await Promise.
+all(calls.map(call=>call.isPending?this.#resend(proxy,call):this.#settle(call,error)))}else if(late){for(const call of calls)this.#interrupt(call,error);late.then(
+deliver,fail)}else{fail(error)}}}#resend(proxy,call){call.isSent=false;const send=async()=>{await proxy.pace();await this.#sendSingle(proxy,call)};return call.hasLentPermit?
+call.lane.permits.run(send):send()}#interrupt(call,error){if(!call.isPending)return;this.#settle(call,error);if(call.isSent)call.options.onUnanswered?.(new Promise(
+(resolve,reject)=>Object.assign(call,{resolve,reject})))}#settle(call,outcome){if(call.isPending&&call.options.cancellation)call.options.cancellation.onCancel=void 0;
+if(call.isPending&&call.hasLentPermit){call.lane.lentPermits--;call.lane.permits.removePermit()}call.isPending=false;if(outcome instanceof Error)call.reject(outcome);else
+call.resolve(outcome)}};var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
 (this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises5=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
@@ -243,7 +257,17 @@ source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(s
 return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.
 stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)
 return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.
-load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
+load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var STATE={held:0,releaseQueued:1,releaseSent:2,released:3,taken:4};var CHECK_INTERVAL=25;var RELEASE_TIMEOUT=CALL_TIMEOUT+250;var DirectLeaseWatcher=class{#context;#successor;#entries=[];#page;constructor(context2,successor){this.#context=
+context2;this.#successor=successor}watch(announcement){const page=this.#page=announcement.page??this.#page;if(this.#entries.length===0)setTimeout(()=>this.#check(),
+CHECK_INTERVAL);this.#entries.push({announcement,page,receivedAt:this.#context.clock.now()})}claim(id){for(const entry of this.#entries){const{ids,start}=entry.
+announcement;const offset=ids.indexOf(id);if(offset>=0&&Atomics.exchange(entry.page.states,start+offset,STATE.taken)<STATE.released)this.#hold(entry,offset)}}#check(){
+const now=this.#context.clock.now();this.#entries=this.#entries.filter(entry=>!this.#takeOverdue(entry,now-entry.receivedAt));if(this.#entries.length>0)setTimeout(
+()=>this.#check(),CHECK_INTERVAL)}#takeOverdue(entry,age){const{ids,start,proxy}=entry.announcement;const{states}=entry.page;let isFinished=true;ids.forEach((id,offset)=>{
+const state=Atomics.load(states,start+offset);if(state>=STATE.released)return;const isOverdue=age>=(state===STATE.releaseSent?RELEASE_TIMEOUT:CHECK_INTERVAL);if(isOverdue&&
+Atomics.compareExchange(states,start+offset,state,STATE.taken)===state){this.#hold(entry,offset);if(state!==STATE.held)this.#successor.release(id,{proxy,mayHaveRun:state===
+STATE.releaseSent})}else{isFinished=false}});return isFinished}#hold(entry,offset){const{ids,grants,proxy,sent,start}=entry.announcement;const[name,lockId,ttl,notice,
+expiry]=(entry.grants??=JSON.parse(grants))[offset];const spec={ttl,notice,atMostEvery:0,atMostFor:Infinity};const grant={name,lockId,token:0,slot:0,sent,expiry,
+proxy:this.#context.proxies.at(proxy)};this.#successor.hold(ids[offset],spec,grant,{page:entry.page.deadlines,index:start+offset})}};var MIN_TTL=100;var NOTICE=500;var RETRY_DELAY=250;var RENEWAL_TIMEOUT=2e3;var withoutDrift=duration=>duration*.99-2;var FixedLease=class{#stored;#observer;#storedUntil;#end;#latestEnd;validUntil;#generation=0;#isStopped=false;#cancelTimers=[];constructor(stored,duration,observer){
 this.#stored=stored;this.#observer=observer;this.#storedUntil=this.validUntil=stored.expiry;this.#end=this.#latestEnd=stored.now()+duration;this.#schedule()}async extend(duration){
 const start=this.#stored.now();const ttl=Math.max(duration,MIN_TTL);this.#unschedule();this.#latestEnd=Math.max(this.#latestEnd,start+ttl);try{const expiry=await this.#renew(
 ttl,Math.min(start+RETRY_TIMEOUT,this.validUntil));this.#end=start+ttl;const wanted=start+withoutDrift(ttl);this.validUntil=wanted-expiry<MIN_TTL?Math.min(wanted,
@@ -285,17 +309,17 @@ spec.atMostFor;this.#minHoldEnd=now+spec.atMostEvery;this.#renewedAt=this.#renew
 min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.renewal=context2.scheduler.schedule(this,grant.sent+spec.ttl/3);this.#watchExpiry();if(spec.atMostFor===
 Infinity)return;this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){
 return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.lockId,ttl:formatDuration(
-this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed){const minHoldUntil=failed?0:this.#minHoldEnd;
-const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.name,lockId:this.detach(),first:this.#proxy,
-...times})}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;
-const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call(
-"Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrad\\
-e",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-
-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;
-if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{
-proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){
-const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);
-this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){
+this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed,previous){const minHoldUntil=failed?
+0:this.#minHoldEnd;const times={expiry:this.#expiry,periodEnd:this.#minHoldEnd,minHoldUntil};return release(this.#context,{name:this.#grant.name,lockId:this.detach(),
+first:this.#proxy,...times},previous)}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,
+semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){
+const{sent,response}=await proxy.call("Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.
+name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.
+min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;
+const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(
+this,this.#renewedAt+delay)}else{proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{
+renewed,lost}){const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,
+expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){
 throw new import_error_classes.Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=
 Math.min(this.#expiry,leaseExpiry(clock2,sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer stor\\
 e it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.
@@ -324,28 +348,33 @@ var clock=new Clock(import_node_worker_threads.workerData.clock,workerTimeSource
 calls:new Semaphore(MAX_CALL_CONNECTIONS),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(address,
 credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});var batcher=new CallBatcher(
 {clock,semaphores,cleanup},batching);var context={clock,timers,proxies,semaphores,cleanup,batcher,scheduler};var pending2={};var held={};var deadlinePage;var outbox=[];
-var failedReleases=new Set;var hasLoadedCredentials=false;function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.
-startsWith("https:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));
-outbox=[]})}async function runCancellably(id,obtain,hold){requireCredentials();const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]=
-{cancellation,result};try{return hold(await result)}finally{delete pending2[id]}}function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=
-page;const spec=unpackSpec(packed);return runCancellably(id,cancellation=>obtain(spec,cancellation),grant=>startRenewer(id,spec,grant,{page,index}))}function startRenewer(id,spec,grant,cell){
-const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(
-error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held[id]=renewer;return{name:grant.name,token:grant.token,slot:grant.slot}}
-function takeLease(id){const renewer=held[id];delete held[id];return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);
-function cancel(id){const call=pending2[id];call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,
-(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.
-lockId,cancellation)),lockFixed:({id,spec})=>runCancellably(id,cancellation=>new AcquireRequest(context,spec,cancellation).acquire(),grant=>{const lease=new FixedLease(
-storedLease(context,grant),spec.firstTtl,{onLost:reason=>post({id,lost:reason}),onEnded(){takeLease(id);post({id,isReleased:true})}});held[id]=lease;return{token:grant.
-token,validUntil:lease.validUntil}}),async extend({lease:id,name,duration}){const lease=held[id];if(!(lease instanceof FixedLease))throw lostError(name,"it expi\\
-red",0);await lease.extend(duration);return lease.validUntil},release({lease,failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{
-reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(
-wasHeld||validUntil!==null&&clock.now()>=validUntil);const released=releaseLease(lease,failed).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.
-delete(released)});if(failed)failedReleases.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(
+var failedReleases=new Set;var takenReleases=new Map;var hasLoadedCredentials=false;var hasOfferedProxy=false;var directLeases=new DirectLeaseWatcher(context,{hold:startRenewer,
+release(id,first){const released=releaseLease(id,false,first);cleanup.add(released);takenReleases.set(id,released)}});proxies.onFailure=()=>{if(hasOfferedProxy)
+post({hasProxyFailed:true});hasOfferedProxy=false};function offerProxy(){if(IS_BUN_OR_DENO||!batcher.canBatchAll(proxies.current))return void 0;hasOfferedProxy=
+true;return proxies.currentIndex}function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("h\\
+ttps:")));hasLoadedCredentials=true}function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}
+async function runCancellably(id,obtain,hold){requireCredentials();const cancellation=new Cancellation;const result=obtain(cancellation);pending2[id]={cancellation,
+result};try{return hold(await result)}finally{delete pending2[id]}}function startLease({id,spec:packed,page=deadlinePage,index},obtain){deadlinePage=page;const spec=unpackSpec(
+packed);return runCancellably(id,cancellation=>obtain(spec,cancellation),grant=>{startRenewer(id,spec,grant,{page,index});return{name:grant.name,token:grant.token,
+slot:grant.slot,offeredProxy:offerProxy()}})}function startRenewer(id,spec,grant,cell){const renewer=new LeaseRenewer(context,spec,grant,cell,{onLost:reason=>post(
+{id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});
+held[id]=renewer}function takeLease(id){const renewer=held[id];delete held[id];return renewer}function releaseLease(id,failed,first){const taken=takenReleases.get(
+id);takenReleases.delete(id);return taken??takeLease(id)?.release(failed,first)??Promise.resolve(false)}function cancel(id){const call=pending2[id];call?.cancellation.
+cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation,
+message.first).acquire()),withdraw:async({spec,first,response})=>new AcquireRequest(context,spec,new Cancellation,first).withdraw(response),attach:message=>startLease(
+message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),lockFixed:({id,spec})=>runCancellably(id,cancellation=>new AcquireRequest(context,
+spec,cancellation).acquire(),grant=>{const lease=new FixedLease(storedLease(context,grant),spec.firstTtl,{onLost:reason=>post({id,lost:reason}),onEnded(){takeLease(
+id);post({id,isReleased:true})}});held[id]=lease;return{token:grant.token,validUntil:lease.validUntil}}),async extend({lease:id,name,duration}){const lease=held[id];
+if(!(lease instanceof FixedLease))throw lostError(name,"it expired",0);await lease.extend(duration);return lease.validUntil},release({lease,failed,validUntil,first}){
+return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock \\
+is freed when its TTL or hold expires"))},RETRY_TIMEOUT-(first?.failure?.details.isTimeout?CALL_TIMEOUT:0));const settle=wasHeld=>resolve(wasHeld||validUntil!==
+null&&clock.now()>=validUntil);const released=releaseLease(lease,failed,first).then(settle,reject).finally(()=>{clearTimeout(timer);failedReleases.delete(released)});
+if(failed)failedReleases.add(released);if(first)cleanup.add(released)})},downgrade:async({lease})=>requireLease(held[lease]).downgrade(),detach:async({lease})=>requireLease(
 takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.
 retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async revoke({revocation}){requireCredentials();return revoke(
 context,revocation)},async flush({done}){await cleanup.flush();if(!done)return;await Promise.all(failedReleases);Atomics.store(done,0,1);Atomics.notify(done,0)}};
 function requireLease(renewer){if(!(renewer instanceof LeaseRenewer))throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}async function handle(message){
-if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
-error)})}}port.on("message",first=>{handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)
-handle(next.message)});
+if(message.cancel)return cancel(message.cancel);if(message.grants)return directLeases.watch(message);if(message.lease&&!held[message.lease])directLeases.claim(message.
+lease);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}}port.on("message",first=>{
+handle(first);for(let count=0,next;count<MAX_MESSAGES_PER_EVENT&&(next=(0,import_node_worker_threads.receiveMessageOnPort)(port));count++)handle(next.message)});
 `;

@@ -1,18 +1,17 @@
 // Acquires a lock, retrying one request until it is granted or its deadline passes.
 
-import { randomFillSync } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { leaseExpiry } from "./deadline.js";
-import { Invalid, Unavailable, contendedError } from "./errors.js";
+import { firstRequest, newRequestId, parseContended, parseGrant } from "./acquire-messages.js";
+import { Invalid } from "./errors.js";
 import { RETRY_TIMEOUT, backoff } from "./failover.js";
 import { CALL_TIMEOUT } from "./proxy.js";
 import { release } from "./release.js";
-import { failureDetails, formatDuration, parseDuration } from "./response.js";
+import { failureDetails, formatDuration } from "./response.js";
 
 /** @import { Cancellation } from "./cancellation.js" */
 /** @import { CallOptions, RedlockProxy, Reply } from "./proxy.js" */
-/** @import { Context, Grant, LockSpec, Message } from "./types.js" */
+/** @import { Context, FirstAttempt, Grant, LockSpec, Message } from "./types.js" */
 
 /** The longest wait of one request, which is below default timeouts such as Envoy's 15 s. */
 const MAX_REQUEST_WAIT = 10_000;
@@ -26,19 +25,6 @@ const MIN_QUEUED_TIME = 1_000;
 const ABANDON_DELAY = 1_000;
 /** The request fields that older proxies reject, and without which a request still works. */
 const OPTIONAL_FIELDS = ["waited", "furtherWait", "abandon"];
-const REQUEST_ID_BYTES = 16;
-
-/** Random bytes for request IDs. Each call to the generator is slow, whatever its size. */
-const randomPool = Buffer.alloc(256 * REQUEST_ID_BYTES);
-let randomPoolOffset = randomPool.length;
-
-function newRequestId() {
-  if (randomPoolOffset === randomPool.length) {
-    randomFillSync(randomPool);
-    randomPoolOffset = 0;
-  }
-  return randomPool.toString("base64", randomPoolOffset, randomPoolOffset += REQUEST_ID_BYTES);
-}
 
 /** One acquire operation. All its attempts share a request ID. */
 export class AcquireRequest {
@@ -47,7 +33,9 @@ export class AcquireRequest {
   #cancellation;
   #waitDeadline;
   #lane;
-  #requestId = newRequestId();
+  #requestId;
+  /** The main thread's attempt, which this operation continues. */
+  #previous;
   #attempt = 0;
   #wasContended = false;
   /** @type {number | undefined} */
@@ -73,13 +61,32 @@ export class AcquireRequest {
    * @param {Context} context
    * @param {LockSpec} spec
    * @param {Cancellation} cancellation
+   * @param {FirstAttempt} [previous]
    */
-  constructor(context, spec, cancellation) {
+  constructor(context, spec, cancellation, previous) {
     this.#context = context;
     this.#spec = spec;
     this.#cancellation = cancellation;
     this.#waitDeadline = context.clock.now() + spec.wait;
     this.#lane = context.batcher.lanes.find(spec.name);
+    this.#requestId = previous?.requestId ?? newRequestId();
+    this.#previous = previous;
+    if (!previous) return;
+
+    this.#attempt = 1;
+    if (previous.failure?.details.isTimeout) this.#waitDeadline -= CALL_TIMEOUT;
+    if (previous.mayHaveRun) this.#unanswered.set(context.proxies.at(previous.proxy), Promise.resolve(false));
+  }
+
+  /**
+   * Withdraws the attempts whose result is unknown.
+   * @param {Message} [response] the late response to the main thread's attempt
+   */
+  withdraw(response) {
+    for (const [proxy, isAnswered] of this.#unanswered) {
+      if (response) this.#releaseUnwanted(proxy, response);
+      else this.#context.cleanup.add(this.#abandon(proxy, isAnswered));
+    }
   }
 
   /** Resolves to the grant. After a failure, withdraws the attempts whose result is unknown. */
@@ -87,7 +94,7 @@ export class AcquireRequest {
     try {
       return await this.#waitForGrant();
     } catch (error) {
-      for (const [proxy, isAnswered] of this.#unanswered) this.#context.cleanup.add(this.#abandon(proxy, isAnswered));
+      this.withdraw();
       throw error;
     }
   }
@@ -99,7 +106,7 @@ export class AcquireRequest {
     let first;
     for (;;) {
       const semaphore = this.#waitDeadline > clock.now() ? semaphores.waits : this.#lane.permits;
-      const options = { semaphore, first, until: this.#waitDeadline + RETRY_TIMEOUT, cancellation: this.#cancellation };
+      const options = { semaphore, first, until: this.#waitDeadline + RETRY_TIMEOUT, cancellation: this.#cancellation, previous: this.#previous };
       const result = await proxies.retry((proxy) => this.#tryAcquire(proxy), options);
       if ("lockId" in result) return result;
       // Each proxy has its own wait queue, so stay at this one.
@@ -111,19 +118,16 @@ export class AcquireRequest {
     }
   }
 
-  /** @param {RedlockProxy} proxy */
+  /** @type {(proxy: RedlockProxy) => Promise<Grant | { sent: number, proxy: RedlockProxy, error: ReturnType<typeof parseContended> }>} */
   async #tryAcquire(proxy) {
     const turn = proxy.pace();
     if (turn) await turn;
     const { sent, response } = await this.#send(proxy, false);
-    if (response.contended) {
-      const { owner = "", reason = "", name, retryAfter, holdLeft } = response.contended;
-      const times = { retryAfter: parseDuration(retryAfter), holdLeft: holdLeft ? parseDuration(holdLeft) : null };
-      // For a multi-key request, the response names the held lock.
-      return { sent, proxy, error: contendedError({ name: name || this.#spec.name, owner, reason, ...times }) };
-    }
+    const { name, notice } = this.#spec;
+    if (response.contended) return { sent, proxy, error: parseContended(name, response.contended) };
     try {
-      return this.#parseGrant(proxy, sent, response.granted ?? {});
+      const { lockId, token, slot, expiry, holdEnd } = parseGrant(this.#context.clock, sent, response.granted ?? {}, notice);
+      return { name, lockId, token, slot, expiry, holdEnd, sent, proxy };
     } catch (error) {
       this.#releaseUnwanted(proxy, response);
       throw error;
@@ -171,17 +175,9 @@ export class AcquireRequest {
 
   /** @type {(now: number, wait: number, isAbandon: boolean) => Message} */
   #message(now, wait, isAbandon) {
-    const { name, and, subtree, shared, owner, reason, ttl, firstTtl, atMostEvery, slots, notice } = this.#spec;
-    // Old proxies would silently ignore these options, but they reject this mode.
-    const exclusiveMode = and?.length || subtree || atMostEvery > 0 ? "LOCK_MODE_ALL" : undefined;
-    /** @type {Message} */
-    const message = {
-      name, moreNames: and, subtree, mode: shared ? "LOCK_MODE_SHARED" : exclusiveMode, owner, reason,
-      ttl: formatDuration(firstTtl), requestId: this.#requestId, attempt: ++this.#attempt,
-      // Reject a grant so short that it would immediately be reported as lost.
-      minValidity: formatDuration(Math.min(notice + 1, ttl)),
-    };
-    if (slots !== 1) message.slots = slots;
+    const { ttl, atMostEvery } = this.#spec;
+    const message = firstRequest(this.#spec, this.#requestId);
+    message.attempt = ++this.#attempt;
     if (this.#ttlError) Object.assign(message, { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) });
     // Nothing renews the lease under a fixed hold, so the proxy's default TTL suits it.
     if (this.#ttlError && this.#spec.isFixed) delete message.ttl;
@@ -213,20 +209,6 @@ export class AcquireRequest {
       this.#unsupportedFields = [];
       throw error;
     }
-  }
-
-  /** @type {(proxy: RedlockProxy, sent: number, granted: Message) => Grant} */
-  #parseGrant(proxy, sent, granted) {
-    const { lockId, fencingToken, slot = 0 } = granted;
-    const token = Number(fencingToken);
-    if (typeof lockId !== "string" || !Number.isSafeInteger(token) || token < 1) {
-      throw new Unavailable("the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy");
-    }
-    const { clock } = this.#context;
-    const expiry = leaseExpiry(clock, sent, granted);
-    if (expiry - this.#spec.notice <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the grant arrived");
-    const holdEnd = granted.holdFor && leaseExpiry(clock, sent, { ...granted, validity: granted.holdFor });
-    return { name: this.#spec.name, lockId, token, slot, expiry, holdEnd, sent, proxy };
   }
 
   /** @type {(proxy: RedlockProxy, late: Promise<Reply>) => void} */

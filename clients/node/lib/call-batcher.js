@@ -47,6 +47,14 @@ export class CallBatcher {
   }
 
   /**
+   * Returns whether any two calls to a proxy may share a batch.
+   * @param {RedlockProxy} proxy
+   */
+  canBatchAll(proxy) {
+    return this.#isEnabled && !this.#rejections.has(proxy) && !this.lanes.hasPrefixes;
+  }
+
+  /**
    * Makes a call that does not wait for a lock, with the same outcomes as `RedlockProxy.call`.
    * @type {(proxy: RedlockProxy, method: BatchedCall["method"], message: Message, options?: CallOptions, lane?: Lane) => Promise<Reply>}
    */

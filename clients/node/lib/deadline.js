@@ -57,7 +57,8 @@ export class Deadline {
 
   /** @type {(clock: Clock, notice: number, end: number, cell: DeadlineCell) => Deadline} */
   static from(clock, notice, end, cell) {
-    Atomics.store(cell.page, cell.index, toWholeMs(end - notice));
+    // The cell of a direct lease is already set when the worker takes over, and may record a loss.
+    Atomics.compareExchange(cell.page, cell.index, 0n, toWholeMs(end - notice));
     return new Deadline(clock, notice, cell);
   }
 

@@ -8,6 +8,7 @@ import { failureDetails } from "./response.js";
 /** @import { Cancellation } from "./cancellation.js" */
 /** @import { Clock } from "./clock.js" */
 /** @import { RedlockProxy } from "./proxy.js" */
+/** @import { FirstAttempt } from "./types.js" */
 
 /** How long a call is retried, beyond its wait, while no proxy can serve it, in milliseconds. */
 export const RETRY_TIMEOUT = 10_000;
@@ -71,6 +72,8 @@ const isFinal = (error) => [Invalid, Lost, NotAllowed].some((kind) => error inst
 export const describeFailure = (proxy, error) => `${sanitize(proxy.address)}: ${error.message || error.code}`;
 
 export class ProxyPool {
+  /** Called whenever a proxy fails. */
+  onFailure = () => {};
   #all;
   #clock;
   #index = 0;
@@ -87,6 +90,11 @@ export class ProxyPool {
 
   get size() { return this.#all.length; }
 
+  /** @param {number} index */
+  at(index) { return this.#all[index]; }
+
+  get currentIndex() { return this.#index; }
+
   /** The proxy to try first. It changes only when it fails. */
   get current() { return this.#all[this.#index]; }
 
@@ -95,29 +103,36 @@ export class ProxyPool {
    * @param {RedlockProxy} proxy
    */
   markFailed(proxy) {
+    this.onFailure();
     if (this.current === proxy) this.#index = (this.#index + 1) % this.#all.length;
   }
 
   /**
    * Runs `attempt` against successive proxies until it succeeds or the time `until` has passed.
-   * Always makes at least one attempt, at the proxy `first` if that is given.
+   * Always makes at least one attempt, at the proxy `first` if that is given. A failure in
+   * `previous` counts as that attempt.
    *
    * @template T
    * @param {(proxy: RedlockProxy) => Promise<T>} attempt
-   * @param {{ semaphore: Semaphore, until: number, first?: RedlockProxy, cancellation?: Cancellation }} options
+   * @param {{ semaphore: Semaphore, until: number, first?: RedlockProxy, cancellation?: Cancellation, previous?: FirstAttempt }} options
    */
-  async retry(attempt, { semaphore, first, until, cancellation }) {
+  async retry(attempt, { semaphore, first, until, cancellation, previous }) {
     /** @type {Map<string, string> | undefined} */
     let errors;
     for (let failures = 0; ;) {
       let proxy = this.current;
       try {
+        if (previous?.failure) {
+          proxy = this.at(previous.proxy);
+          throw proxy.adoptFailure(previous.failure);
+        }
         return await semaphore.run(() => {
           cancellation?.throwIfCancelled();
           proxy = first ?? this.current;
           return attempt(proxy);
         });
       } catch (error) {
+        previous = undefined;
         if (cancellation?.isCancelled || isFinal(error)) throw error;
         const { isStaleConnection, retryAfter } = failureDetails(error);
         // A load balancer may close an idle connection at any time, which is not a proxy failure.

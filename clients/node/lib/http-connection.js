@@ -102,6 +102,8 @@ export class HttpConnection {
 
   get isOpen() { return !this.#socket.destroyed; }
 
+  get hasConnected() { return this.#isConnected; }
+
   /** Whether the connection has completed a request. */
   get isReused() { return this.#isReused; }
 

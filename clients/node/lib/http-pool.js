@@ -9,6 +9,7 @@ import { setImmediate } from "node:timers/promises";
 
 import { route } from "./address.js";
 import { HttpConnection } from "./http-connection.js";
+import { RequestEncoder } from "./http-request.js";
 import { registerHost } from "./lookup.js";
 
 /** @import { Exchange, OnOutcome } from "./http-connection.js" */
@@ -21,21 +22,10 @@ const IDLE_CHECK_INTERVAL = 1_000;
 /** The interval between attempts to replace a suspect connection, in milliseconds. */
 const RECONNECT_INTERVAL = 1_000;
 
-/**
- * Returns a value that is safe in a request line or header. The error omits the value, which may be
- * a secret.
- * @type {(what: string, value: string) => string}
- */
-function checkPrintable(what, value) {
-  if (/^[!-~]+$/.test(value)) return value;
-  throw new Error(`the ${what} must consist of printable ASCII without spaces`);
-}
-
 export class HttpPool {
   #route;
   #credentials;
-  /** The part of a request between its path and its variable headers. */
-  #fixedHead;
+  #encoder;
   /**
    * The idle connections, oldest first, each with the value of `#checks` when it became idle.
    * @type {{ connection: HttpConnection, since: number }[]}
@@ -60,7 +50,7 @@ export class HttpPool {
     this.#route = route(address);
     if ("host" in this.#route.target) registerHost(this.#route.target.host);
     this.#credentials = credentials;
-    this.#fixedHead = ` HTTP/1.1\r\nhost: ${checkPrintable("host", this.#route.authority)}\r\ncontent-type: application/json\r\n`;
+    this.#encoder = new RequestEncoder(this.#route.authority);
   }
 
   /**
@@ -75,14 +65,9 @@ export class HttpPool {
    * @returns {Exchange}
    */
   post(path, token, body, onOutcome, proxyTimeout, headers = "") {
-    const authorization = token === undefined ? "" : `authorization: Bearer ${checkPrintable("bearer token", token)}\r\n`;
-    const timeout = proxyTimeout === undefined ? "" : `connect-timeout-ms: ${proxyTimeout}\r\n`;
-    const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}${timeout}${headers}`;
+    const encode = this.#encoder.prepare(path, token, body, proxyTimeout, headers);
     const connection = this.#takeConnection();
-    const exchange = connection.send(() => {
-      const text = typeof body === "string" ? body : body();
-      return `${head}content-length: ${Buffer.byteLength(text)}\r\n\r\n${text}`;
-    }, connection.isReused ? onOutcome : (outcome) => {
+    const exchange = connection.send(encode, connection.isReused ? onOutcome : (outcome) => {
       this.#onFirstOutcome(outcome);
       onOutcome(outcome);
     });
@@ -99,7 +84,7 @@ export class HttpPool {
 
   /**
    * Chooses the connection for the retry of a request that has timed out.
-   * @param {Exchange} exchange
+   * @param {Pick<Exchange, "isReplacement" | "isSent">} exchange
    */
   onTimeout({ isReplacement, isSent }) {
     if (isReplacement) return this.#keepSuspects();

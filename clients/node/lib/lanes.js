@@ -36,6 +36,8 @@ export class Lanes {
     this.#default = newLane("", permits);
   }
 
+  get hasPrefixes() { return this.#prefixed.length > 0; }
+
   /**
    * Returns the lane with the longest prefix that matches a lock name.
    * @param {string} name

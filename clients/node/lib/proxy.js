@@ -3,14 +3,14 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { readToken } from "./credentials.js";
-import { Unavailable } from "./errors.js";
+import { Unavailable, deserializeError } from "./errors.js";
 import { HttpPool } from "./http-pool.js";
-import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.js";
+import { decodeBatchResponse, decodeResponse, failureDetails, withFailureDetails } from "./response.js";
 
 /** @import { Cancellation } from "./cancellation.js" */
 /** @import { Clock } from "./clock.js" */
 /** @import { HttpResponse } from "./http-parser.js" */
-/** @import { Credentials, Message } from "./types.js" */
+/** @import { Credentials, FirstAttempt, Message } from "./types.js" */
 
 /**
  * A response, with the time just before its request was sent.
@@ -42,15 +42,15 @@ export const CALL_TIMEOUT = 2_000;
  * The time after which a proxy fails a call that does not wait, in milliseconds. Its response then
  * arrives within `CALL_TIMEOUT`, which keeps the connection and the other results of a batch.
  */
-const PROXY_TIMEOUT = CALL_TIMEOUT - 200;
+export const PROXY_TIMEOUT = CALL_TIMEOUT - 200;
 /** The statuses with which a load balancer reports that it cannot reach a proxy. */
 const GATEWAY_ERRORS = [502, 503, 504];
 const HEALTH_PATH = "/grpc.health.v1.Health/Check";
 const RENEW_BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
-const CALL_BATCH_PATH = "/redlock.v1.CallBatchService/CallBatch";
+export const CALL_BATCH_PATH = "/redlock.v1.CallBatchService/CallBatch";
 /** Makes the proxy reject a batch that spans node groups, instead of waiting for the slowest. */
 const SINGLE_GROUP_HEADER = "redlock-single-group: 1\r\n";
-const METHOD_PATHS = {
+export const METHOD_PATHS = {
   Acquire: "/redlock.v1.LockService/Acquire",
   Check: "/redlock.v1.LockService/Check",
   Get: "/redlock.v1.LockService/Get",
@@ -58,6 +58,9 @@ const METHOD_PATHS = {
   Renew: "/redlock.v1.LockService/Renew",
   Revoke: "/redlock.v1.OperatorService/Revoke",
 };
+
+/** @param {string} path */
+export const extraHeaders = (path) => (path === CALL_BATCH_PATH ? SINGLE_GROUP_HEADER : "");
 
 /**
  * Accepts any response to a health check, except a gateway error.
@@ -109,6 +112,16 @@ export class RedlockProxy {
 
   get hasIdleConnection() { return this.#pool.hasIdleConnection; }
 
+  /**
+   * Treats the failure of a call from the main thread like that of its own, and returns the error.
+   * @param {NonNullable<FirstAttempt["failure"]>} failure
+   */
+  adoptFailure({ error, details }) {
+    if (details.isTimeout) this.#pool.onTimeout({ isSent: true });
+    if (details.isUnavailable) this.#pool.markSuspect();
+    return withFailureDetails(deserializeError(error), details);
+  }
+
   /** Delays a request that is part of a burst. See `HttpPool.pace`. */
   pace() {
     return this.#pool.pace();
@@ -152,7 +165,7 @@ export class RedlockProxy {
           if (wasPending && exchange.isSent && !failureDetails(error).isResponse) onUnanswered?.(Promise.reject(error));
           reject(error);
         }
-      }, isWaiting ? undefined : PROXY_TIMEOUT, path === CALL_BATCH_PATH ? SINGLE_GROUP_HEADER : "");
+      }, isWaiting ? undefined : PROXY_TIMEOUT, extraHeaders(path));
       const stopWaiting = () => {
         if (!isPending) return;
         isPending = false;

@@ -4,7 +4,7 @@ import { Unavailable } from "./errors.js";
 import { failureDetails, formatDuration } from "./response.js";
 
 /** @import { RedlockProxy, Reply } from "./proxy.js" */
-/** @import { Context } from "./types.js" */
+/** @import { Context, FirstAttempt } from "./types.js" */
 
 /**
  * Releases a lease and resolves to whether it was still held. Tries the proxy `first`, then the
@@ -13,12 +13,13 @@ import { failureDetails, formatDuration } from "./response.js";
  *
  * @param {Context} context
  * @param {{ name: string, lockId: string, expiry: number, first?: RedlockProxy, periodEnd?: number, minHoldUntil?: number }} lease
+ * @param {FirstAttempt} [previous] the main thread's attempt
  */
-export function release({ proxies, clock, batcher }, { name, lockId, expiry, first, periodEnd = 0, minHoldUntil = 0 }) {
+export function release({ proxies, clock, batcher }, { name, lockId, expiry, first, periodEnd = 0, minHoldUntil = 0 }, previous) {
   const lane = batcher.lanes.find(name);
   const wasHeld = clock.now() < expiry;
   // An attempt whose response was lost may have succeeded, in which case the retry finds no lease.
-  let mayHaveReleased = false;
+  let mayHaveReleased = previous?.mayHaveRun ?? false;
   const attempt = async (/** @type {RedlockProxy} */ proxy) => {
     const keep = minHoldUntil - clock.now();
     let wasSent = false;
@@ -40,5 +41,5 @@ export function release({ proxies, clock, batcher }, { name, lockId, expiry, fir
       throw error;
     }
   };
-  return proxies.retry(attempt, { semaphore: lane.permits, first, until: Math.max(expiry, periodEnd) });
+  return proxies.retry(attempt, { semaphore: lane.permits, first, until: Math.max(expiry, periodEnd), previous });
 }

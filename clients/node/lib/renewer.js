@@ -10,7 +10,7 @@ import { formatDuration } from "./response.js";
 
 /** @import { DeadlineCell } from "./deadline.js" */
 /** @import { RedlockProxy } from "./proxy.js" */
-/** @import { Context, Grant, LockSpec, Message } from "./types.js" */
+/** @import { Context, FirstAttempt, Grant, Message, RenewalSpec } from "./types.js" */
 
 /**
  * @typedef {object} LeaseObserver
@@ -46,7 +46,7 @@ export class LeaseRenewer {
 
   /**
    * @param {Context} context
-   * @param {LockSpec} spec
+   * @param {RenewalSpec} spec
    * @param {Grant} grant
    * @param {DeadlineCell} cell
    * @param {LeaseObserver} observer
@@ -89,11 +89,12 @@ export class LeaseRenewer {
   /**
    * Releases the lease and resolves to whether it was held.
    * @param {boolean} failed whether to skip the minimum hold
+   * @param {FirstAttempt} [previous] the main thread's attempt
    */
-  release(failed) {
+  release(failed, previous) {
     const minHoldUntil = failed ? 0 : this.#minHoldEnd;
     const times = { expiry: this.#expiry, periodEnd: this.#minHoldEnd, minHoldUntil };
-    return release(this.#context, { name: this.#grant.name, lockId: this.detach(), first: this.#proxy, ...times });
+    return release(this.#context, { name: this.#grant.name, lockId: this.detach(), first: this.#proxy, ...times }, previous);
   }
 
   /** Stops all timers without releasing the lease, and returns its lock ID. */

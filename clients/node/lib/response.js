@@ -11,6 +11,7 @@ import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
  * @property {boolean} [isResponse] whether a proxy sent the error, so that nothing was granted
  * @property {boolean} [isUnavailable] whether the proxy responded with `unavailable` or `deadline_exceeded`
  * @property {boolean} [isRateLimited] whether a capacity limit kept the call from running
+ * @property {boolean} [isTimeout] whether a direct call got no response in time
  * @property {boolean} [isStaleConnection] whether the peer had closed a reused connection
  * @property {boolean} [isMethodRejected] whether the proxy, or a gateway, does not accept the method
  * @property {string} [mixedPrefixes] the routing prefixes, one per line, of a batch that spans node groups

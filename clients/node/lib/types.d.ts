@@ -5,10 +5,12 @@ import type { CallBatcher } from "./call-batcher.js";
 import type { CleanupTasks } from "./cleanup.js";
 import type { Clock } from "./clock.js";
 import type { Deadline } from "./deadline.js";
+import type { SerializedError } from "./errors.js";
 import type { ProxyPool, Semaphore } from "./failover.js";
 import type { HeldLock } from "./held-lock.js";
 import type { RedlockProxy } from "./proxy.js";
 import type { RenewalScheduler } from "./renewal-scheduler.js";
+import type { FailureDetails } from "./response.js";
 import type { Timers } from "./timers.js";
 
 /** A request or response of the JSON API. */
@@ -36,6 +38,19 @@ export interface LockSpec {
   reason?: string;
   /** Whether the request is for a `FixedLease`, which lasts for `firstTtl`. */
   isFixed?: boolean;
+}
+
+export type RenewalSpec = Pick<LockSpec, "ttl" | "notice" | "atMostEvery" | "atMostFor">;
+
+/** An attempt of the main thread that got no clean answer, and that the worker continues. */
+export interface FirstAttempt {
+  /** The index of the proxy. */
+  proxy: number;
+  /** Whether the attempt may have acquired or released the lock. */
+  mayHaveRun: boolean;
+  requestId?: string;
+  /** Absent if the attempt gives no reason to leave the proxy. */
+  failure?: { error: SerializedError; details: FailureDetails };
 }
 
 /** The services that all operations on the worker thread share. */

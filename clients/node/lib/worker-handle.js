@@ -2,6 +2,7 @@
 
 import { Clock, newTimeCell, publishTime } from "./clock.js";
 import { Deadline, nextCell } from "./deadline.js";
+import { DirectCalls, isPlain } from "./direct/calls.js";
 import { Unavailable, closedError, deserializeError } from "./errors.js";
 import { onProcessExit } from "./exit.js";
 import { HeldLock } from "./held-lock.js";
@@ -11,11 +12,17 @@ import { startWorker } from "./start-worker.js";
 /** @import { Worker } from "node:worker_threads" */
 /** @import { ClientOptions } from "../index.cjs" */
 /** @import { DeadlineCell } from "./deadline.js" */
-/** @import { Backend, Credentials, FixedLeaseObserver, LockSpec, Message } from "./types.js" */
+/** @import { DirectLease } from "./direct/calls.js" */
+/** @import { Backend, Credentials, FirstAttempt, FixedLeaseObserver, LockSpec, Message } from "./types.js" */
 
 /**
- * A call that the worker has not completed. `settle` takes the worker's message, or `{ thrown }`.
- * @typedef {{ task: string, settle: (outcome: Message) => void, settled: Promise<unknown> }} PendingCall
+ * A call that is not complete.
+ * @typedef {object} PendingCall
+ * @property {string} task
+ * @property {(outcome: Message) => void} settle takes the worker's message, or `{ thrown }`
+ * @property {Promise<Message>} settled
+ * @property {DeadlineCell} [cell] the cell that the worker received with an acquire
+ * @property {string} [releasedName] the name of the lock, if the call is a release
  */
 
 /** The tasks that closing the client, or exiting, cancels. */
@@ -32,6 +39,9 @@ function unwrap(outcome) {
   return outcome.result;
 }
 
+/** @type {<T>(value: T) => T} */
+const identity = (value) => value;
+
 /** @implements {Backend} */
 export class WorkerHandle {
   #settings;
@@ -39,6 +49,13 @@ export class WorkerHandle {
   #clock = new Clock();
   /** @type {Worker | undefined} */
   #worker;
+  /** @type {DirectCalls | undefined} */
+  #direct;
+  /**
+   * The names that the worker is releasing. A direct acquire would overtake such a release.
+   * @type {Set<string>}
+   */
+  #releasing = new Set();
   #lastId = 0;
   /**
    * The latest deadline cell that the current worker has received.
@@ -70,7 +87,17 @@ export class WorkerHandle {
 
   /** @type {Backend["lock"]} */
   lock(spec, signal) {
-    return signal ? this.#lockCancellably(spec, signal) : this.#startLease(++this.#lastId, "lock", spec);
+    if (signal) return this.#lockCancellably(spec, signal);
+    if (this.#direct && isPlain(spec) && !this.#releasing.has(spec.name)) return this.#lockDirectly(this.#direct, spec);
+    return this.#startLease(++this.#lastId, "lock", spec);
+  }
+
+  /** @type {(direct: DirectCalls, spec: LockSpec) => Promise<HeldLock>} */
+  async #lockDirectly(direct, spec) {
+    const id = ++this.#lastId;
+    const call = this.#expectLease(id, "lock", spec);
+    direct.acquire(id, spec);
+    return unwrap(await call.settled);
   }
 
   /** @type {(spec: LockSpec, signal: AbortSignal) => Promise<HeldLock>} */
@@ -117,11 +144,13 @@ export class WorkerHandle {
   }
 
   async close() {
+    const drained = this.#direct?.close();
     this.#cancelAll();
     const flush = () => this.#worker && this.#call({ task: "flush" }).catch(() => {});
     // Flush twice: to withdraw cancelled acquires at once, and for cleanups that start meanwhile.
     flush();
     await Promise.all([...this.#leases.values()].map((lease) => lease.shutDown()));
+    await this.#keepAliveUntil(drained);
     flush();
     await Promise.all([...this.#calls.values()].map(({ settled }) => settled));
 
@@ -129,6 +158,13 @@ export class WorkerHandle {
     const undecided = [...this.#leases.values()];
     const stopped = this.#stopAfter(undecided);
     if (undecided.length === 0) await stopped;
+  }
+
+  /** @param {Promise<void> | undefined} promise */
+  async #keepAliveUntil(promise) {
+    const call = this.#expect(++this.#lastId, "wait", identity);
+    await promise;
+    call.settle({});
   }
 
   /** @param {HeldLock[]} undecided */
@@ -140,47 +176,103 @@ export class WorkerHandle {
 
   /** @type {(id: number, task: string, spec: LockSpec, lockId?: string) => Promise<HeldLock>} */
   async #startLease(id, task, spec, lockId) {
+    this.#prepareWorker();
+    const cell = this.#postAcquire(id, task, spec, lockId);
+    const call = this.#expectLease(id, task, spec);
+    call.cell = cell;
+    return unwrap(await call.settled);
+  }
+
+  /** @type {(id: number, task: string, spec: LockSpec, lockId?: string, first?: FirstAttempt) => DeadlineCell} */
+  #postAcquire(id, task, spec, lockId, first) {
     const cell = nextCell(this.#lastCell);
     /** @type {Message} */
     const message = { id, task, spec: packSpec(spec), index: cell.index };
     if (lockId) message.lockId = lockId;
+    if (first) message.first = first;
     if (cell.index === 0) message.page = cell.page;
-    const outcome = this.#send(message, (response) => this.#addLease(id, spec, cell, response));
+    this.#post(message);
     // Advance only now, because the worker receives no page if an option cannot be cloned.
-    this.#lastCell = cell;
-    return unwrap(await outcome);
+    return (this.#lastCell = cell);
+  }
+
+  /** @type {(id: number, task: string, spec: LockSpec) => PendingCall} */
+  #expectLease(id, task, spec) {
+    const call = this.#expect(id, task, (response) => {
+      if (response.offeredProxy !== undefined) this.#direct?.pool.offer(response.offeredProxy);
+      return this.#addLease(id, spec, call.cell ? new Deadline(this.#clock, spec.notice, call.cell) : response.deadline, response);
+    });
+    return call;
+  }
+
+  /** @type {(lease: number, name: string, failed: boolean, deadline: Deadline, direct?: DirectLease) => Promise<boolean>} */
+  async #release(lease, name, failed, deadline, direct) {
+    // A lease is missing if it reached its maximum hold or its worker has stopped.
+    if (!this.#leases.delete(lease)) return false;
+
+    // Check the validity on this thread, because the lease can end before the worker reads this.
+    const validUntil = deadline.isLost ? null : deadline.end;
+    const task = { id: ++this.#lastId, task: "release", lease, failed: Boolean(failed), validUntil };
+    const call = this.#expect(task.id, task.task, identity);
+    call.releasedName = name;
+    if (direct && this.#direct && validUntil !== null) this.#direct.release(task, direct);
+    else this.#post(task);
+    return unwrap(await call.settled);
   }
 
   /** @param {Message} message a request without an ID */
   async #call(message) {
     message.id = ++this.#lastId;
-    return unwrap(await this.#send(message, (response) => response));
+    return unwrap(await this.#send(message, identity));
   }
 
   /**
    * Sends a request to the worker at once, so that it proceeds even if the caller then blocks the
-   * event loop. `convert` runs on the response before any later message.
+   * event loop.
    * @param {Message} message
    * @param {(response: any) => any} convert
    */
   #send(message, convert) {
-    const worker = (this.#worker ??= this.#start());
-    const { id, task } = message;
-    worker.postMessage(message);
+    this.#prepareWorker();
+    this.#post(message);
+    return this.#expect(message.id, message.task, convert).settled;
+  }
+
+  /** Starts the worker, and sends the queued direct calls, which its next task must not overtake. */
+  #prepareWorker() {
+    this.#worker ??= this.#start();
+    this.#direct?.flush();
+  }
+
+  /** @param {Message} message */
+  #post(message) {
+    const name = this.#calls.get(message.id)?.releasedName;
+    if (name) this.#releasing.add(name);
+    this.#worker?.postMessage(message);
+  }
+
+  /**
+   * Adds a pending call. `convert` runs on the response before any later message.
+   * @type {(id: number, task: string, convert: (response: any) => any) => PendingCall}
+   */
+  #expect(id, task, convert) {
     // A pending call keeps the process alive, but a held lease does not.
-    if (this.#calls.size === 0) worker.ref();
+    if (this.#calls.size === 0) this.#worker?.ref();
     /** @type {PendingCall["settle"]} */
-    let settle = () => {};
+    let settle = identity;
     /** @type {Promise<Message>} */
     const settled = new Promise((resolve) => {
       settle = (outcome) => {
         this.#calls.delete(id);
-        if (this.#calls.size === 0) worker.unref();
+        if (call.releasedName) this.#releasing.delete(call.releasedName);
+        if (this.#calls.size === 0) this.#worker?.unref();
         resolve(outcome.error || "thrown" in outcome ? outcome : { result: convert(outcome.response) });
       };
     });
-    this.#calls.set(id, { task, settle, settled });
-    return settled;
+    /** @type {PendingCall} */
+    const call = { task, settle, settled, cell: undefined, releasedName: undefined };
+    this.#calls.set(id, call);
+    return call;
   }
 
   /**
@@ -199,17 +291,17 @@ export class WorkerHandle {
     for (const [id, { task }] of this.#calls) if (CANCELLABLE_TASKS.includes(task)) this.#cancel(id, closedError());
   }
 
-  /** @type {(id: number, spec: LockSpec, cell: DeadlineCell, response: Message) => HeldLock} */
-  #addLease(id, spec, cell, { name, token, slot }) {
-    // A lease is missing if it reached its maximum hold or its worker has stopped.
-    const end = (/** @type {Message} */ message) => (this.#leases.delete(id) ? this.#call(message) : Promise.resolve(false));
-    const deadline = new Deadline(this.#clock, spec.notice, cell);
+  /** @type {(id: number, spec: LockSpec, deadline: Deadline, response: Message) => HeldLock} */
+  #addLease(id, spec, deadline, { name, token, slot, direct }) {
     const lease = new HeldLock(spec, {
       name, token, slot, deadline,
-      // Check the validity on this thread, because the lease can end before the worker reads this.
-      release: (failed) => end({ task: "release", lease: id, failed, validUntil: deadline.isLost ? null : deadline.end }),
-      detach: () => end({ task: "detach", lease: id }),
-      downgrade: () => this.#call({ task: "downgrade", lease: id }),
+      release: (failed) => this.#release(id, name, failed, deadline, direct),
+      detach: async () => this.#leases.delete(id) && this.#call({ task: "detach", lease: id }),
+      downgrade: () => {
+        // The worker takes the lease when it reads this task.
+        direct = undefined;
+        return this.#call({ task: "downgrade", lease: id });
+      },
     });
     this.#leases.set(id, lease);
     return lease;
@@ -218,9 +310,18 @@ export class WorkerHandle {
   #start() {
     const timeCell = newTimeCell();
     const worker = startWorker({ ...this.#settings, timeCell });
+    this.#direct = new DirectCalls(this.#settings, this.#clock, {
+      settle: (id, outcome) => this.#calls.get(id)?.settle(outcome),
+      post: (message) => this.#post(message),
+      postAcquire: (id, spec, first) => {
+        const call = this.#calls.get(id);
+        if (call) call.cell = this.#postAcquire(id, "lock", spec, undefined, first);
+      },
+    });
     const removeExitHook = onProcessExit((done) => {
       // A worker that is still starting could not request the time from a blocked thread.
       publishTime(timeCell);
+      this.#direct?.abort();
       for (const [id, { task }] of this.#calls) if (task === "lock" || task === "lockFixed") worker.postMessage({ cancel: id });
       worker.postMessage({ task: "flush", done });
     });
@@ -240,6 +341,7 @@ export class WorkerHandle {
 
   /** @param {Message} message */
   #onMessage(message) {
+    if (message.hasProxyFailed) return this.#direct?.pool.pause();
     if (this.#fixedLeases.has(message.id)) return this.#onFixedLeaseMessage(message);
     const lease = this.#leases.get(message.id);
     if (message.lost) lease?.lose(message.lost);
@@ -263,7 +365,8 @@ export class WorkerHandle {
 
   /** @param {string} reason */
   #onExit(reason) {
-    this.#worker = this.#lastCell = undefined;
+    this.#direct?.abort();
+    this.#worker = this.#direct = this.#lastCell = undefined;
     const leases = [...this.#leases.values()];
     this.#leases.clear();
     for (const { settle } of [...this.#calls.values()]) settle({ thrown: new Unavailable(reason) });

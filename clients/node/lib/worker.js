@@ -1,5 +1,5 @@
-// The worker thread, which performs all network I/O so that a blocked event loop cannot lose a
-// lease. Request IDs and bearer tokens never leave this thread, and lock IDs only through `detach`.
+// The worker thread, which renews all leases so that a blocked event loop cannot lose one. It also
+// performs all other network I/O, except the first attempts that `direct/calls.js` sends.
 //
 // The client runs the copy of this module in `../generated`. Run `../check --write` after a change.
 
@@ -12,12 +12,13 @@ import { Cancellation } from "./cancellation.js";
 import { CleanupTasks } from "./cleanup.js";
 import { Clock, workerTimeSource } from "./clock.js";
 import { checkCredentials } from "./credentials.js";
+import { DirectLeaseWatcher } from "./direct/watcher.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
 import { FixedLease } from "./fixed-lease.js";
 import { MAX_CALL_CONNECTIONS } from "./lanes.js";
 import { unpackSpec } from "./options.js";
-import { RedlockProxy } from "./proxy.js";
+import { CALL_TIMEOUT, RedlockProxy } from "./proxy.js";
 import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
 import { revoke } from "./revoke.js";
@@ -25,7 +26,8 @@ import { IS_BUN_OR_DENO } from "./runtime.js";
 import { storedLease } from "./stored-lease.js";
 import { Timers } from "./timers.js";
 
-/** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
+/** @import { Announcement } from "./direct/ownership.js" */
+/** @import { Context, Credentials, FirstAttempt, Grant, LockSpec, Message, RenewalSpec } from "./types.js" */
 
 /** The number of queued messages that one `message` event also handles. */
 const MAX_MESSAGES_PER_EVENT = IS_BUN_OR_DENO ? 0 : 256;
@@ -65,7 +67,35 @@ let outbox = [];
  * @type {Set<Promise<unknown>>}
  */
 const failedReleases = new Set();
+/**
+ * The releases that this thread took over from a blocked main thread, until that requests them.
+ * @type {Map<number, Promise<boolean>>}
+ */
+const takenReleases = new Map();
 let hasLoadedCredentials = false;
+let hasOfferedProxy = false;
+
+const directLeases = new DirectLeaseWatcher(context, {
+  hold: startRenewer,
+  release(id, first) {
+    const released = releaseLease(id, false, first);
+    cleanup.add(released);
+    takenReleases.set(id, released);
+  },
+});
+
+proxies.onFailure = () => {
+  if (hasOfferedProxy) post({ hasProxyFailed: true });
+  hasOfferedProxy = false;
+};
+
+/** Returns the index of the proxy to which the main thread may send direct calls, if there is one. */
+function offerProxy() {
+  // Under Bun and Deno, this thread's clock lags, so it would overestimate a direct lease.
+  if (IS_BUN_OR_DENO || !batcher.canBatchAll(proxies.current)) return undefined;
+  hasOfferedProxy = true;
+  return proxies.currentIndex;
+}
 
 /**
  * Throws `Invalid` until the credential files have been loaded once. Later failures are retried
@@ -109,10 +139,13 @@ async function runCancellably(id, obtain, hold) {
 function startLease({ id, spec: packed, page = deadlinePage, index }, obtain) {
   deadlinePage = page;
   const spec = unpackSpec(packed);
-  return runCancellably(id, (cancellation) => obtain(spec, cancellation), (grant) => startRenewer(id, spec, grant, { page, index }));
+  return runCancellably(id, (cancellation) => obtain(spec, cancellation), (grant) => {
+    startRenewer(id, spec, grant, { page, index });
+    return { name: grant.name, token: grant.token, slot: grant.slot, offeredProxy: offerProxy() };
+  });
 }
 
-/** @type {(id: number, spec: LockSpec, grant: Grant, cell: import("./deadline.js").DeadlineCell) => Message} */
+/** @type {(id: number, spec: RenewalSpec, grant: Grant, cell: import("./deadline.js").DeadlineCell) => void} */
 function startRenewer(id, spec, grant, cell) {
   const renewer = new LeaseRenewer(context, spec, grant, cell, {
     onLost: (reason) => post({ id, lost: reason }),
@@ -123,7 +156,6 @@ function startRenewer(id, spec, grant, cell) {
     },
   });
   held[id] = renewer;
-  return { name: grant.name, token: grant.token, slot: grant.slot };
 }
 
 /**
@@ -136,8 +168,12 @@ function takeLease(id) {
   return renewer;
 }
 
-/** @type {(id: number, failed: boolean) => Promise<boolean>} */
-const releaseLease = (id, failed) => takeLease(id)?.release(failed) ?? Promise.resolve(false);
+/** @type {(id: number, failed: boolean, first?: FirstAttempt) => Promise<boolean>} */
+function releaseLease(id, failed, first) {
+  const taken = takenReleases.get(id);
+  takenReleases.delete(id);
+  return taken ?? takeLease(id)?.release(failed, first) ?? Promise.resolve(false);
+}
 
 /** @param {number} id */
 function cancel(id) {
@@ -149,7 +185,9 @@ function cancel(id) {
 
 /** @type {Record<string, (message: Message) => Promise<unknown>>} */
 const tasks = {
-  lock: (message) => startLease(message, (spec, cancellation) => new AcquireRequest(context, spec, cancellation).acquire()),
+  lock: (message) => startLease(message, (spec, cancellation) => new AcquireRequest(context, spec, cancellation, message.first).acquire()),
+
+  withdraw: async ({ spec, first, response }) => new AcquireRequest(context, spec, new Cancellation(), first).withdraw(response),
 
   attach: (message) => startLease(message, (spec, cancellation) => attachLease(context, spec, message.lockId, cancellation)),
 
@@ -173,19 +211,21 @@ const tasks = {
   },
 
   /** `validUntil` is the end of the lease when its holder released it, or null if it was lost. */
-  release({ lease, failed, validUntil }) {
+  release({ lease, failed, validUntil, first }) {
     // The release is retried until the lease expires, but the caller gets an error sooner.
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
         reject(new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL or hold expires"));
-      }, RETRY_TIMEOUT);
+      }, RETRY_TIMEOUT - (first?.failure?.details.isTimeout ? CALL_TIMEOUT : 0));
       // A lease that expired or reached its maximum hold after the work had finished was not lost.
       const settle = (/** @type {boolean} */ wasHeld) => resolve(wasHeld || (validUntil !== null && clock.now() >= validUntil));
-      const released = releaseLease(lease, failed).then(settle, reject).finally(() => {
+      const released = releaseLease(lease, failed, first).then(settle, reject).finally(() => {
         clearTimeout(timer);
         failedReleases.delete(released);
       });
       if (failed) failedReleases.add(released);
+      // An exit closes the main thread's connection, which can cancel the release that it carried.
+      if (first) cleanup.add(released);
     });
   },
 
@@ -224,6 +264,8 @@ function requireLease(renewer) {
 /** @param {Message} message */
 async function handle(message) {
   if (message.cancel) return cancel(message.cancel);
+  if (message.grants) return directLeases.watch(/** @type {Announcement} */ (message));
+  if (message.lease && !held[message.lease]) directLeases.claim(message.lease);
   try {
     post({ id: message.id, response: await tasks[message.task](message) });
   } catch (error) {

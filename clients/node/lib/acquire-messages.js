@@ -1,0 +1,70 @@
+// Builds acquire requests and parses their responses, for both threads.
+
+import { randomFillSync } from "node:crypto";
+
+import { leaseExpiry } from "./deadline.js";
+import { Unavailable, contendedError } from "./errors.js";
+import { formatDuration, parseDuration } from "./response.js";
+
+/** @import { Clock } from "./clock.js" */
+/** @import { Grant, LockSpec, Message } from "./types.js" */
+
+const REQUEST_ID_BYTES = 16;
+
+/** Random bytes for request IDs. Each call to the generator is slow, whatever its size. */
+const randomPool = Buffer.alloc(256 * REQUEST_ID_BYTES);
+let randomPoolOffset = randomPool.length;
+
+export function newRequestId() {
+  if (randomPoolOffset === randomPool.length) {
+    randomFillSync(randomPool);
+    randomPoolOffset = 0;
+  }
+  return randomPool.toString("base64", randomPoolOffset, randomPoolOffset += REQUEST_ID_BYTES);
+}
+
+/**
+ * Returns the request of a first attempt that does not wait.
+ * @type {(spec: LockSpec, requestId: string) => Message}
+ */
+export function firstRequest(spec, requestId) {
+  const { name, and, subtree, shared, owner, reason, ttl, firstTtl, atMostEvery, slots, notice } = spec;
+  // Old proxies would silently ignore these options, but they reject this mode.
+  const exclusiveMode = and?.length || subtree || atMostEvery > 0 ? "LOCK_MODE_ALL" : undefined;
+  /** @type {Message} */
+  const message = {
+    name, moreNames: and, subtree, mode: shared ? "LOCK_MODE_SHARED" : exclusiveMode, owner, reason,
+    ttl: formatDuration(firstTtl), requestId, attempt: 1,
+    // Reject a grant so short that it would immediately be reported as lost.
+    minValidity: formatDuration(Math.min(notice + 1, ttl)),
+  };
+  if (slots !== 1) message.slots = slots;
+  return message;
+}
+
+/**
+ * Returns the error for a `contended` response.
+ * @param {string} requestedName
+ * @param {Message} contended
+ */
+export function parseContended(requestedName, { owner = "", reason = "", name, retryAfter, holdLeft }) {
+  const times = { retryAfter: parseDuration(retryAfter), holdLeft: holdLeft ? parseDuration(holdLeft) : null };
+  // For a multi-key request, the response names the held lock.
+  return contendedError({ name: name || requestedName, owner, reason, ...times });
+}
+
+/**
+ * Parses a grant. Throws if it is malformed, or has at most `minValidity` milliseconds left.
+ * @type {(clock: Clock, sent: number, granted: Message, minValidity: number) => Omit<Grant, "name" | "sent" | "proxy">}
+ */
+export function parseGrant(clock, sent, granted, minValidity) {
+  const { lockId, fencingToken, slot = 0 } = granted;
+  const token = Number(fencingToken);
+  if (typeof lockId !== "string" || !Number.isSafeInteger(token) || token < 1) {
+    throw new Unavailable("the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy");
+  }
+  const expiry = leaseExpiry(clock, sent, granted);
+  if (expiry - minValidity <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the grant arrived");
+  const holdEnd = granted.holdFor && leaseExpiry(clock, sent, { ...granted, validity: granted.holdFor });
+  return { lockId, token, slot, expiry, holdEnd };
+}
