@@ -6,11 +6,9 @@ import re
 import shutil
 import signal
 import subprocess
-import tempfile
-import unittest
 from pathlib import Path
 
-from operations.sandbox import REPO
+from harness import REPO, SandboxTest, inherited_variables
 
 ARCHIVE = Path(os.environ["ARCHIVE"]).resolve()
 VERSION = ARCHIVE.name.split("-")[1]
@@ -29,18 +27,16 @@ def documented(text: str) -> str:
     return block
 
 
-class Installation(unittest.TestCase):
+class Installation(SandboxTest):
     """A test whose directory has the documented script `with-redlockd`, and a `bin` that is first on PATH."""
 
     def setUp(self) -> None:
-        self.home = Path(tempfile.mkdtemp(prefix="redlockd-release-"))
-        self.addCleanup(shutil.rmtree, self.home)
+        self.home = self.directory
         (self.home / "bin").mkdir()
         (self.home / "tmp").mkdir()
         self.write("with-redlockd", documented("redlockd dev"))
 
-        # The caller's variables must not lead a test to a real proxy.
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("REDLOCKD_")}
+        self.environment = inherited_variables()
         self.environment["PATH"] = f"{self.home}/bin:{os.environ['PATH']}"
         self.environment["TMPDIR"] = f"{self.home}/tmp"
 

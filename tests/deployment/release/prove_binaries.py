@@ -4,8 +4,7 @@ import os
 import re
 import shutil
 
-from operations.sandbox import REPO
-
+from harness import REPO
 from release.installation import ARCHIVE, Installation, code_blocks, documented
 
 OLDEST_GLIBC = os.environ["OLDEST_GLIBC"]

@@ -4,8 +4,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from operations.sandbox import REPO
-
+from harness import REPO
 from release.installation import VERSION, Installation, documented
 
 # Keeps the downloaded and compiled dependencies between runs.

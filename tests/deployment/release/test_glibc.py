@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from operations.sandbox import REPO, CommandError, Sandbox, run
+from harness import REPO, CommandError, SandboxTest, run
 
 CHECK = REPO / "tools/release/check-glibc"
 
 
-class GlibcCheck(Sandbox):
+class GlibcCheck(SandboxTest):
     def link_against(self, version: str) -> Path:
         """Returns a binary that needs one symbol, of the given glibc version."""
         versions = self.directory / "versions"
