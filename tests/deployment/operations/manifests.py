@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from .sandbox import REPO, run
+from harness import REPO, run
 
 Document = dict[str, Any]
 

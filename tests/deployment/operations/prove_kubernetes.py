@@ -3,24 +3,24 @@
 import json
 import secrets
 
+from harness import REPO, CommandError, SandboxTest, create_certificate, run, wait_until
+
 from . import manifests
 from .manifests import Document, only
-from .sandbox import REPO, CommandError, Sandbox, free_port, run, wait_until
 
 RELEASE_0_1_4 = "dbe9e5da"
 
 
-class ControlPlane(Sandbox):
+class ControlPlane(SandboxTest):
     def setUp(self) -> None:
-        super().setUp()
-        etcd = f"http://127.0.0.1:{free_port()}"
-        peer = f"http://127.0.0.1:{free_port()}"
+        etcd = f"http://127.0.0.1:{self.sandbox.reserve_port()}"
+        peer = f"http://127.0.0.1:{self.sandbox.reserve_port()}"
         self.start("etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd, "--listen-peer-urls", peer)
 
-        certificate, key = self.create_certificate()
+        certificate, key = create_certificate(self.directory)
         token = secrets.token_hex()
         (self.directory / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
-        port = free_port()
+        port = self.sandbox.reserve_port()
         self.start(
             "kube-apiserver",
             f"--etcd-servers={etcd}",
@@ -49,9 +49,12 @@ class ControlPlane(Sandbox):
         self.kubeconfig.write_text(json.dumps(config))
         self.env = {"KUBECONFIG": str(self.kubeconfig), "HOME": str(self.directory)}
 
-        wait_until("the API server", lambda: self.kubectl("get", "--raw", "/readyz"))
+        wait_until(lambda: self.kubectl("get", "--raw", "/readyz"), "the API server is ready", retry_on=(CommandError,))
         labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ["enforce", "warn"]}
         self.create("Namespace", {"metadata": {"name": "locks", "labels": labels}})
+
+    def start(self, program: str, *flags: str) -> None:
+        self.sandbox.spawn(program, [program, *flags])
 
     def kubectl(self, *words: object, stdin: str = "") -> str:
         return run("kubectl", "--warnings-as-errors", *words, stdin=stdin, env=self.env)
@@ -114,17 +117,23 @@ class ControlPlane(Sandbox):
             metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
             self.create("Node", {"metadata": metadata, "status": {"capacity": {"cpu": 4, "memory": "8Gi", "pods": 9}}})
             self.create_pod(name, template)
-        wait_until("one pod per machine", lambda: {self.machine_of(pod) for pod in "abc"} == set("abc"))
+        wait_until(
+            lambda: {self.machine_of(pod) for pod in "abc"} == set("abc"),
+            "each machine has one pod",
+            retry_on=(CommandError,),
+        )
 
         drained = self.machine_of("a")
         self.kubectl("cordon", drained)
         self.kubectl("delete", "pod/a", "--force")
         self.create_pod("a", template)
-        wait_until("the scheduler's decision", lambda: self.get("pod/a")["status"].get("conditions"))
+        wait_until(
+            lambda: self.get("pod/a")["status"].get("conditions"), "the scheduler decides", retry_on=(CommandError,)
+        )
         self.assertEqual(self.machine_of("a"), "")
 
         self.kubectl("uncordon", drained)
-        wait_until("the pod to return", lambda: self.machine_of("a") == drained)
+        wait_until(lambda: self.machine_of("a") == drained, "the pod returns", retry_on=(CommandError,))
 
     def machine_of(self, pod: str) -> str:
         return str(self.get(f"pod/{pod}")["spec"].get("nodeName", ""))

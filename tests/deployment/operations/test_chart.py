@@ -6,12 +6,24 @@ from urllib.parse import quote
 
 import yaml
 
+from harness import (
+    BINARY,
+    PATIENT,
+    CommandError,
+    Proxy,
+    Redis,
+    SandboxTest,
+    create_certificate,
+    run,
+    start_proxy,
+    wait_until,
+)
+
 from . import manifests
 from .manifests import Document, documented_values, only, proxy_pod, render_chart
-from .sandbox import BINARY, CommandError, Proxy, Sandbox, run, wait_until
 
 
-class Chart(Sandbox):
+class Chart(SandboxTest):
     def mount(self, documents: list[Document], secrets: dict[str, dict[str, str]]) -> list[str]:
         """Writes the pod's volume to a directory, and returns the arguments with that path."""
         pod = proxy_pod(documents)["spec"]
@@ -37,19 +49,19 @@ class Chart(Sandbox):
             self.assertTrue(proxy.get(container[probe]["httpGet"]["path"]))
 
     def test_three_servers_grant_a_lock_after_the_bootstrap(self) -> None:
-        urls = [self.start_redis().url for _ in range(3)]
+        urls = [Redis(self.sandbox).url for _ in range(3)]
         config = {"threads": 2, "limits": {"max_inflight": 1_000_000}, "nodes": {"key_prefix": 'a"&b:'}}
         documents = render_chart(redis={"urls": urls}, config=config)
         arguments = self.mount(documents, {})
 
         run(BINARY, "bootstrap", *arguments[1:])
-        proxy = self.start_proxy(*arguments)
+        proxy = start_proxy(self.sandbox, *arguments, *PATIENT)
         self.assertIn("granted", proxy.call("Acquire", name="job", ttl="200s"))
         self.assert_probes_succeed(documents, proxy)
 
     def test_one_server_grants_a_lock_with_a_password_tls_and_a_token(self) -> None:
-        redis = self.start_redis("--requirepass", "example")
-        certificate, key = self.create_certificate()
+        redis = Redis(self.sandbox, "--requirepass", "example")
+        certificate, key = create_certificate(self.directory)
         token = self.directory / "token"
         token.write_text("rlt_example")
         digest = hashlib.sha256(token.read_bytes()).hexdigest()
@@ -62,7 +74,7 @@ class Chart(Sandbox):
         password = {"name": "redis", "key": "redis-password"}
         values = {"urls": [redis.url], "onDataLoss": "resume", "passwordSecret": password}
         documents = render_chart(redis=values, **manifests.SECURE_VALUES)
-        proxy = self.start_proxy(*self.mount(documents, secrets))
+        proxy = start_proxy(self.sandbox, *self.mount(documents, secrets), *PATIENT)
         self.assert_probes_succeed(documents, proxy)
 
         acquire = [BINARY, "acquire", "job", "--server", f"https://127.0.0.1:{proxy.port}", "--ca-file", certificate]
@@ -74,9 +86,9 @@ class Chart(Sandbox):
         (variable,) = proxy_pod(documents)["spec"]["containers"][0]["env"]
         self.assertIn("secretKeyRef", variable["valueFrom"])
 
-        ports = {password: self.start_redis("--requirepass", password).port for password in ("one", "two", "three")}
+        ports = {password: Redis(self.sandbox, "--requirepass", password).port for password in ("one", "two", "three")}
         urls = ",".join(f"redis://:{password}@127.0.0.1:{port}" for password, port in ports.items())
-        proxy = self.start_proxy(*self.mount(documents, {}), env={variable["name"]: urls})
+        proxy = start_proxy(self.sandbox, *self.mount(documents, {}), *PATIENT, env={variable["name"]: urls})
         self.assertIn("granted", proxy.call("Acquire", name="job", ttl="200s"))
 
     def test_the_sidecar_shares_the_token_file_and_has_an_account(self) -> None:
@@ -95,7 +107,7 @@ class Chart(Sandbox):
         self.assertEqual(account["annotations"], values["serviceAccount"]["annotations"])
 
     def test_a_lease_outlasts_the_tokens_in_the_urls_of_a_sidecars_file(self) -> None:
-        nodes = [self.start_redis() for _ in range(3)]
+        nodes = [Redis(self.sandbox) for _ in range(3)]
         file = self.directory / "sidecar.toml"
         arguments = self.mount(render_chart(redis={"onDataLoss": "resume"}, configFile=str(file)), {})
         settings = (self.directory / "volume/redlockd.toml").read_text()
@@ -112,13 +124,13 @@ class Chart(Sandbox):
             staged.replace(file)
 
         issue_tokens("first")
-        proxy = self.start_proxy(*arguments)
+        proxy = start_proxy(self.sandbox, *arguments, *PATIENT)
         lock_id = proxy.call("Acquire", name="job", ttl="200s")["granted"]["lockId"]
 
         issue_tokens("second")
         for node in nodes:
             self.assertGreater(int(node.command("CLIENT", "KILL", "USER", "proxy")), 0)
-        wait_until("a renewal", lambda: "renewed" in proxy.call("Renew", lockId=lock_id, ttl="200s"))
+        wait_until(lambda: "renewed" in proxy.call("Renew", lockId=lock_id, ttl="200s"), "a renewal succeeds")
 
     def test_the_platform_may_assign_the_ids(self) -> None:
         default = proxy_pod(render_chart())["spec"]

@@ -1,10 +1,11 @@
 """Checks the kustomize manifests, and imitates a restart of the Compose demonstration."""
 
+from harness import PATIENT, Redis, SandboxTest, start_proxy
+
 from . import manifests
-from .sandbox import Sandbox, free_port
 
 
-class Manifests(Sandbox):
+class Manifests(SandboxTest):
     def test_the_small_overlay_uses_only_its_own_names_and_labels(self) -> None:
         for document in manifests.kustomize(manifests.SMALL):
             self.assertRegex(document["metadata"]["name"], "^redlockd")
@@ -24,18 +25,22 @@ class Manifests(Sandbox):
 
     def test_compose_grants_higher_tokens_after_all_its_processes_restart(self) -> None:
         services = manifests.compose_services()
-        ports = {name: free_port() for name in services["proxy-1"]["depends_on"]}
+        names = services["proxy-1"]["depends_on"]
+        servers = [Redis(self.sandbox, *services[name]["command"][1:], name=name) for name in names]
         env = services["proxy-1"]["environment"]
-        for name, port in ports.items():
-            env = {key: value.replace(f"//{name}:6379", f"//127.0.0.1:{port}") for key, value in env.items()}
+        for server in servers:
+            env = {key: value.replace(f"redis://{server.name}:6379", server.url) for key, value in env.items()}
 
-        tokens = []
-        for lock in ["before", "after"]:
-            servers = [self.start_redis(*services[name]["command"][1:], port=port) for name, port in ports.items()]
-            proxy = self.start_proxy("serve", "--fencing-timeout", "20s", env=env)
-            tokens.append(int(proxy.call("Acquire", name=lock, ttl="200s", wait="60s")["granted"]["fencingToken"]))
+        def acquire_and_shut_down(lock: str) -> int:
+            proxy = start_proxy(self.sandbox, "serve", "--fencing-timeout", "20s", *PATIENT, env=env)
+            grant = proxy.call("Acquire", name=lock, ttl="200s", wait="60s")["granted"]
 
             for process in [proxy.process, *(server.process for server in servers)]:
                 process.terminate()
                 process.wait()
-        self.assertLess(tokens[0], tokens[1])
+            return int(grant["fencingToken"])
+
+        before = acquire_and_shut_down("before")
+        for server in servers:
+            server.start()
+        self.assertLess(before, acquire_and_shut_down("after"))

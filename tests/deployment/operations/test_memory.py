@@ -8,9 +8,11 @@ import ssl
 import time
 import unittest
 from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from harness import BINARY, PATIENT, REPO, Proxy, SandboxTest, create_certificate, one_server, run, wait_until
 
 from . import manifests, waiters
-from .sandbox import BINARY, REPO, RESUME, Sandbox, run, wait_until
 
 Encoder = Callable[[list[str]], Iterable[bytes]]
 
@@ -41,6 +43,11 @@ def find_number(pattern: str, text: str) -> int:
 def documented_kib(transport: str, uses_tls: bool) -> int:
     cells = r"\d+ KiB \| (\d+) KiB" if uses_tls else r"(\d+) KiB"
     return find_number(rf"^\| {transport} \| {cells}", (REPO / "docs/deployment.md").read_text())
+
+
+def heap_kib(proxy: Proxy) -> int:
+    """Returns the resident memory without the program's code."""
+    return find_number(r"^RssAnon:\s*(\d+)", Path(f"/proc/{proxy.process.pid}/status").read_text())
 
 
 class ManifestLimits(unittest.TestCase):
@@ -75,7 +82,7 @@ class ManifestLimits(unittest.TestCase):
         )
 
 
-class WaiterMemory(Sandbox):
+class WaiterMemory(SandboxTest):
     def test_json(self) -> None:
         self.check(JSON, uses_tls=False)
 
@@ -89,17 +96,18 @@ class WaiterMemory(Sandbox):
                     self.check(transport, uses_tls)
 
     def check(self, transport: str, uses_tls: bool) -> None:
-        certificate, key = self.create_certificate()
+        certificate, key = create_certificate(self.directory)
         flags = ["--tls-cert-file", certificate, "--tls-key-file", key] if uses_tls else []
         self.tls = ssl.create_default_context(cafile=certificate) if uses_tls else None
-        self.redis = self.start_redis()
-        self.proxy = self.start_proxy("serve", "--nodes-urls", self.redis.url, *RESUME, *flags)
+        setup = one_server(self.sandbox, *PATIENT, *flags)
+        (self.redis,) = setup.nodes
+        self.proxy = setup.proxy
         self.connections: list[socket.socket] = []
 
         self.add_waiters(ENCODERS[transport], range(WARM_UP_WAITERS))
-        before_kib = self.proxy.heap_kib()
+        before_kib = heap_kib(self.proxy)
         self.add_waiters(ENCODERS[transport], range(WARM_UP_WAITERS, WARM_UP_WAITERS + WAITERS))
-        measured_kib = (self.proxy.heap_kib() - before_kib) / WAITERS
+        measured_kib = (heap_kib(self.proxy) - before_kib) / WAITERS
         self.proxy.process.kill()
 
         print(f"{transport}{', with TLS' if uses_tls else ''}: {measured_kib:.0f} KiB per waiter", flush=True)
@@ -118,7 +126,7 @@ class WaiterMemory(Sandbox):
                 answered_at = time.monotonic()
 
         retries = self.proxy.scrape()["redlock_wait_retries_total"] + numbers.stop
-        wait_until("all clients to wait and retry", lambda: self.has_reached(numbers.stop, retries))
+        wait_until(lambda: self.has_reached(numbers.stop, retries), "all clients wait and retry")
 
     def send(self, request: bytes) -> None:
         connection = socket.create_connection(("127.0.0.1", self.proxy.port))

@@ -4,8 +4,9 @@ import json
 import re
 from itertools import accumulate
 
+from harness import BINARY, PATIENT, REPO, Proxy, SandboxTest, one_server, redis_cluster, run, three_servers
+
 from .manifests import RULES, Document
-from .sandbox import BINARY, LONG_TIMEOUT, REPO, RESUME, Proxy, Sandbox, free_port, run, wait_until
 
 # The series that depend on the speed of the machine.
 TIMINGS = re.compile(r"_clock_|node_request_duration")
@@ -40,7 +41,7 @@ def tile_problems() -> list[str]:
     return queries
 
 
-class Replay(Sandbox):
+class Replay(SandboxTest):
     def assert_no_results(self, queries: list[str], inputs: list[Document], interval: str) -> None:
         """Evaluates the rules for 20 minutes, and then the queries."""
         checks = [{"expr": query, "eval_time": "20m", "exp_samples": []} for query in queries]
@@ -54,24 +55,13 @@ class HealthyUse(Replay):
     """The README's three setups raise no alert, not even a pending one, and show only green tiles."""
 
     def test_one_server(self) -> None:
-        self.assert_quiet(self.start_proxy("serve", "--nodes-urls", self.start_redis().url, *RESUME))
+        self.assert_quiet(one_server(self.sandbox, *PATIENT).proxy)
 
     def test_three_servers(self) -> None:
-        self.assert_quiet(self.bootstrap(",".join(self.start_redis().url for _ in range(3))))
+        self.assert_quiet(three_servers(self.sandbox, *PATIENT).proxy)
 
     def test_redis_cluster(self) -> None:
-        bus_ports = [free_port() for _ in range(3)]
-        shards = [self.start_redis("--cluster-enabled", "yes", "--cluster-port", port) for port in bus_ports]
-        for shard, slots in zip(shards, [(0, 5460), (5461, 10922), (10923, 16383)], strict=True):
-            shard.command("CLUSTER", "ADDSLOTSRANGE", *slots)
-            shard.command("CLUSTER", "MEET", "127.0.0.1", shards[0].port, bus_ports[0])
-        wait_until("the cluster", lambda: all("state:ok" in shard.command("CLUSTER", "INFO") for shard in shards))
-
-        self.assert_quiet(self.bootstrap(f"redis+cluster://127.0.0.1:{shards[0].port}"))
-
-    def bootstrap(self, urls: str) -> Proxy:
-        run(BINARY, "bootstrap", "--nodes-urls", urls, *LONG_TIMEOUT)
-        return self.start_proxy("serve", "--nodes-urls", urls)
+        self.assert_quiet(redis_cluster(self.sandbox, *PATIENT).proxy)
 
     def use(self, proxy: Proxy) -> None:
         """Runs one minute's work: most callers skip a held lock or a finished job, and one may wait."""
@@ -79,7 +69,7 @@ class HealthyUse(Replay):
         for _ in range(20):
             self.assertIn("contended", proxy.call("Acquire", name="job", ttl="200s"))
 
-        cron = [BINARY, "run", "--server", f"127.0.0.1:{proxy.port}", "--ttl", "200s", "-n", "-E", "0"]
+        cron = [BINARY, "run", "--server", proxy.address, "--ttl", "200s", "-n", "-E", "0"]
         for _ in range(2):
             run(*cron, "job", "--", "true")
             run(*cron, "--once-per", "day", "report", "--", "true")
