@@ -1,1 +1,7 @@
 """Compares redlockd's default settings with redis-py's `Lock`. See tests/README.md."""
+
+import sys
+from pathlib import Path
+
+# Makes `harness` importable.
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
-REPOSITORY = Path(__file__).resolve().parents[3]
+from harness import REPO
 
 
 @dataclass(frozen=True)
 class Build:
     binary: Path
     #: The source tree that has the Python client.
-    source: Path = REPOSITORY
+    source: Path = REPO
 
     @property
     def bench(self) -> Path:

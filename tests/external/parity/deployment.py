@@ -7,15 +7,14 @@ import time
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from pathlib import Path
 
 from redis.crc import key_slot
 
+from harness import LOCALHOST, Address, Proxy, Sandbox
+
 from .history import Eviction, History
-from .proxy import Proxy
 from .routing import Dns, start_haproxy, start_relay
-from .sandbox import LOCALHOST, Address, Sandbox, wait_until
-from .server import Server, lock_name
+from .server import Server, lock_name, wait_until
 
 REPLICA_HOST = "127.0.0.2"
 HASH_SLOTS = 16384
@@ -52,7 +51,7 @@ class Needs:
 class Deployment:
     """Running Redis servers, and a proxy that has not started yet."""
 
-    def __init__(self, sandbox: Sandbox, binary: Path, setup: Setup, needs: Needs, history: History) -> None:
+    def __init__(self, sandbox: Sandbox, setup: Setup, needs: Needs, history: History) -> None:
         self.sandbox = sandbox
         self.setup = setup
         self.history = history
@@ -71,7 +70,7 @@ class Deployment:
         self._endpoints = [self._start_node(index) for index in range(setup.node_count)]
         if setup.is_cluster:
             self._form_cluster()
-        self.proxy = Proxy(sandbox, binary, self._proxy_flags(), self.dns.variables if self.dns else {})
+        self.proxy = Proxy(sandbox, "serve", *self._proxy_flags(), env=self.dns.variables if self.dns else {})
 
     def endpoints(self) -> list[Address]:
         """Returns the address at which both sides currently reach each node."""

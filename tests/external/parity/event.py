@@ -1,4 +1,4 @@
-"""The two kinds of event. Each event raises `HarnessError` unless it really happened."""
+"""The two kinds of event. Each event raises `CheckFailed` unless it really happened."""
 
 import threading
 from abc import ABC, abstractmethod

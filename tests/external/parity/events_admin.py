@@ -4,11 +4,12 @@ import time
 
 import redis
 
+from harness import CheckFailed, require
+
 from .deployment import Deployment, Needs
 from .event import Incident
 from .history import DataLoss, Interval
-from .sandbox import HarnessError, require, wait_until
-from .server import Server
+from .server import Server, wait_until
 
 OLD_PASSWORD = "old-password"
 NEW_PASSWORD = "new-password"
@@ -89,4 +90,4 @@ class PasswordRotation(Incident):
                 server.admin.auth(OLD_PASSWORD, "default")
             except redis.AuthenticationError:
                 continue
-            raise HarnessError("expected that Redis rejects the old password")
+            raise CheckFailed("expected that Redis rejects the old password")

@@ -6,11 +6,12 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
+from harness import require, start_thread
+
 from .deployment import Deployment, Needs
 from .event import Condition, Incident
 from .first_attempts import MAX_HARMLESS_PAUSE
 from .history import Interval
-from .sandbox import require, start_thread
 from .server import Server, connect_as_admin
 
 

@@ -9,10 +9,12 @@ from dataclasses import dataclass
 
 import redis
 
+from harness import CheckFailed, require
+
 from .deployment import Deployment, Needs
 from .event import Condition, Incident
 from .history import TTL
-from .sandbox import HarnessError, require, wait_until
+from .server import wait_until
 
 MAX_MEMORY = 16 << 20
 VALUE_SIZE = 4000
@@ -97,7 +99,7 @@ class FullMemory(Incident):
         for node in range(deployment.setup.node_count):
             with suppress(redis.OutOfMemoryError):
                 _write_cache(deployment, node, 1)
-                raise HarnessError("expected that a full server rejects writes")
+                raise CheckFailed("expected that a full server rejects writes")
 
 
 class BackgroundSave(Incident):

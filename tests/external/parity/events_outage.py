@@ -4,11 +4,12 @@ import signal
 import time
 from dataclasses import dataclass
 
+from harness import require
+
 from .deployment import Deployment, Needs, Routing
 from .event import Incident
 from .history import DataLoss, Interval
-from .sandbox import require, wait_until
-from .server import Server, connect_as_admin
+from .server import Server, connect_as_admin, wait_until
 
 #: The seconds until a supervisor restarts or replaces a stopped server.
 DOWNTIME = 0.5
@@ -119,7 +120,7 @@ class ProxyRestart(Incident):
 
     def cause(self, deployment: Deployment) -> None:
         proxy = deployment.proxy
-        proxy.require_running()
+        proxy.process.require_running()
 
         start = time.monotonic()
         proxy.process.send_signal(self.stop_signal)

@@ -5,9 +5,10 @@ import shutil
 import sys
 from pathlib import Path
 
+from harness import LOCALHOST, Address, Sandbox, require
+
 from . import relay
-from .sandbox import LOCALHOST, Address, Sandbox, require, wait_until
-from .server import ADMIN, connect_as_admin
+from .server import ADMIN, connect_as_admin, wait_until
 
 RESOLVER_SOURCE = Path(__file__).parents[2] / "support" / "resolver.c"
 

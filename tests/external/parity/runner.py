@@ -13,17 +13,19 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
+from harness import CheckFailed, Sandbox, start_thread
+
 from .build import Build
 from .deployment import Deployment, Needs
 from .event import Condition, Incident
 from .history import TTL, History, Interval
 from .rows import Row
-from .sandbox import HarnessError, Sandbox, start_thread
 from .side_redis_py import RedisPySide
 from .side_redlockd import RedlockdSide
 from .workload import Workload
 
 ROW_TIMEOUT = 150
+READY_TIMEOUT = 20
 MAX_FIRST_INCIDENT_DELAY = 1.5
 #: The range of seconds between the starts of a pair's incidents, which is within the shortest pause.
 INCIDENT_OFFSET = (0.05, 0.25)
@@ -60,7 +62,7 @@ def run_row(options: Options, row: Row) -> History:
 
     history = History(row.setup.node_count)
     try:
-        with Sandbox(directory) as sandbox:
+        with Sandbox(directory, options.build.binary) as sandbox:
             _record(sandbox, options, row, history)
     except Exception as error:
         logging.exception("the row was aborted")
@@ -72,14 +74,14 @@ def run_row(options: Options, row: Row) -> History:
 
 
 def _raise_timeout(*_: object) -> None:
-    raise HarnessError(f"expected that the row ends within {ROW_TIMEOUT} s")
+    raise CheckFailed(f"expected that the row ends within {ROW_TIMEOUT} s")
 
 
 def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> None:
     needs = Needs()
     for event in row.events:
         event.declare(needs)
-    deployment = Deployment(sandbox, options.build.binary, row.setup, needs, history)
+    deployment = Deployment(sandbox, row.setup, needs, history)
     for event in row.events:
         event.prepare(deployment)
 
@@ -91,8 +93,8 @@ def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> N
 
     try:
         deployment.proxy.start()
-        deployment.proxy.wait_until_ready()
-    except HarnessError as error:
+        deployment.proxy.wait_until_ready(READY_TIMEOUT)
+    except CheckFailed as error:
         # The jobs still run, to show what redis-py grants.
         history.errors.append(str(error))
 
@@ -118,7 +120,7 @@ def _record(sandbox: Sandbox, options: Options, row: Row, history: History) -> N
     for condition in conditions:
         condition.result()
     if not history.errors:
-        deployment.proxy.require_running()
+        deployment.proxy.process.require_running()
 
 
 def _cause_incidents(deployment: Deployment, row: Row, gaps: random.Random) -> None:

@@ -9,10 +9,16 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from .sandbox import Address, Sandbox, start_thread, wait_until
+import harness
+from harness import Address, Redis, Sandbox, start_thread
 
 #: The harness's user name and password. The events affect only the user `default`.
 ADMIN = "harness"
+
+
+def wait_until(is_met: Callable[[], object], expectation: str) -> None:
+    """Waits for 30 seconds, in which redis-py's connection errors also count as false."""
+    harness.wait_until(is_met, expectation, timeout=30, retry_on=(redis.ConnectionError, redis.TimeoutError))
 
 
 def connect_as_admin(address: Address) -> Any:
@@ -34,27 +40,20 @@ def lock_name(key: str) -> str:
     return key.partition("lock:")[2]
 
 
-class Server:
+class Server(Redis):
+    """A server with an administrator's connection, which also reports evictions."""
+
     def __init__(
         self, sandbox: Sandbox, name: str, address: Address, settings: list[str], on_eviction: Callable[[str], None]
     ) -> None:
-        self.address = address
         self.admin = connect_as_admin(address)
         #: The number of evictions, which unlike the one in `INFO` continues after a restart.
         self.evicted_keys = 0
-        self.snapshot = sandbox.directory / f"{name}.rdb"
-        self._sandbox = sandbox
-        self._name = name
         self._on_eviction = on_eviction
-        self._config = sandbox.directory / f"{name}.conf"
 
         lines = [
-            f"bind {address[0]}",
-            f"port {address[1]}",
             "protected-mode no",
             'save ""',
-            f"dbfilename {self.snapshot.name}",
-            f"cluster-config-file {name}.nodes",
             "enable-debug-command yes",
             "notify-keyspace-events Ee",
             "repl-diskless-sync-delay 0",
@@ -63,20 +62,16 @@ class Server:
             f"masterauth {ADMIN}",
             *settings,
         ]
-        self._config.write_text("\n".join(lines) + "\n")
-        self.start()
+        super().__init__(sandbox, config="\n".join(lines) + "\n", name=name, host=address[0], port=address[1])
+        self.snapshot = self.directory / "dump.rdb"
 
     def start(self) -> None:
-        self.process = self._sandbox.spawn(self._name, ["redis-server", self._config])
-        wait_until(self.admin.ping, f"{self._name} starts")
+        super().start()
+        wait_until(self.admin.ping, f"{self.name} has loaded its data")
 
         subscription = self.admin.pubsub(ignore_subscribe_messages=True)
         subscription.subscribe("__keyevent@0__:evicted")
         start_thread(partial(self._record_evictions, subscription))
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
 
     def info(self, field: str) -> Any:
         return self.admin.info().get(field)

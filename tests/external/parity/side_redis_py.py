@@ -15,9 +15,10 @@ from redlockd.failover import backoff
 from redlockd.manager import RETRY_TIMEOUT
 from redlockd.proxy import CALL_TIMEOUT
 
+from harness import Address
+
 from .deployment import Deployment
 from .history import Kind
-from .sandbox import Address
 from .side import Lease, LockFailure
 
 T = TypeVar("T")

@@ -3,15 +3,17 @@
 import json
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
+from subprocess import PIPE
 from types import ModuleType
 from typing import Any
 
 import redlockd
 
+from harness import start_thread
+
 from .build import Build
 from .deployment import Deployment
 from .history import Kind
-from .sandbox import start_thread
 from .side import Lease, LockFailure
 
 SECOND_NAME = "second-name"
@@ -129,8 +131,8 @@ class RustLease:
 
     def __init__(self, deployment: Deployment, build: Build, name: str, ttl: float) -> None:
         self.keys: tuple[str, ...] = (name,)
-        variables = {"REDLOCKD_SERVER": f"http://{deployment.proxy.address}"}
-        process = deployment.sandbox.spawn("rust", [build.bench, "holder"], variables, has_pipes=True)
+        variables = {"REDLOCKD_SERVER": deployment.proxy.url}
+        process = deployment.sandbox.spawn("rust", [build.bench, "holder"], variables, stdin=PIPE, stdout=PIPE)
         assert process.stdin is not None and process.stdout is not None
         self._commands = process.stdin
         self._events = process.stdout
@@ -166,9 +168,10 @@ class CommandLease:
         script = 'echo "$REDLOCK_FENCING_TOKEN"; exec cat'
         self._process = deployment.sandbox.spawn(
             "run",
-            [proxy.binary, "run", "-n", f"--ttl={ttl:.0f}s", name, "--", "sh", "-c", script],
-            {"REDLOCKD_SERVER": f"http://{proxy.address}"},
-            has_pipes=True,
+            [deployment.sandbox.binary, "run", "-n", f"--ttl={ttl:.0f}s", name, "--", "sh", "-c", script],
+            {"REDLOCKD_SERVER": proxy.url},
+            stdin=PIPE,
+            stdout=PIPE,
         )
 
         assert self._process.stdout is not None

@@ -6,8 +6,9 @@ import time
 from concurrent.futures import Future, wait
 from functools import partial
 
+from harness import start_thread
+
 from .history import Job, Kind
-from .sandbox import start_thread
 from .side import LockFailure, Side
 
 SHORT_JOB_DURATION = 0.2

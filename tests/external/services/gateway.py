@@ -9,8 +9,9 @@ import ssl
 from contextlib import suppress
 from functools import partial
 
-from parity.sandbox import LOCALHOST, start_thread
 from redis.crc import key_slot
+
+from harness import LOCALHOST, start_thread
 
 from .profiles import Profile
 from .resp import Command, Error, Reply, Status, Upstream, encode

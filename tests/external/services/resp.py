@@ -3,7 +3,7 @@
 import socket
 from dataclasses import dataclass
 
-from parity.sandbox import LOCALHOST
+from harness import LOCALHOST
 
 
 @dataclass

@@ -7,23 +7,20 @@ import json
 import os
 import re
 import shlex
-import tempfile
 import threading
 import time
-import unittest
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial, partialmethod
 from itertools import pairwise
 from pathlib import Path
 
-import redis
-from parity.sandbox import LOCALHOST, HarnessError, Sandbox, wait_until
-from parity.server import Server
+from harness import BINARY, LOCALHOST, RESUME, CheckFailed, Redis, SandboxTest
+from parity.server import Server, wait_until
 
 from .gateway import Gateway
 from .profiles import ENTERPRISE, IMITATIONS, REDIS_6_0, Profile
-from .service import REDLOCKD, RESUME, TIMEOUT, Service, ServiceProxy, check, redlockd, start_server
+from .service import TIMEOUT, Service, ServiceProxy, check, redlockd, start_server
 
 #: The real servers, by the name of the directory above `bin`.
 REAL = {
@@ -46,23 +43,19 @@ LOCK_TYPES = [
     (["//tree/a", "//tree/b"], "//tree --subtree"),
 ]
 
+READY_TIMEOUT = 20
+
 PASSWORDS = [b"secret-token-%d" % number for number in range(5)]
 
 
-class ServiceTest(unittest.TestCase):
-    def setUp(self):
-        self.sandbox = self.enterContext(Sandbox(Path(self.enterContext(tempfile.TemporaryDirectory()))))
-
+class ServiceTest(SandboxTest):
     def log(self, name="proxy"):
         return (self.sandbox.directory / f"{name}.log").read_text()
 
     def serve(self, url, *flags):
         proxy = ServiceProxy(self.sandbox, url, *flags)
-        try:
-            proxy.start()
-            proxy.wait_until_ready()
-        except HarnessError as error:
-            self.fail(f"{error}\n{self.log()}")
+        proxy.start()
+        proxy.wait_until_ready(READY_TIMEOUT)
         return proxy
 
     def assert_grants_nothing(self, url, *flags):
@@ -70,14 +63,13 @@ class ServiceTest(unittest.TestCase):
         proxy = ServiceProxy(self.sandbox, url, *flags)
         try:
             proxy.start()
-        except HarnessError:
+        except CheckFailed:
             self.assertEqual(proxy.process.poll(), 69, self.log())
             return
         self.assertNotIn("lock_id", proxy.acquire("refused", "--wait", "1s"))
         wait_until(lambda: re.search("unfit|down", proxy.run("nodes").stdout), "the proxy rejects the node")
         self.assertNotIn("lock_id", proxy.acquire("refused"))
-        proxy.process.kill()
-        proxy.process.wait()
+        proxy.process.stop()
 
     def succeeds(self, result):
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
@@ -94,7 +86,7 @@ class ServiceTest(unittest.TestCase):
         return lease["fencing_token"]
 
     def watch_a_handover(self, first, second, while_waiting=lambda: None):
-        self.sandbox.spawn("watch", [REDLOCKD, "watch", "--server", second.address, "watched"])
+        self.sandbox.spawn("watch", [BINARY, "watch", "--server", second.address, "watched"])
         wait_until(lambda: re.search(r"\bcomplete", self.log("watch")), "the watch starts")
         lease = self.granted(first, "watched", "--owner", "holder")
         wait_until(lambda: "holder" in self.log("watch"), "the watch reports the first grant")
@@ -249,7 +241,7 @@ class Guards(ServiceTest):
         old.process.terminate()
         old.process.wait()
         service.admin.delete("redlockd:member")
-        new.wait_until_ready()
+        new.wait_until_ready(READY_TIMEOUT)
         self.assertGreater(self.token(new), before)
 
     def test_check_finds_all_flags_at_once(self):
@@ -324,13 +316,8 @@ class OldestRedis(ServiceTest):
 
 class OldestSentinel(ServiceTest):
     def start_sentinel(self, primary_port):
-        port = self.sandbox.reserve_port()
-        config = self.sandbox.directory / f"sentinel-{port}.conf"
-        config.write_text(f"bind {LOCALHOST}\nport {port}\nsentinel monitor main {LOCALHOST} {primary_port} 2\n")
-
-        self.sandbox.spawn("sentinel", [OLDEST.program, config, "--sentinel"])
-        wait_until(self.enterContext(redis.Redis(LOCALHOST, port)).ping, "the Sentinel starts")
-        return port
+        config = f"sentinel monitor main {LOCALHOST} {primary_port} 2\n"
+        return Redis(self.sandbox, "--sentinel", config=config, program=OLDEST.program).port
 
     def url(self, sentinel_ports):
         addresses = []
