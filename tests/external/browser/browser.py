@@ -6,11 +6,11 @@ import base64
 import json
 import os
 import select
-import signal
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from harness import Sandbox
 
 Event = dict[str, Any]
 
@@ -27,18 +27,31 @@ ELSEWHERE = "elsewhere.example"
 class Browser:
     """A browser process with one tab."""
 
-    def __init__(self, program: str, profile: Path) -> None:
+    def __init__(self, sandbox: Sandbox, program: str) -> None:
         """Starts the browser with its own profile directory."""
         to_browser, self._out = os.pipe()
         self._in, from_browser = os.pipe()
 
-        flags = ["--headless=new", "--no-sandbox", "--remote-debugging-pipe", "--disable-gpu", "--no-first-run",
-                 "--disable-background-networking", "--disable-component-update", "--disable-sync", "--hide-scrollbars",
-                 "--force-color-profile=srgb", f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1", f"--user-data-dir={profile}", "about:blank"]
+        flags = [
+            "--headless=new",
+            "--no-sandbox",
+            "--remote-debugging-pipe",
+            "--disable-gpu",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+            "--hide-scrollbars",
+            "--force-color-profile=srgb",
+            f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1",
+            f"--user-data-dir={sandbox.directory}/profile",
+            "about:blank",
+        ]
         # Chromium reads commands from file descriptor 3 and writes responses to 4.
         begin = f'exec "$@" 3<&{to_browser} 4>&{from_browser}'
-        self._process = subprocess.Popen(["bash", "-c", begin, "bash", program, *flags], pass_fds=(to_browser, from_browser),
-                                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
+        command = ["bash", "-c", begin, "bash", program, *flags]
+        # Its child processes must end with it, or they would keep writing to the profile.
+        sandbox.spawn("browser", command, pass_fds=(to_browser, from_browser), start_new_session=True)
         os.close(to_browser)
         os.close(from_browser)
         self._number, self._session, self._rest = 0, "", b""
@@ -121,7 +134,9 @@ class Browser:
     def complaints(self) -> list[str]:
         """Returns the browser's log entries and uncaught exceptions for the latest page."""
         logged = [event["params"]["entry"]["text"] for event in self.events if event.get("method") == "Log.entryAdded"]
-        return logged + [str(event["params"]) for event in self.events if event.get("method") == "Runtime.exceptionThrown"]
+        return logged + [
+            str(event["params"]) for event in self.events if event.get("method") == "Runtime.exceptionThrown"
+        ]
 
     def look(self, width: int, scheme: str) -> None:
         """Sets the viewport width and the preferred color scheme."""
@@ -137,8 +152,3 @@ class Browser:
         """Answers all later authentication challenges with `password`."""
         self.password = password
         self.ask("Fetch.enable", handleAuthRequests=True)
-
-    def close(self) -> None:
-        """Kills the browser and its child processes, which would keep writing to the profile."""
-        os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
