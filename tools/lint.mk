@@ -1,11 +1,18 @@
 # Static checks
 
+TYPED_SCRIPTS := tests/deployment/{kubernetes,production,systemd}/run tests/external/{browser,frameworks/java}/run
+LINTED_PYTHON := tools tests/{harness,tools} tests/deployment/{compose/run,operations} \
+  tests/external/{browser,parity,services} $(TYPED_SCRIPTS)
+MYPY := MYPYPATH=tests:tests/external/browser:clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools
+
 ## lint-tools: Lint and type-check the Python code in tools/ and tests/
+# mypy accepts only one script named `run` at a time.
 lint-tools: $(VENV)/ready
-	$(VENV)/bin/ruff format --no-cache --check tools tests/tools tests/deployment/production/run tests/deployment/operations tests/external/{parity,services}
-	$(VENV)/bin/ruff check --no-cache tools tests/tools tests/deployment/production/run tests/deployment/operations tests/external/{parity,services}
-	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py tests/deployment/operations
-	MYPYPATH=clients/python $(VENV)/bin/mypy --strict --cache-dir target/mypy-tools --exclude test_services tests/external/{parity,services}
+	$(VENV)/bin/ruff format --no-cache --check $(LINTED_PYTHON)
+	$(VENV)/bin/ruff check --no-cache $(LINTED_PYTHON)
+	$(MYPY) tools/evidence tools/record_api tools/*.py
+	$(MYPY) --exclude test_services tests/harness tests/deployment/operations tests/external/{parity,services}
+	for script in $(TYPED_SCRIPTS); do $(MYPY) $$script || exit 1; done
 
 ## lint-lua: Lint the Lua files that .luacheckrc does not exclude
 lint-lua:
