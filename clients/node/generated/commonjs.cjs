@@ -129,7 +129,7 @@ MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(`${file}: 
 function tlsContext(credentials){const{caFile,certFile,keyFile}=credentials;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs2.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
 key]=contents;for(const[index,file]of[caFile,certFile,keyFile].entries()){if(file&&!contents[index]?.includes("-----BEGIN "))throw new Error(`${file}: expected \
-a file in PEM format`)}const context=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials,{contents,context});return context}var import_node_net=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\/1\.[01] [1-5]\d\d(?: [^\r\n]*)?(?:\r\n[\w!#$%&'*+.^`|~-]+:[^\r\n]*)*$/;
+a file in PEM format`)}const context=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials,{contents,context});return context}var import_node_net=__toESM(require("node:net"),1);var import_node_timers=require("node:timers");var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\/1\.[01] [1-5]\d\d(?: [^\r\n]*)?(?:\r\n[\w!#$%&'*+.^`|~-]+:[^\r\n]*)*$/;
 var USED_HEADER=/\r\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\da-f]{1,16}[ \t]*(?:;.*)?$/i;var malformed=problem2=>new Error(
 `the response ${problem2}; check that the address is a redlockd proxy`);var ResponseParser=class{#state="head";#input="";#body="";#missing=0;#status=0;#contentType;#isKeepAlive=false;bytesReceived=0;get isReusable(){
 return this.#state==="done"&&this.#isKeepAlive&&this.#input===""}push(bytes){this.bytesReceived+=bytes.length;if(this.bytesReceived>MAX_RESPONSE_BYTES)throw malformed(
@@ -170,12 +170,12 @@ false))}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return thi
 isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode:encode2,parser:new ResponseParser,onOutcome};if(this.#isConnected)
 this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
 encode())}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
-this.#closeTimer=setTimeout(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;
-try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(
-new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.
-writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??
-"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{
-clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(`the ${what} must consist of printable ASCII without spaces`)}var RequestEncoder=class{#fixedHead;constructor(authority){
+this.#closeTimer=(0,import_node_timers.setTimeout)(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;
+let outcome;try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(
+withFailureDetails(new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&
+this.#socket.writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(
+outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(
+this)}else{(0,import_node_timers.clearTimeout)(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(`the ${what} must consist of printable ASCII without spaces`)}var RequestEncoder=class{#fixedHead;constructor(authority){
 this.#fixedHead=` HTTP/1.1\r
 host: ${checkPrintable("host",authority)}\r
 content-type: application/json\r
@@ -188,13 +188,13 @@ ${text}`}}};var CALL_TIMEOUT=2e3;var PROXY_TIMEOUT=CALL_TIMEOUT-200;var CALL_BAT
 rvice/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/\
 Renew",Revoke:"/redlock.v1.OperatorService/Revoke"};var extraHeaders=path=>path===CALL_BATCH_PATH?SINGLE_GROUP_HEADER:"";var STATE={held:0,releaseQueued:1,releaseSent:2,released:3,taken:4};var LEASES_PER_PAGE=256;function newLeasePage(){const buffer=new SharedArrayBuffer(LEASES_PER_PAGE*
 (BigInt64Array.BYTES_PER_ELEMENT+1));const deadlines=new BigInt64Array(buffer,0,LEASES_PER_PAGE);return{deadlines,states:new Int8Array(buffer,deadlines.byteLength)}}
-var advance=({states,index},state)=>Atomics.compareExchange(states,index,state-1,state)===state-1;var import_node_timers=__toESM(require("node:timers"),1);var import_promises=require("node:timers/promises");var{setTimeout:setTimeout2,clearTimeout:clearTimeout2}=import_node_timers.default;var MAX_IDLE_PERIODS=3;var DirectConnection=class{#connection;#encoder;#timer;#idlePeriods=0;#isBusy=false;#isRetired=false;#onTimeout=()=>{};constructor(address2,credentials){
-const target=route(address2);this.#encoder=new RequestEncoder(target.authority);this.#connection=new HttpConnection(target,credentials,()=>{});this.#timer=setTimeout2(
+var advance=({states,index},state)=>Atomics.compareExchange(states,index,state-1,state)===state-1;var import_node_timers2=__toESM(require("node:timers"),1);var import_promises=require("node:timers/promises");var{setTimeout:setTimeout3,clearTimeout:clearTimeout3}=import_node_timers2.default;var MAX_IDLE_PERIODS=3;var DirectConnection=class{#connection;#encoder;#timer;#idlePeriods=0;#isBusy=false;#isRetired=false;#onTimeout=()=>{};constructor(address2,credentials){
+const target=route(address2);this.#encoder=new RequestEncoder(target.authority);this.#connection=new HttpConnection(target,credentials,()=>{});this.#timer=setTimeout3(
 ()=>this.#onTimer(),CALL_TIMEOUT).unref()}get isOpen(){return this.#connection.isOpen}get hasConnected(){return this.#connection.hasConnected}get isReady(){return!this.#isBusy&&
 this.hasConnected&&this.isOpen}post(path,token,body,onOutcome){this.#isBusy=true;this.#idlePeriods=0;this.#timer.refresh();const exchange=this.#connection.send(
 this.#encoder.prepare(path,token,body,PROXY_TIMEOUT,extraHeaders(path)),outcome=>{this.#isBusy=false;if(this.#isRetired)this.destroy();onOutcome(outcome)});this.#onTimeout=
 ()=>{exchange.close(CALL_TIMEOUT);onOutcome(withFailureDetails(new import_error_classes.Unavailable("the request timed out"),{isTimeout:true}))}}retire(){this.#isRetired=
-true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout2(this.#timer);this.#connection.destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.
+true;if(!this.#isBusy)this.destroy()}destroy(){clearTimeout3(this.#timer);this.#connection.destroy()}async#onTimer(){this.#idlePeriods++;await import_promises.scheduler.
 yield();if(this.#idlePeriods===0)return;if(this.#isBusy)this.#onTimeout();else if(this.isReady&&this.#idlePeriods<MAX_IDLE_PERIODS)this.#timer.refresh();else this.
 destroy()}};var MAX_CONNECTIONS=8;var OFFER_TIMEOUT=5e3;var FAILURE_PAUSE=5e3;var MIN_OFFERS=8;var DirectPool=class{proxy=0;#settings;#clock;#connections=[];#offers=0;#offeredUntil=0;#pausedUntil=0;constructor(settings,clock){
 this.#settings=settings;this.#clock=clock}offer(proxy){const now=this.#clock.now();if(now<this.#pausedUntil)return;const wasIdle=now>this.#offeredUntil&&!this.#connections.
@@ -203,8 +203,8 @@ this.#clock.now()+FAILURE_PAUSE;this.#reset()}find(){if(this.#offers<MIN_OFFERS|
 find(({isReady})=>isReady);if(!ready)this.#grow();return ready}#grow(){const latest=this.#connections.at(-1);if(latest&&!latest.hasConnected){if(!latest.isOpen)
 this.pause();return}this.#connections=this.#connections.filter(({isOpen})=>isOpen);if(this.#connections.length===MAX_CONNECTIONS)return;try{this.#connections.push(
 new DirectConnection(this.#settings.servers[this.proxy],this.#settings.credentials))}catch{this.pause()}}#reset(){this.#offers=0;for(const connection of this.#connections.
-splice(0))connection.retire()}};var MAX_BATCH_CALLS=32;var MIN_TTL=1e3;function isPlain({ttl,wait,slots,atMostEvery,atMostFor,shared,and,subtree,owner,reason=""}){const isExclusive=slots===1&&
-!shared&&and===void 0&&subtree===void 0;const hasHoldLimit=atMostEvery>0||atMostFor<Infinity;return isExclusive&&!hasHoldLimit&&wait===0&&ttl>=MIN_TTL&&typeof owner===
+splice(0))connection.retire()}};var{nextTick}=process;var MAX_BATCH_CALLS=32;var MIN_TTL=1e3;function isPlain({ttl,wait,slots,atMostEvery,atMostFor,shared,and,subtree,owner,reason=""}){const isExclusive=slots===
+1&&!shared&&and===void 0&&subtree===void 0;const hasHoldLimit=atMostEvery>0||atMostFor<Infinity;return isExclusive&&!hasHoldLimit&&wait===0&&ttl>=MIN_TTL&&typeof owner===
 "string"&&typeof reason==="string"}var kind=call=>"spec"in call?"acquire":"release";function encode(calls){if(calls.length===1)return{path:METHOD_PATHS["spec"in
 calls[0]?"Acquire":"Release"],message:calls[0].request};const items=calls.map(call=>"spec"in call?{acquire:call.request}:{release:call.request});return{path:CALL_BATCH_PATH,
 message:{calls:items}}}function decode(calls,outcome,token){if(!("status"in outcome))return calls.map(()=>outcome instanceof Error?outcome:new Error(String(outcome)));
@@ -221,25 +221,25 @@ batch.calls,outcome,token);if(this.#inFlight.delete(batch))this.#deliver(batch,s
 0)this.#onDrained()})}async close(){if(this.#isClosed)return;this.#isClosed=true;this.pool.pause();this.flush();for(const{calls,proxy}of this.#inFlight){for(const call of calls)
 if("spec"in call)this.#withdraw(call,proxy)}if(this.#inFlight.size>0)await new Promise(resolve=>{this.#onDrained=()=>resolve(void 0)})}abort(){this.close();for(const{
 connection,calls,proxy}of this.#inFlight){connection.destroy();for(const call of calls)if("lease"in call)this.#handOver(call,{proxy,mayHaveRun:true})}this.#inFlight.
-clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;import_promises2.scheduler.
-yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){
-try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({calls,proxy},sent,results){if(this.#nextIndex+calls.
-length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];const grants=[];calls.forEach((call,index)=>{const result=results?.[index];
-if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(
-call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.
-id);grants.push(grant)});if(ids.length===0)return;const announcement={ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;
-this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof
-Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){const{name,ttl,notice}=call.spec;let grant;try{if(response.contended)return this.#owner.
-settle(call.id,{error:serializeError(parseContended(name,response.contended))});grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(
-call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;const index=this.#nextIndex++;const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.
-deadlines,index});const direct={lockId,proxy,states:this.#page.states,index};this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,
-lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTC\
-OME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.
-id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){const details=failureDetails(error);const mayHaveRun="spec"in call?!details.
-isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();
-this.#handOver(call,first)}#handOver(call,first){if("lease"in call)this.#owner.post({...call.task,first});else if(!this.#isClosed)this.#owner.postAcquire(call.id,
-call.spec,first&&{...first,requestId:call.request.requestId})}#withdraw({spec,request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,
-requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
+clear()}#openBatch(){if(this.#unsent||this.#isClosed)return this.#unsent;const connection=this.pool.find();if(!connection)return void 0;if(this.#inFlight.size===
+0)nextTick(()=>this.flush());import_promises2.scheduler.yield().then(()=>this.flush());return this.#unsent={connection,proxy:this.pool.proxy,calls:[]}}#add({calls},call){
+if(calls.push(call)===MAX_BATCH_CALLS)this.flush()}#readToken(){try{return this.#tokenFile?readToken(this.#tokenFile):void 0}catch{this.pool.pause();return void 0}}#deliver({
+calls,proxy},sent,results){if(this.#nextIndex+calls.length>LEASES_PER_PAGE){this.#page=newLeasePage();this.#nextIndex=0}const start=this.#nextIndex;const ids=[];
+const grants=[];calls.forEach((call,index)=>{const result=results?.[index];if(!result)return this.#fail(call,{proxy,mayHaveRun:false});if(result instanceof Error)
+return this.#onError(call,proxy,result);if("lease"in call)return this.#onReleaseResponse(call,result);if(this.#isClosed)return this.#withdraw(call,proxy,result);
+const grant=this.#onAcquireResponse(call,proxy,sent,result);if(!grant)return;ids.push(call.id);grants.push(grant)});if(ids.length===0)return;const announcement={
+ids,grants:JSON.stringify(grants),proxy,sent,start};if(start===0)announcement.page=this.#page;this.#owner.post(announcement)}#releaseLateGrants({calls,proxy},results){
+results?.forEach((result,index)=>{const call=calls[index];if("spec"in call&&!(result instanceof Error))this.#withdraw(call,proxy,result)})}#onAcquireResponse(call,proxy,sent,response){
+const{name,ttl,notice}=call.spec;let grant;try{if(response.contended)return this.#owner.settle(call.id,{error:serializeError(parseContended(name,response.contended))});
+grant=parseGrant(this.#clock,sent,response.granted??{},notice+ttl/3)}catch{return this.#fail(call,{proxy,mayHaveRun:true})}const{lockId,token,slot,expiry}=grant;
+const index=this.#nextIndex++;const deadline=Deadline.from(this.#clock,notice,expiry,{page:this.#page.deadlines,index});const direct={lockId,proxy,states:this.#page.
+states,index};this.#owner.settle(call.id,{response:{name,token,slot,deadline,direct}});return[name,lockId,ttl,notice,Math.floor(expiry)]}#onReleaseResponse(call,{
+outcome}){const wasHeld=outcome==="RELEASE_OUTCOME_RELEASED";if(!wasHeld&&outcome!=="RELEASE_OUTCOME_NOT_HELD")return this.#fail(call,{proxy:call.lease.proxy,mayHaveRun:true});
+if(!advance(call.lease,STATE.released))this.#handOver(call);this.#owner.settle(call.id,{response:wasHeld||this.#clock.now()>=call.task.validUntil})}#onError(call,proxy,error){
+const details=failureDetails(error);const mayHaveRun="spec"in call?!details.isResponse:!details.isRateLimited;this.#fail(call,{proxy,mayHaveRun,failure:{error:{
+...serializeError(error),fields:{}},details}})}#fail(call,first){this.pool.pause();this.#handOver(call,first)}#handOver(call,first){if("lease"in call)this.#owner.
+post({...call.task,first});else if(!this.#isClosed)this.#owner.postAcquire(call.id,call.spec,first&&{...first,requestId:call.request.requestId})}#withdraw({spec,
+request},proxy,response){this.#owner.post({task:"withdraw",spec,first:{proxy,mayHaveRun:true,requestId:request.requestId},response})}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(code){failRunningJobs(code);const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);
 return done});const deadline=process.uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){
 watchStopSignals();if(hooks.size===0)process.on("exit",runHooks).on("beforeExit",interruptRunningJobs);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===
 0)process.off("exit",runHooks).off("beforeExit",interruptRunningJobs)}}var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#periodEnd;#noticeWait;#released;holders=0;hasFailed=false;isInterrupted=false;isDetached=false;constructor(spec,backend){
@@ -267,50 +267,53 @@ replaceAll('"',"").split("=")[0].replaceAll("_","-");function withoutOptions(opt
 word).startsWith("-"))current=optionName(word);return!names.includes(current)});return kept?.join(" ")??""}function startWorker(workerData){let options=withoutOptions(
 process.env.NODE_OPTIONS??"",LOADER_OPTIONS);for(;;){try{return new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData,
 execArgv:[],env:{...process.env,NODE_OPTIONS:options}})}catch(error){const{code,message}=error;if(code!=="ERR_WORKER_INVALID_EXEC_ARGV"||!options)throw error;const accepted=withoutOptions(
-options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","lockFixed","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(
-outcome.error);return outcome.result}var identity=value=>value;var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#direct;#releasing=new Set;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
+options,message.split(" ").map(optionName));options=accepted===options?"":accepted}}}var CANCELLABLE_TASKS=["lock","lockFixed","attach","leader"];var ANY_NAME="\0";function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)
+throw deserializeError(outcome.error);return outcome.result}var identity=value=>value;var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#direct;#releasing=new Map;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;#fixedLeases=new Map;constructor(settings,onRenewalError){
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){if(signal)
-return this.#lockCancellably(spec,signal);if(this.#direct&&isPlain(spec)&&!this.#releasing.has(spec.name))return this.#lockDirectly(this.#direct,spec);return this.#startLease(
-++this.#lastId,"lock",spec)}async#lockDirectly(direct,spec){const id=++this.#lastId;const call=this.#expectLease(id,"lock",spec);direct.acquire(id,spec);return unwrap(
-await call.settled)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener(
-"abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){const id=++this.#lastId;
-const grant=unwrap(await this.#send({id,task:"lockFixed",spec},response=>{this.#fixedLeases.set(id,observer);return response}));return{token:grant.token,validFor:()=>grant.
-validUntil-this.#clock.now(),extend:async duration=>{grant.validUntil=await this.#call({task:"extend",lease:id,name:spec.name,duration})},release:async()=>this.#fixedLeases.
-delete(id)&&this.#call({task:"release",lease:id,validUntil:null})}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){
-return this.#call({task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){const drained=this.#direct?.close();
-this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
-await this.#keepAliveUntil(drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[...this.#leases.values()];const stopped=this.#stopAfter(
-undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,"wait",identity);await promise;call.settle(
-{})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.values()].map(({settled})=>settled));
-await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id,task,spec,lockId);const call=this.#expectLease(
-id,task,spec);call.cell=cell;return unwrap(await call.settled)}#postAcquire(id,task,spec,lockId,first){const cell=nextCell(this.#lastCell);const message={id,task,
-spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)message.page=cell.page;this.#post(message);
-return this.#lastCell=cell}#expectLease(id,task,spec){const call=this.#expect(id,task,response=>{if(response.offeredProxy!==void 0)this.#direct?.pool.offer(response.
-offeredProxy);return this.#addLease(id,spec,call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline,response)});return call}async#release(lease,name,failed,deadline,direct){
+return this.#lockCancellably(spec,signal);const mayOvertake=this.#releasing.has(spec.name)||this.#releasing.has(ANY_NAME);if(this.#direct&&isPlain(spec)&&!mayOvertake)
+return this.#lockDirectly(this.#direct,spec);return this.#startLease(++this.#lastId,"lock",spec)}async#lockDirectly(direct,spec){const id=++this.#lastId;const call=this.#expectLease(
+id,"lock",spec);direct.acquire(id,spec);return unwrap(await call.settled)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(
+id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener("abort",cancel)}}async lockFixed(spec,observer){
+const id=++this.#lastId;const grant=unwrap(await this.#send({id,task:"lockFixed",spec},response=>{this.#fixedLeases.set(id,observer);return response}));return{token:grant.
+token,validFor:()=>grant.validUntil-this.#clock.now(),extend:async duration=>{grant.validUntil=await this.#call({task:"extend",lease:id,name:spec.name,duration})},
+release:async()=>this.#fixedLeases.delete(id)&&this.#releaseFixed(id)}}async#releaseFixed(lease){const id=++this.#lastId;const call=this.#expect(id,"release",identity);
+call.releasedName=ANY_NAME;this.#post({id,task:"release",lease,validUntil:null});return unwrap(await call.settled)}attach(lockId,spec){return this.#startLease(++this.#lastId,
+"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async revoke(revocation){return this.#call({task:"revoke",revocation})}async close(){
+const drained=this.#direct?.close();this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.
+values()].map(lease=>lease.shutDown()));await this.#keepAliveUntil(drained);flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));const undecided=[
+...this.#leases.values()];const stopped=this.#stopAfter(undecided);if(undecided.length===0)await stopped}async#keepAliveUntil(promise){const call=this.#expect(++this.#lastId,
+"wait",identity);await promise;call.settle({})}async#stopAfter(undecided){await Promise.all(undecided.map(lease=>lease.waitForDecision()));await Promise.all([...this.#calls.
+values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){this.#prepareWorker();const cell=this.#postAcquire(id,
+task,spec,lockId);const call=this.#expectLease(id,task,spec);call.cell=cell;return unwrap(await call.settled)}#postAcquire(id,task,spec,lockId,first){const cell=nextCell(
+this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(first)message.first=first;if(cell.index===0)message.
+page=cell.page;this.#post(message);return this.#lastCell=cell}#expectLease(id,task,spec){const call=this.#expect(id,task,response=>{if(response.offeredProxy!==void 0)
+this.#direct?.pool.offer(response.offeredProxy);const deadline=call.cell?new Deadline(this.#clock,spec.notice,call.cell):response.deadline;const hasOneName=task===
+"lock"&&!spec.and?.length&&!spec.subtree;return this.#addLease(id,spec,deadline,hasOneName?spec.name:ANY_NAME,response)});return call}async#release(lease,name,failed,deadline,direct){
 if(!this.#leases.delete(lease))return false;const validUntil=deadline.isLost?null:deadline.end;const task={id:++this.#lastId,task:"release",lease,failed:Boolean(
 failed),validUntil};const call=this.#expect(task.id,task.task,identity);call.releasedName=name;if(direct&&this.#direct&&validUntil!==null)this.#direct.release(task,
 direct);else this.#post(task);return unwrap(await call.settled)}async#call(message){message.id=++this.#lastId;return unwrap(await this.#send(message,identity))}#send(message,convert){
 this.#prepareWorker();this.#post(message);return this.#expect(message.id,message.task,convert).settled}#prepareWorker(){this.#worker??=this.#start();this.#direct?.
-flush()}#post(message){const name=this.#calls.get(message.id)?.releasedName;if(name)this.#releasing.add(name);this.#worker?.postMessage(message)}#expect(id,task,convert){
-if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(call.releasedName)
-this.#releasing.delete(call.releasedName);if(this.#calls.size===0)this.#worker?.unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.
-response)})}});const call={task,settle,settled,cell:void 0,releasedName:void 0};this.#calls.set(id,call);return call}#cancel(id,reason){const call=this.#calls.get(
-id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(
-task))this.#cancel(id,closedError())}#addLease(id,spec,deadline,{name,token,slot,direct}){const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>this.#release(
-id,name,failed,deadline,direct),detach:async()=>this.#leases.delete(id)&&this.#call({task:"detach",lease:id}),downgrade:()=>{direct=void 0;return this.#call({task:"\
-downgrade",lease:id})}});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();const worker=startWorker({...this.#settings,timeCell});this.#direct=
-new DirectCalls(this.#settings,this.#clock,{settle:(id,outcome)=>this.#calls.get(id)?.settle(outcome),post:message=>this.#post(message),postAcquire:(id,spec,first)=>{
-const call=this.#calls.get(id);if(call)call.cell=this.#postAcquire(id,"lock",spec,void 0,first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);
-this.#direct?.abort();for(const[id,{task}]of this.#calls)if(task==="lock"||task==="lockFixed")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});
-let reason="the client was closed";worker.on("message",messages=>{if(messages==="time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(
-message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});
-worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(
-message);const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.
-renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({
-id,lost,isReleased}){const observer=this.#fixedLeases.get(id);if(lost)observer?.onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{
-name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=
-void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason);for(const id of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
+flush()}#post(message){const name=this.#calls.get(message.id)?.releasedName;if(name)this.#releasing.set(name,message.id);this.#worker?.postMessage(message)}#expect(id,task,convert){
+if(this.#calls.size===0)this.#worker?.ref();let settle=identity;const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(call.releasedName&&
+this.#releasing.get(call.releasedName)===id)this.#releasing.delete(call.releasedName);if(this.#calls.size===0)this.#worker?.unref();resolve(outcome.error||"thro\
+wn"in outcome?outcome:{result:convert(outcome.response)})}});const call={task,settle,settled,cell:void 0,releasedName:void 0};this.#calls.set(id,call);return call}#cancel(id,reason){
+const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
+if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,deadline,releasedName,{name,token,slot,direct}){const lease=new HeldLock(spec,
+{name,token,slot,deadline,release:failed=>this.#release(id,releasedName,failed,deadline,direct),detach:async()=>this.#leases.delete(id)&&this.#call({task:"detac\
+h",lease:id}),downgrade:()=>{direct=void 0;return this.#call({task:"downgrade",lease:id})}});this.#leases.set(id,lease);return lease}#start(){const timeCell=newTimeCell();
+const worker=startWorker({...this.#settings,timeCell});this.#direct=new DirectCalls(this.#settings,this.#clock,{settle:(id,outcome)=>this.#calls.get(id)?.settle(
+outcome),post:message=>this.#post(message),postAcquire:(id,spec,first)=>{const call=this.#calls.get(id);if(call)call.cell=this.#postAcquire(id,"lock",spec,void 0,
+first)}});const removeExitHook=onProcessExit(done=>{publishTime(timeCell);this.#direct?.abort();for(const[id,{task}]of this.#calls)if(task==="lock"||task==="loc\
+kFixed")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{if(messages===
+"time")publishTime(timeCell);else for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thre\
+ad failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){if(message.hasProxyFailed)
+return this.#direct?.pool.pause();if(this.#fixedLeases.has(message.id))return this.#onFixedLeaseMessage(message);const lease=this.#leases.get(message.id);if(message.
+lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)
+this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}#onFixedLeaseMessage({id,lost,isReleased}){const observer=this.#fixedLeases.get(id);if(lost)observer?.
+onLost(lost);if(isReleased&&this.#fixedLeases.delete(id))observer?.onEnded()}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(
+error),{name,validFor})}#onExit(reason){this.#direct?.abort();this.#worker=this.#direct=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.
+clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason);
+for(const id of[...this.#fixedLeases.keys()])this.#onFixedLeaseMessage({id,lost:reason,isReleased:true})}};var BACKEND=Symbol("backend");var INTERNALS=Symbol.for("redlockd.internals");var LEAD_RETRY_DELAY=1e3;var JOB_STOP_TIMEOUT=8e3;var isAbortError=(signal,error)=>signal.
 aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){if(!["string","function"].includes(typeof name))
 throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,work]=blockArguments(optionsOrWork,lastArgument);
 checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(typeof name==="string"?name:name.apply(
@@ -371,12 +374,12 @@ push(at(this.#storedUntil-Math.min(NOTICE,left/10),()=>this.#lose("no proxy rene
 const retryUntil=Math.min(now()+RENEWAL_TIMEOUT,this.#storedUntil);const error=await this.#renew(Math.max(this.#end-now(),MIN_TTL2),retryUntil).then(()=>void 0,
 error2=>error2);if(generation!==this.#generation)return;if(!error)this.#schedule();else if(error instanceof import_error_classes.Lost)this.#lose("it expired or \
 was revoked");else this.#cancelTimers.push(at(now()+RETRY_DELAY,()=>this.#renewInBackground()))}#lose(reason){this.validUntil=-Infinity;this.#schedule();this.#observer.
-onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var import_node_timers2=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+onLost(reason)}#finish(){this.stop();if(this.#latestEnd>this.#end||this.#stored.isHold)this.release().catch(()=>{});this.#observer.onEnded()}};var import_node_timers3=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
 2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
-child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY2=2**31-1;var{setImmediate}=import_node_timers2.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY2=2**31-1;var{setImmediate}=import_node_timers3.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
 if(instant===Infinity&&!keepsAlive)return()=>{};let timer;const cancel=()=>{clearTimeout(timer);this.#pending.remove(entry)};const fire=()=>{cancel();callback()};
 const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY2?()=>arm(left-MAX_TIMER_DELAY2):fire,Math.min(left,MAX_TIMER_DELAY2));if(!keepsAlive)timer.unref?.()};const entry=this.#pending.
 add(instant,fire);arm(Math.max(instant-Date.now(),0));return cancel}catchUp(){if(this.#isCatchingUp)return;this.#isCatchingUp=true;while(this.#pending.minKey<=Date.

@@ -74,7 +74,7 @@ function checkCredentials({caFile,certFile,keyFile,tokenFile},usesTls){if(tokenF
 ()=>tlsContext({caFile}));if(usesTls&&certFile)check("certFile and keyFile",()=>tlsContext({certFile,keyFile}))}function check(option,load){try{load()}catch(error){
 throw new import_error_classes.Invalid(\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
 hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
-80))};return{target,authority:host,isEncrypted}}var import_node_net2=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
+80))};return{target,authority:host,isEncrypted}}var import_node_net2=__toESM(require("node:net"),1);var import_node_timers=require("node:timers");var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
 var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
 \`the response \${problem}; check that the address is a redlockd proxy\`);var ResponseParser=class{#state="head";#input="";#body="";#missing=0;#status=0;#contentType;#isKeepAlive=false;bytesReceived=0;get isReusable(){
 return this.#state==="done"&&this.#isKeepAlive&&this.#input===""}push(bytes){this.bytesReceived+=bytes.length;if(this.bytesReceived>MAX_RESPONSE_BYTES)throw malformed(
@@ -116,13 +116,13 @@ parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#fi
 false))}get isOpen(){return!this.#socket.destroyed}get hasConnected(){return this.#isConnected}get isReused(){return this.#isReused}send(encode,onOutcome){const exchange={
 isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,encode,parser:new ResponseParser,onOutcome};if(this.#isConnected)this.#write();
 return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.encode())}#halfClose(exchange,readFor){
-if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=setTimeout(()=>this.
-destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){
+if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();this.#closeTimer=(0,import_node_timers.setTimeout)(
+()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;try{outcome=parser.push(bytes)}catch(error){
 return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(new Error("the idle connection tim\\
 ed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.writableLength===0)}}#finish(outcome,isReusable){
 const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&
-current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(
-outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must consist of printable ASCII without spaces\`)}var RequestEncoder=class{#fixedHead;constructor(authority){
+current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{(0,import_node_timers.clearTimeout)(this.#closeTimer);this.destroy()}
+current?.onOutcome(outcome)}};function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must consist of printable ASCII without spaces\`)}var RequestEncoder=class{#fixedHead;constructor(authority){
 this.#fixedHead=\` HTTP/1.1\\r
 host: \${checkPrintable("host",authority)}\\r
 content-type: application/json\\r

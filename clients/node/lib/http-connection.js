@@ -1,6 +1,7 @@
 // One HTTP/1.1 connection over TCP, TLS or a Unix socket. It carries one request at a time.
 
 import net from "node:net";
+import { clearTimeout, setTimeout } from "node:timers";
 import tls from "node:tls";
 
 import { tlsContext } from "./credentials.js";

@@ -22,11 +22,13 @@ import { startWorker } from "./start-worker.js";
  * @property {(outcome: Message) => void} settle takes the worker's message, or `{ thrown }`
  * @property {Promise<Message>} settled
  * @property {DeadlineCell} [cell] the cell that the worker received with an acquire
- * @property {string} [releasedName] the name of the lock, if the call is a release
+ * @property {string} [releasedName] the name of the lock, or `ANY_NAME`, if the call is a release
  */
 
 /** The tasks that closing the client, or exiting, cancels. */
 const CANCELLABLE_TASKS = ["lock", "lockFixed", "attach", "leader"];
+/** Stands for the names of a lease that may cover more than one. */
+const ANY_NAME = "\0";
 
 /**
  * Returns the result of a call, or throws its error. The error is created here, after the caller's
@@ -52,10 +54,11 @@ export class WorkerHandle {
   /** @type {DirectCalls | undefined} */
   #direct;
   /**
-   * The names that the worker is releasing. A direct acquire would overtake such a release.
-   * @type {Set<string>}
+   * The names that the worker is releasing, each with the ID of its latest release. A direct acquire
+   * would overtake such a release.
+   * @type {Map<string, number>}
    */
-  #releasing = new Set();
+  #releasing = new Map();
   #lastId = 0;
   /**
    * The latest deadline cell that the current worker has received.
@@ -88,7 +91,8 @@ export class WorkerHandle {
   /** @type {Backend["lock"]} */
   lock(spec, signal) {
     if (signal) return this.#lockCancellably(spec, signal);
-    if (this.#direct && isPlain(spec) && !this.#releasing.has(spec.name)) return this.#lockDirectly(this.#direct, spec);
+    const mayOvertake = this.#releasing.has(spec.name) || this.#releasing.has(ANY_NAME);
+    if (this.#direct && isPlain(spec) && !mayOvertake) return this.#lockDirectly(this.#direct, spec);
     return this.#startLease(++this.#lastId, "lock", spec);
   }
 
@@ -124,8 +128,17 @@ export class WorkerHandle {
       token: grant.token,
       validFor: () => grant.validUntil - this.#clock.now(),
       extend: async (duration) => { grant.validUntil = await this.#call({ task: "extend", lease: id, name: spec.name, duration }); },
-      release: async () => this.#fixedLeases.delete(id) && this.#call({ task: "release", lease: id, validUntil: null }),
+      release: async () => this.#fixedLeases.delete(id) && this.#releaseFixed(id),
     };
+  }
+
+  /** @param {number} lease */
+  async #releaseFixed(lease) {
+    const id = ++this.#lastId;
+    const call = this.#expect(id, "release", identity);
+    call.releasedName = ANY_NAME;
+    this.#post({ id, task: "release", lease, validUntil: null });
+    return unwrap(await call.settled);
   }
 
   /** @type {Backend["attach"]} */
@@ -200,7 +213,9 @@ export class WorkerHandle {
   #expectLease(id, task, spec) {
     const call = this.#expect(id, task, (response) => {
       if (response.offeredProxy !== undefined) this.#direct?.pool.offer(response.offeredProxy);
-      return this.#addLease(id, spec, call.cell ? new Deadline(this.#clock, spec.notice, call.cell) : response.deadline, response);
+      const deadline = call.cell ? new Deadline(this.#clock, spec.notice, call.cell) : response.deadline;
+      const hasOneName = task === "lock" && !spec.and?.length && !spec.subtree;
+      return this.#addLease(id, spec, deadline, hasOneName ? spec.name : ANY_NAME, response);
     });
     return call;
   }
@@ -247,7 +262,7 @@ export class WorkerHandle {
   /** @param {Message} message */
   #post(message) {
     const name = this.#calls.get(message.id)?.releasedName;
-    if (name) this.#releasing.add(name);
+    if (name) this.#releasing.set(name, message.id);
     this.#worker?.postMessage(message);
   }
 
@@ -264,7 +279,7 @@ export class WorkerHandle {
     const settled = new Promise((resolve) => {
       settle = (outcome) => {
         this.#calls.delete(id);
-        if (call.releasedName) this.#releasing.delete(call.releasedName);
+        if (call.releasedName && this.#releasing.get(call.releasedName) === id) this.#releasing.delete(call.releasedName);
         if (this.#calls.size === 0) this.#worker?.unref();
         resolve(outcome.error || "thrown" in outcome ? outcome : { result: convert(outcome.response) });
       };
@@ -291,11 +306,11 @@ export class WorkerHandle {
     for (const [id, { task }] of this.#calls) if (CANCELLABLE_TASKS.includes(task)) this.#cancel(id, closedError());
   }
 
-  /** @type {(id: number, spec: LockSpec, deadline: Deadline, response: Message) => HeldLock} */
-  #addLease(id, spec, deadline, { name, token, slot, direct }) {
+  /** @type {(id: number, spec: LockSpec, deadline: Deadline, releasedName: string, response: Message) => HeldLock} */
+  #addLease(id, spec, deadline, releasedName, { name, token, slot, direct }) {
     const lease = new HeldLock(spec, {
       name, token, slot, deadline,
-      release: (failed) => this.#release(id, name, failed, deadline, direct),
+      release: (failed) => this.#release(id, releasedName, failed, deadline, direct),
       detach: async () => this.#leases.delete(id) && this.#call({ task: "detach", lease: id }),
       downgrade: () => {
         // The worker takes the lease when it reads this task.

@@ -140,15 +140,17 @@ test("a new lease can be downgraded, detached and lost", async (t) => {
   assert.match((await until("the loss", () => signal.reason)).message, /revoked/);
 });
 
-test("an acquire does not overtake the worker's release of the same name", async (t) => {
-  const proxy = await proxyWith(t);
-  const locks = await busyClient(t, [proxy]);
-  const lease = await locks.lock("a", { wait: 1 });
+for (const [kind, name, options] of [["the same name", "a", { wait: 1 }], ["several names", "b", { and: ["a"] }], ["a subtree", "b", { subtree: true }]]) {
+  test(`an acquire does not overtake the worker's release of ${kind}`, async (t) => {
+    const proxy = await proxyWith(t);
+    const locks = await busyClient(t, [proxy]);
+    const lease = await locks.lock(name, options);
 
-  await Promise.all([lease.release(), locks.using("a", () => {})]);
+    await Promise.all([lease.release(), locks.using("a", () => {})]);
 
-  assert.ok(!acquires(proxy).some(isDirect));
-});
+    assert.ok(!acquires(proxy).some(isDirect));
+  });
+}
 
 test("closing withdraws an acquire, and releases its late grant", async (t) => {
   let respond;
@@ -176,11 +178,26 @@ describe("in its own process", { concurrency: 2 }, () => {
     assert.equal(await program.ended, 0);
   });
 
+  test("a lone call does not wait for other work in the event loop", async (t) => {
+    const proxy = await proxyWith(t);
+    const program = busyScript(t, proxy, `setImmediate(() => { ${BLOCK} }); await client.lock("a");`);
+
+    await until("the acquire", () => acquires(proxy).length > 0);
+    program.child.stdin.end();
+    assert.equal(await program.ended, 0);
+  });
+
+  test("a timeout is retried if global timers are numbers, as under jsdom", async (t) => {
+    const program = busyScript(t, await proxyWith(t, { Acquire: () => HANG }), 'globalThis.setTimeout = () => 1; await client.lock("a");');
+
+    assert.equal(await program.ended, 0);
+  });
+
   test("a grant that expires while the event loop is blocked is replaced", async (t) => {
     const proxy = await proxyWith(t, { Acquire: (message) => grant(message, { validity: "1s" }) });
     const program = busyScript(t, proxy, `
       const lease = client.lock("a", { ttl: 1_000 });
-      await new Promise(setImmediate);
+      await new Promise(process.nextTick);
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_100);
       console.log((await lease).isValid ? "valid" : "expired");
     `);
@@ -190,7 +207,7 @@ describe("in its own process", { concurrency: 2 }, () => {
     assert.equal(await program.ended, 0);
   });
 
-  for (const [name, delay] of [["before it is sent", ""], ["before it fails", "await new Promise(setImmediate);"]]) {
+  for (const [name, delay] of [["before it is sent", ""], ["before it fails", "await new Promise(process.nextTick);"]]) {
     test(`a release completes if the event loop blocks ${name}`, async (t) => {
       const proxies = [await proxyWith(t, { Release: () => refused(503, "unavailable") }), await proxyWith(t)];
       const program = busyScript(t, { url: proxies.map(({ url }) => url).join() }, `
@@ -207,7 +224,7 @@ describe("in its own process", { concurrency: 2 }, () => {
 
   test("an exit withdraws an acquire, and sends a queued release", async (t) => {
     const proxy = await proxyWith(t, { Acquire: () => HANG });
-    busyScript(t, proxy, 'client.lock("a"); await new Promise(setImmediate); process.exit();');
+    busyScript(t, proxy, 'client.lock("a"); await new Promise(process.nextTick); process.exit();');
     await until("the withdrawal", () => acquires(proxy).some(({ message }) => message.abandon));
 
     busyScript(t, proxy, '(await client.lock("b")).release(); process.exit();');

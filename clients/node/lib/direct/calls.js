@@ -19,6 +19,9 @@ import { DirectPool } from "./pool.js";
 /** @import { DirectConnection } from "./connection.js" */
 /** @import { AnnouncedGrant, Announcement } from "./ownership.js" */
 
+// Keep the real function if a test installs fake timers later.
+const { nextTick } = process;
+
 /** The size at which a batch leaves at once, so that the proxy works while this thread fills the next. */
 const MAX_BATCH_CALLS = 32;
 /** The shortest TTL that leaves the worker ample time to take over a lease, in milliseconds. */
@@ -171,6 +174,8 @@ export class DirectCalls {
     const connection = this.pool.find();
     if (!connection) return undefined;
 
+    // A lone batch does not wait for the other callbacks of this iteration, which may be slow.
+    if (this.#inFlight.size === 0) nextTick(() => this.flush());
     // This is `setImmediate`, except that fake timers do not replace it.
     scheduler.yield().then(() => this.flush());
     return (this.#unsent = { connection, proxy: this.pool.proxy, calls: [] });
