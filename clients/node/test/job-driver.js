@@ -3,6 +3,7 @@
 import { createInterface } from "node:readline";
 
 import { Client } from "../index.js";
+import { MIN_OFFERS } from "../lib/direct/pool.js";
 
 /**
  * @typedef {{ id: number, name: string, servers: string, ttl: number, notice: number, wait?: number,
@@ -11,6 +12,9 @@ import { Client } from "../index.js";
 
 /** @type {Record<string, string>} */
 const RESULTS = { WorkFailed: "failed", Lost: "not_held", AbortError: "cancelled" };
+
+/** The number of locks after which a client has a connection for direct calls. */
+const WARM_UP_LOCKS = MIN_OFFERS + 1;
 
 /** @type {(id: number, is: string) => void} */
 const emit = (id, is) => void process.stdout.write(`${JSON.stringify({ id, is })}\n`);
@@ -33,8 +37,17 @@ class Job {
     this.#client = new Client({ servers: command.servers.split(",") });
   }
 
+  /** Whether the job acquires with a direct call. Reentrant jobs cover the same cases in the worker. */
+  get #isDirect() {
+    const { wait, at_most_every: atMostEvery, reentrant, lead, stops } = this.#command;
+    return !(wait || atMostEvery || reentrant || lead || stops);
+  }
+
   async open() {
     await this.#client.leader("first call").catch(() => {});
+    for (let count = 0; this.#isDirect && count < WARM_UP_LOCKS; count++) {
+      await this.#client.using(`warm-up-${this.#command.id}`, () => {}).catch(() => {});
+    }
     emit(this.#command.id, "ready");
   }
 
@@ -63,7 +76,7 @@ class Job {
       await this.#client.lead(name, { ttl, notice, signal, repeat: false }, work);
       return signal.throwIfAborted();
     }
-    const options = { ttl, notice, signal, wait, atMostEvery, reentrant };
+    const options = { ttl, notice, signal: this.#isDirect ? undefined : signal, wait, atMostEvery, reentrant };
     await this.#client.using(name, options, reentrant ? () => this.#client.using(name, options, work) : work);
   }
 

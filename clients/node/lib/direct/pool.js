@@ -15,7 +15,7 @@ const OFFER_TIMEOUT = 5_000;
 /** How long offers are ignored after a failure, in milliseconds. */
 const FAILURE_PAUSE = 5_000;
 /** The number of successive offers from which a client is busy enough for further connections. */
-const MIN_OFFERS = 8;
+export const MIN_OFFERS = 8;
 
 export class DirectPool {
   /** The index of the offered proxy. */
