@@ -44,6 +44,15 @@ local function base()
   return tonumber(found)
 end
 
+-- Writes the base, and makes Redis store the buckets as a hash table. Redis keeps a small hash as a
+-- list, which every HINCRBY scans, until the hash gets a value of over 64 bytes.
+local function write_base(number)
+  -- The later value wins, so no failure can leave the long one behind. Some other servers keep the
+  -- earlier one, which is the same number.
+  call('HSET', counters, 'base', string.rep('0', 64) .. number, 'base', number)
+  call('HSET', counters, 'base', number)
+end
+
 local function count(bucket, least)
   -- An opaque node can fail over to older counters unnoticed, so its tokens follow its clock.
   if is_opaque then least = math.max(least, reply[1] * 1000000 + reply[2] - 1) end
@@ -93,8 +102,8 @@ arity.V = 3
 operations.V = function(_, recovery_id, least, numbers)
   if recovery_id ~= '' and not is_joining(recovery_id) then return 0 end
   -- A new base must not hide that a voting node has lost its counters.
-  stored_base()
-  even_if_full(raise_bucket, 'base', least)
+  local stored = stored_base()
+  if tonumber(least) > tonumber(stored or 0) then even_if_full(write_base, least) end
   for bucket, number in string.gmatch(numbers, '(%d+)=(%d+)') do even_if_full(raise_bucket, bucket, number) end
   return 1
 end

@@ -19,7 +19,8 @@ operations.y = function(_, key, has_quorum_counter)
   local stored = stored_base()
   if stored then
     call('HINCRBY', counters, 'base', 0)
-    call('HSET', counters, 'base', stored)
+    -- Redis converts the buckets back to a list when it loads them from disk.
+    write_base(stored)
   end
   return 1
 end

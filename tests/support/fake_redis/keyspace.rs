@@ -98,7 +98,7 @@ const COMMANDS: [Command; 26] = [
     ("HGET", [3, 3], false, false, Keyspace::hget),
     ("HINCRBY", [4, 4], true, true, Keyspace::hincrby),
     ("HSCAN", [3, 5], false, false, Keyspace::hscan),
-    ("HSET", [4, 4], true, true, Keyspace::hset),
+    ("HSET", [4, usize::MAX], true, true, Keyspace::hset),
     ("INCRBY", [3, 3], true, true, Keyspace::incrby),
     ("INFO", [2, 2], false, false, Keyspace::info),
     ("MGET", [2, usize::MAX], false, false, Keyspace::mget),
@@ -559,8 +559,9 @@ impl Keyspace {
 
     fn hset(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let fields = self.hash(&text(&words[0]), true)?.expect("it was created");
-        let is_new = fields.insert(words[1].clone(), words[2].clone()).is_none();
-        Ok(count(usize::from(is_new)))
+        let before = fields.len();
+        fields.extend(words[1..].chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())));
+        Ok(count(fields.len() - before))
     }
 
     fn hincrby(&mut self, words: &[Vec<u8>]) -> CommandResult {

@@ -161,3 +161,26 @@ async fn nodes_that_forbid_transactions_count_with_the_script() {
     cluster.nodes[..2].iter().for_each(Redis::pause);
     work(&proxy, &mut tokens, 30).await;
 }
+
+#[tokio::test]
+async fn the_buckets_become_a_hash_table_and_keep_their_base() {
+    const BUCKETS: &str = "redlockd:fence:buckets";
+    let cluster = fresh_cluster(1);
+    let node = &cluster.nodes[0];
+    let is_hash_table = || node.cli(&["OBJECT", "ENCODING", BUCKETS]) == "hashtable";
+
+    let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
+    wait_for_voting(&proxy, 1).await;
+    assert!(is_hash_table());
+    drop(proxy);
+
+    // Store the hash as an older proxy does.
+    let base = node.cli(&["HGET", BUCKETS, "base"]);
+    node.cli(&["DEL", BUCKETS]);
+    node.cli(&["HSET", BUCKETS, "base", &base]);
+    assert!(!is_hash_table());
+
+    let _proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
+    until("a hash table", || async { is_hash_table().then_some(()) }).await;
+    assert_eq!(node.cli(&["HINCRBY", BUCKETS, "base", "0"]), base);
+}
