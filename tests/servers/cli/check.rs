@@ -461,9 +461,9 @@ fn watchers_need_no_pubsub_command() {
 #[test]
 fn every_required_command_is_checked() {
     // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID`,
-    // `CONFIG GET`, `PUBSUB` and transactions.
-    const NOT_A_PERMISSION_FINDING: [&str; 6] =
-        ["info", "client|id", "config|get", "pubsub|numsub", "multi", "exec"];
+    // `CONFIG GET`, `PUBSUB`, `HSETNX` and transactions.
+    const NOT_A_PERMISSION_FINDING: [&str; 7] =
+        ["info", "client|id", "config|get", "pubsub|numsub", "hsetnx", "multi", "exec"];
     let rule = include_str!("../../../docs/operations.md")
         .lines()
         .find(|line| line.contains("~lock:* ~redlockd:*"))

@@ -7,7 +7,11 @@ use super::*;
 const BASE: u64 = 1_700_000_000_000_000;
 
 fn counted(key: &str, number: u128) -> Op {
-    Op::Acquire { key: key.into(), value: value(number), ttl: LONG, bucket: Some(7) }
+    counted_in(7, key, number)
+}
+
+fn counted_in(bucket: u16, key: &str, number: u128) -> Op {
+    Op::Acquire { key: key.into(), value: value(number), ttl: LONG, bucket: Some(bucket) }
 }
 
 async fn raise_base(node: &NodeUnderTest, base: u64) {
@@ -102,6 +106,39 @@ async fn an_aborted_transaction_reports_the_cause_and_is_used_again_later() {
             1,
             "only a refused SET needs a second round trip"
         );
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_transaction_starts_a_new_bucket_at_the_base_and_keeps_a_used_one() {
+    on_every_node(async |node| {
+        initialize(node).await;
+
+        let replies = node.call(&[counted("a", 2), counted_in(8, "b", 3)]).await;
+        let expected = [BASE + 2, BASE + 1].map(|number| Reply::Counted { number });
+        assert_eq!(replies.replies, expected);
+        assert!(replies.earlier.is_empty(), "a script would also read the clock");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn buckets_from_before_a_raised_base_cost_only_two_extra_round_trips() {
+    on_every_node(async |node| {
+        initialize(node).await;
+        for bucket in 10..20 {
+            node.one(counted_in(bucket, &format!("old/{bucket}"), 2)).await;
+        }
+        raise_base(node, BASE + 100).await;
+
+        let mut extra_round_trips = 0;
+        for bucket in 10..20 {
+            let replies = node.call(&[counted_in(bucket, &format!("new/{bucket}"), 3)]).await;
+            assert_eq!(replies.replies, [Reply::Counted { number: BASE + 101 }]);
+            extra_round_trips += replies.earlier.len();
+        }
+        assert_eq!(extra_round_trips, 2);
     })
     .await;
 }

@@ -91,7 +91,7 @@ const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong ki
 type Command =
     (&'static str, [usize; 2], bool, bool, fn(&mut Keyspace, &[Vec<u8>]) -> CommandResult);
 
-const COMMANDS: [Command; 26] = [
+const COMMANDS: [Command; 27] = [
     ("DEL", [2, usize::MAX], true, false, Keyspace::del),
     ("EXISTS", [2, usize::MAX], false, false, Keyspace::exists),
     ("GET", [2, 2], false, false, Keyspace::get),
@@ -99,6 +99,7 @@ const COMMANDS: [Command; 26] = [
     ("HINCRBY", [4, 4], true, true, Keyspace::hincrby),
     ("HSCAN", [3, 5], false, false, Keyspace::hscan),
     ("HSET", [4, usize::MAX], true, true, Keyspace::hset),
+    ("HSETNX", [4, 4], true, true, Keyspace::hsetnx),
     ("INCRBY", [3, 3], true, true, Keyspace::incrby),
     ("INFO", [2, 2], false, false, Keyspace::info),
     ("MGET", [2, usize::MAX], false, false, Keyspace::mget),
@@ -562,6 +563,10 @@ impl Keyspace {
         let before = fields.len();
         fields.extend(words[1..].chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())));
         Ok(count(fields.len() - before))
+    }
+
+    fn hsetnx(&mut self, words: &[Vec<u8>]) -> CommandResult {
+        if self.hget(words)? == CommandReply::Nil { self.hset(words) } else { Ok(count(0)) }
     }
 
     fn hincrby(&mut self, words: &[Vec<u8>]) -> CommandResult {

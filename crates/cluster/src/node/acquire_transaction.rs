@@ -15,8 +15,10 @@
 //!
 //! - A refused `SET` still increments its bucket. That only skips a token.
 //! - A bucket that is not above the base stays there. A second round trip must raise it before the
-//!   vote counts. To keep that rare, the script handles the first use of each bucket on a
-//!   connection.
+//!   vote counts.
+//!
+//! To keep that rare, a transaction with a bucket that is new to the connection sends `HSETNX` with
+//! the base before each `HINCRBY`. Where that does not help, the script handles each first use.
 
 use parking_lot::Mutex;
 use redlockd_engine::fencing::BUCKETS;
@@ -49,15 +51,33 @@ pub(super) struct AcquireTransactionState {
     /// A bit is set if its counter was last seen above the base, the starting value for unused
     /// counters. Empty until the first bit is set.
     initialized: Vec<u64>,
+    /// The base that the latest transaction has read.
+    base: Option<u64>,
+    /// Whether the server denies `HSETNX`, or stores buckets from before its base was raised.
+    needs_script_for_first_use: bool,
 }
 
 impl AcquireTransactionState {
     /// Returns whether an acquire that increments the fencing token counter `bucket` can be sent in
     /// a transaction.
     pub(super) fn can_count(&self, bucket: u16) -> bool {
-        let word = self.initialized.get(usize::from(bucket / 64));
+        let can_initialize = self.base.is_some() && !self.needs_script_for_first_use;
         self.support == TransactionSupport::Allowed
-            && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
+            && (can_initialize || self.is_initialized(bucket))
+    }
+
+    fn is_initialized(&self, bucket: u16) -> bool {
+        let word = self.initialized.get(usize::from(bucket / 64));
+        word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
+    }
+
+    /// Returns the transaction for `acquires`, or `None` if they increment no counter.
+    pub(super) fn transaction_for(&self, acquires: &[&Operation]) -> Option<AcquireTransaction> {
+        let mut buckets = acquires.iter().filter_map(|op| bucket_of(op)).peekable();
+        buckets.peek()?;
+
+        let has_new_bucket = buckets.any(|bucket| !self.is_initialized(bucket));
+        Some(AcquireTransaction { initial_value: if has_new_bucket { self.base } else { None } })
     }
 
     /// Records that the fencing token counter `bucket` is initialized.
@@ -77,17 +97,38 @@ pub(super) fn bucket_of(op: &Operation) -> Option<u16> {
     if let Operation::Acquire { bucket, .. } = op { *bucket } else { None }
 }
 
-/// Returns the number of commands in the transaction for `acquires`, including `MULTI` and `EXEC`.
-pub(super) fn command_count(acquires: &[&Operation]) -> usize {
-    3 + acquires.len() + acquires.iter().filter_map(|op| bucket_of(op)).count()
+/// The form of one transaction, which its encoding and decoding must agree on.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AcquireTransaction {
+    /// The value that `HSETNX` gives to missing buckets, or `None` to omit that command.
+    initial_value: Option<u64>,
 }
 
-/// Encodes the command that increments the fencing token counter `bucket`.
-pub(super) fn write_increment(out: &mut Vec<u8>, bucket: u16) {
-    out.extend_from_slice(b"*4\r\n$7\r\nHINCRBY\r\n");
-    resp::write_bulk_string(out, COUNTERS_KEY.as_bytes());
-    resp::write_number(out, bucket.into());
-    out.extend_from_slice(b"$1\r\n1\r\n");
+impl AcquireTransaction {
+    /// Returns the number of commands for `acquires`, including `MULTI` and `EXEC`.
+    pub(super) fn command_count(self, acquires: &[&Operation]) -> usize {
+        let buckets = acquires.iter().filter_map(|op| bucket_of(op)).count();
+        3 + acquires.len() + buckets * self.commands_per_bucket()
+    }
+
+    fn commands_per_bucket(self) -> usize {
+        if self.initial_value.is_some() { 2 } else { 1 }
+    }
+
+    /// Encodes the commands that increment the fencing token counter `bucket`.
+    pub(super) fn write_increment(self, out: &mut Vec<u8>, bucket: u16) {
+        if let Some(initial_value) = self.initial_value {
+            out.extend_from_slice(b"*4\r\n$6\r\nHSETNX\r\n");
+            resp::write_bulk_string(out, COUNTERS_KEY.as_bytes());
+            resp::write_number(out, bucket.into());
+            resp::write_number(out, initial_value);
+        }
+
+        out.extend_from_slice(b"*4\r\n$7\r\nHINCRBY\r\n");
+        resp::write_bulk_string(out, COUNTERS_KEY.as_bytes());
+        resp::write_number(out, bucket.into());
+        out.extend_from_slice(b"$1\r\n1\r\n");
+    }
 }
 
 /// Encodes the commands that end the transaction.
@@ -119,6 +160,7 @@ pub(super) enum AcquireResult {
 /// transaction.
 pub(super) fn decode(
     state: &Mutex<AcquireTransactionState>,
+    transaction: AcquireTransaction,
     acquires: &[&Operation],
     mut replies: impl Iterator<Item = RespReply>,
 ) -> Result<Vec<AcquireResult>, ConnectionError> {
@@ -135,10 +177,10 @@ pub(super) fn decode(
     let state = &mut *state.lock();
     let (error, result) = match (multi, exec) {
         (Some(Ok(_)), Some(Ok(RespValue::List(results))))
-            if results.len() + 2 == command_count(acquires) =>
+            if results.len() + 2 == transaction.command_count(acquires) =>
         {
             state.support = TransactionSupport::Allowed;
-            return Ok(decode_results(state, acquires, results));
+            return Ok(decode_results(state, transaction, acquires, results));
         }
         // The commands ran one by one, so their numbers are not tied to their leases.
         (Some(Err(error)), _) => {
@@ -155,6 +197,11 @@ pub(super) fn decode(
         }
     };
 
+    // The ACL rules of earlier releases lack this command.
+    if error.to_ascii_uppercase().contains("HSETNX") {
+        state.needs_script_for_first_use = true;
+    }
+
     // With acquires, the cause can be a single forbidden key.
     let is_denied =
         acquires.is_empty() && (error.contains("NOPERM") || error.contains("unknown command"));
@@ -165,6 +212,7 @@ pub(super) fn decode(
 
 fn decode_results(
     state: &mut AcquireTransactionState,
+    transaction: AcquireTransaction,
     acquires: &[&Operation],
     mut results: Vec<RespValue>,
 ) -> Vec<AcquireResult> {
@@ -177,7 +225,18 @@ fn decode_results(
 
     let mut results = results.into_iter();
     let decoded: Vec<AcquireResult> =
-        acquires.iter().map(|op| decode_acquire(op, &mut results, base)).collect();
+        acquires.iter().map(|op| decode_acquire(transaction, op, &mut results, base)).collect();
+
+    state.base = base;
+    for (op, result) in acquires.iter().zip(&decoded) {
+        match (bucket_of(op), result) {
+            (Some(bucket), AcquireResult::Counted(_)) => state.mark_initialized(bucket),
+            (_, AcquireResult::BelowBase(_)) if transaction.initial_value == base => {
+                state.needs_script_for_first_use = true;
+            }
+            _ => {}
+        }
+    }
 
     // The base has been raised or lost, which affects the other buckets too.
     if decoded
@@ -189,14 +248,15 @@ fn decode_results(
     decoded
 }
 
-/// Consumes the results of one acquire's `SET` and, if it has a bucket, its `HINCRBY`.
+/// Consumes the results of one acquire's `SET` and, if it has a bucket, its increment.
 fn decode_acquire(
+    transaction: AcquireTransaction,
     op: &Operation,
     results: &mut impl Iterator<Item = RespValue>,
     base: Option<u64>,
 ) -> AcquireResult {
     let set = results.next();
-    let increment = if bucket_of(op).is_some() { Some(results.next()) } else { None };
+    let increment = bucket_of(op).map(|_| results.nth(transaction.commands_per_bucket() - 1));
 
     match (set, increment, base) {
         (Some(RespValue::Nil), ..) => AcquireResult::NotSet,

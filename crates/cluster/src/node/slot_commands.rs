@@ -91,7 +91,7 @@ impl SlotCommandRewriter {
 
     fn rewrite_command(&self, words: &[&[u8]], out: &mut Vec<u8>) {
         match words {
-            [b"SET" | b"HINCRBY" | b"HGET", key, rest @ ..] => {
+            [b"SET" | b"HSETNX" | b"HINCRBY" | b"HGET", key, rest @ ..] => {
                 self.write(out, &words[..1], &[key], false, rest);
             }
             [b"MGET", keys @ ..] => self.write(out, &words[..1], keys, true, &[]),

@@ -184,3 +184,21 @@ async fn the_buckets_become_a_hash_table_and_keep_their_base() {
     until("a hash table", || async { is_hash_table().then_some(()) }).await;
     assert_eq!(node.cli(&["HINCRBY", BUCKETS, "base", "0"]), base);
 }
+
+#[tokio::test]
+async fn a_node_that_forbids_hsetnx_is_asked_once_and_grants_every_new_name() {
+    let cluster = fresh_cluster(1);
+    let node = &cluster.nodes[0];
+    assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-hsetnx"]), "OK");
+    let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
+    wait_for_voting(&proxy, 1).await;
+
+    let mut client = proxy.client().await;
+    for order in 0..30 {
+        let request = request_for(&format!("orders/{order}"));
+        granted(&mut client, proto::AcquireRequest { ttl: seconds(2), ..request }).await;
+    }
+
+    let errors = node.cli(&["INFO", "errorstats"]);
+    assert!(errors.lines().any(|line| line == "errorstat_NOPERM:count=1"), "{errors}");
+}

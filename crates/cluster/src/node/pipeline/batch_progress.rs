@@ -10,7 +10,7 @@ use super::{
     LuaOperationIndex, MEMBERSHIP_CHANGED, MembershipSnapshot, PipelinePlanner, RoundTripCommands,
     STATE_READS, ScriptEvalMode, has_other_identity, is_plain_set,
 };
-use crate::node::acquire_transaction::{self, AcquireResult, bucket_of};
+use crate::node::acquire_transaction::{self, AcquireResult, AcquireTransaction, bucket_of};
 use crate::node::lua_scripts::{
     self, HEAD_KEYS, RECORD_KEY, RespValue, Script, ScriptArg, ScriptStep,
 };
@@ -83,11 +83,12 @@ impl<'a> BatchProgress<'a> {
             );
         }
 
-        if self.round_trip.is_transaction {
+        let transaction = self.round_trip.transaction;
+        if transaction.is_some() {
             resp::write_command(out, &["MULTI"]);
         }
-        write_sets(out, &self.batch[self.round_trip.sets.clone()]);
-        if self.round_trip.is_transaction {
+        write_sets(out, &self.batch[self.round_trip.sets.clone()], transaction);
+        if transaction.is_some() {
             acquire_transaction::write_end(out);
         }
 
@@ -168,11 +169,16 @@ impl<'a> BatchProgress<'a> {
             retries.extend(self.process_releases(indexes, eval_mode, next_reply(&mut answers))?);
         }
 
-        if round_trip.is_transaction {
+        if let Some(transaction) = round_trip.transaction {
             let acquires = &self.batch[round_trip.sets.clone()];
             let answers = std::iter::repeat_with(|| next_reply(&mut answers))
-                .take(acquire_transaction::command_count(acquires));
-            let results = acquire_transaction::decode(&self.planner.counting, acquires, answers)?;
+                .take(transaction.command_count(acquires));
+            let results = acquire_transaction::decode(
+                &self.planner.counting,
+                transaction,
+                acquires,
+                answers,
+            )?;
             for (index, result) in round_trip.sets.clone().zip(results) {
                 if let Some(retry) = self.process_counted(index, result) {
                     retries.push(retry);
@@ -498,7 +504,7 @@ fn is_script_missing(error: &str, eval_mode: ScriptEvalMode) -> bool {
 /// If the acquire has a fencing token counter, a command that increments it follows.
 ///
 /// The encoded options are reused while the TTL stays the same.
-fn write_sets(out: &mut Vec<u8>, sets: &[&Operation]) {
+fn write_sets(out: &mut Vec<u8>, sets: &[&Operation], transaction: Option<AcquireTransaction>) {
     let mut head = b"*6\r\n$3\r\nSET\r\n";
     let mut condition: &[u8] = b"$2\r\nNX\r\n";
     if mutant!("set-over-whatever-is-there") {
@@ -522,8 +528,8 @@ fn write_sets(out: &mut Vec<u8>, sets: &[&Operation]) {
         resp::write_bulk_string(out, key.as_bytes());
         resp::write_bulk_string(out, value.as_str().as_bytes());
         out.extend_from_slice(&tail);
-        if let Some(bucket) = bucket {
-            acquire_transaction::write_increment(out, *bucket);
+        if let (Some(bucket), Some(transaction)) = (bucket, transaction) {
+            transaction.write_increment(out, *bucket);
         }
     }
 }

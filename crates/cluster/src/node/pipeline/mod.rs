@@ -44,7 +44,9 @@ use redlockd_engine::nodes::membership_record::{EVICTED, MembershipRecord};
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::FxHashSet;
 
-use super::acquire_transaction::{self, AcquireTransactionState, TransactionSupport, bucket_of};
+use super::acquire_transaction::{
+    AcquireTransaction, AcquireTransactionState, TransactionSupport, bucket_of,
+};
 use super::data_loss_detection::{DataLossDetector, STATISTICS_READS};
 use super::lua_scripts::{self, RespValue, Scripts};
 use super::resp::{self, RespReply};
@@ -280,10 +282,10 @@ impl PipelinePlanner {
         // A batch that changes the record must be evaluated against the previous record, which only
         // the script returns.
         let changes_record = batch.iter().any(|op| matches!(op, Operation::Record { .. }));
-        let (sets, is_transaction) = if may_use_set && has_reading && !changes_record {
+        let (sets, transaction) = if may_use_set && has_reading && !changes_record {
             self.native_acquires(&batch[releases..])
         } else {
-            (0, false)
+            (0, None)
         };
         let sets = releases..releases + sets;
 
@@ -312,21 +314,21 @@ impl PipelinePlanner {
             free,
             script: if needs_script { Some((rest, ScriptEvalMode::Hash)) } else { None },
             sets,
-            is_transaction,
+            transaction,
             reads_state,
             info_ops,
         }
     }
 
-    /// Returns how many leading `ops` are sent as plain `SET`s, and whether to use a transaction.
+    /// Returns how many leading `ops` are sent as plain `SET`s, and in which transaction.
     ///
-    /// `(0, true)` requests an empty transaction, which tests whether the Redis user may run one.
-    fn native_acquires(&self, ops: &[&Operation]) -> (usize, bool) {
+    /// An empty transaction tests whether the Redis user may run one.
+    fn native_acquires(&self, ops: &[&Operation]) -> (usize, Option<AcquireTransaction>) {
         let counting = self.counting.lock();
         if counting.support == TransactionSupport::Unknown
             && ops.iter().any(|op| bucket_of(op).is_some())
         {
-            return (0, true);
+            return (0, Some(AcquireTransaction::default()));
         }
 
         let others = ops.iter().filter(|op| !is_plain_set(op));
@@ -339,7 +341,7 @@ impl PipelinePlanner {
                 && !rest.contains(&**op.key())
         });
         let count = native.count();
-        (count, ops[..count].iter().any(|op| bucket_of(op).is_some()))
+        (count, counting.transaction_for(&ops[..count]))
     }
 }
 
@@ -432,9 +434,8 @@ enum LuaOperationIndex {
 struct RoundTripCommands {
     free: Vec<(Vec<usize>, ScriptEvalMode)>,
     sets: Range<usize>,
-    /// Whether the `SET`s are sent in a transaction that also increments their fencing token
-    /// counters.
-    is_transaction: bool,
+    /// The transaction around the `SET`s, which also increments their fencing token counters.
+    transaction: Option<AcquireTransaction>,
     script: Option<(Vec<LuaOperationIndex>, ScriptEvalMode)>,
     /// Whether this round trip also reads the node's cluster membership data, clock and pub/sub
     /// subscriber counts.
@@ -449,8 +450,8 @@ const STATE_READS: usize = 3;
 
 impl RoundTripCommands {
     fn commands(&self, batch: &[&Operation]) -> usize {
-        let sets = if self.is_transaction {
-            acquire_transaction::command_count(&batch[self.sets.clone()])
+        let sets = if let Some(transaction) = self.transaction {
+            transaction.command_count(&batch[self.sets.clone()])
         } else {
             self.sets.len()
         };
