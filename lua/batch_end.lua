@@ -41,15 +41,21 @@ local at = 3
 while key < #keys do
   local letter, count = args[at], tonumber(args[at + 1])
   at = at + 2
-  -- Fast path without `lazy_init`: a single token request that the current block can satisfy.
-  local ok, entry
-  if letter == 'T' and count == 1 then ok, entry = pcall(take_tokens, keys[key + 1], args[at]) end
-  if ok and entry then
-    reply[key + 3] = entry
-    at = at + 1
-  else
-    at = lazy_init().run_operations(letter, at, count)
+
+  -- The fast paths avoid `lazy_init`. They leave errors and rare cases to the operations.
+  if letter == 'T' and count == 1 then
+    local ok, entry = pcall(take_tokens, keys[key + 1], args[at])
+    if ok and entry then
+      reply[key + 3] = entry
+      at, key, count = at + 1, key + 1, 0
+    end
+  elseif letter == 'N' and not helpers then
+    pcall(renew_matching, at, count)
+    local renewed = #reply - 2 - key
+    at, key, count = at + 2 * renewed, key + renewed, count - renewed
   end
+
+  if count > 0 then at = lazy_init().run_operations(letter, at, count) end
   key = key + count
 end
 return reply

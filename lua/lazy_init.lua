@@ -6,8 +6,8 @@
 -- Reply  none of its own
 --
 -- Redis runs the whole script on every call, and defining all operations takes longer than running
--- a few. Token requests skip that cost. The helpers are local to `lazy_init`, because each upvalue
--- adds to the cost of creating a function. Safe to repeat.
+-- a few. Token requests and most renewals skip that cost. The helpers are local to `lazy_init`,
+-- because each upvalue adds to the cost of creating a function. Safe to repeat.
 
 function lazy_init()
 

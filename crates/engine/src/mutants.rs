@@ -148,6 +148,7 @@ mod chosen {
             ("repair-ignores-tombstones", "not has_ended(key, value) and set_until", "set_until"),
             ("repair-adds-a-second-version", "if copy == value then copy = nil end", "copy = nil"),
             ("renewal-ignores-tombstones", "if not has_tombstones then", "if true then"),
+            ("fast-renewal-ignores-tombstones", "call('ZCARD', 'redlockd:ended') > 0", "false"),
             ("full-server-cannot-recover", "even_if_full(write) else", "write() else"),
             ("first-start-stores-no-baseline", "if evicted then", "if false then"),
             ("late-copy-is-accepted", "not is_migrating() or ", ""),

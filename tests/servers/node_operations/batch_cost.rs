@@ -140,3 +140,26 @@ async fn renewals_in_one_batch_extend_each_member_and_the_set() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_batch_of_renewals_continues_after_a_lost_lease() {
+    on_every_node(async |node| {
+        node.call(&["a", "b", "c"].map(|key| acquire(key, &value(1), ttl(HALF)))).await;
+
+        let batch = [
+            renew("a", &value(1), LONG),
+            renew("a", &value(1), ttl(100)),
+            renew("b", &value(2), LONG),
+            renew("missing", &value(1), LONG),
+            renew("c", &value(1), LONG),
+        ];
+        let replies = node.call(&batch).await.replies;
+        assert_other_value(&replies[2], Some(value(1).as_str().as_bytes()), Some(HALF));
+        assert_eq!(replies[3], Reply::Absent);
+
+        for (key, ttl_ms) in [("a", LONG_MS), ("b", HALF), ("c", LONG_MS)] {
+            assert_held(&node.one(check(key, &value(1))).await, Some(ttl_ms));
+        }
+    })
+    .await;
+}

@@ -57,6 +57,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/listeners.lua"),
     include_str!("../../../../lua/batch.lua"),
     include_str!("../../../../lua/tokens.lua"),
+    include_str!("../../../../lua/fast_renew.lua"),
     include_str!("../../../../lua/lazy_init.lua"),
     include_str!("../../../../lua/values.lua"),
     include_str!("../../../../lua/events.lua"),

@@ -260,6 +260,8 @@ pub const ALL: &[(&str, &str)] = &[
      "a repair adds a shared lease beside its adopted version, which then outlives the release"),
     ("renewal-ignores-tombstones",
      "a released lease can be renewed, because a delayed acquire has stored it on a node again"),
+    ("fast-renewal-ignores-tombstones",
+     "the fast path renews a released lease that a delayed acquire has stored on a node again"),
     ("revoked-secret-is-reused",
      "a waiting path request whose key was revoked is granted a lease that cannot be renewed"),
     ("retry-waits-in-queue",
