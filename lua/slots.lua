@@ -1,10 +1,11 @@
--- Reports which slots of a semaphore are taken (s).
+-- Reports which slots of a semaphore are taken (s). The cheaper form (v) is for a request that holds
+-- no slot and does not wait.
 --
 -- KEYS   the semaphore key, which is also the key of slot 0
 -- ARGV   the number of slots, the value prefix of the calling request (may be empty)
 -- Reply  {states, ms}. `states` has one character per slot: 0 free, 1 taken, 2 taken by the calling
 --        request. If all slots are taken, `ms` is the shortest TTL. It is -1 if a slot is free or
---        none expires.
+--        none expires. If all slots are taken, v reports no 2 and reads only the first TTLs.
 --
 -- A call reads all slots of a semaphore once, and later only those that its other operations have
 -- used. TTLs cost one command each, so they are read only if no slot is free. This is a script to
@@ -58,17 +59,26 @@ local function index_slots(semaphore)
   semaphore.next_slot = next_slot
 end
 
-local function shortest_ttl(semaphore)
-  if semaphore.shortest_ttl then return semaphore.shortest_ttl end
-
+-- Returns the shortest TTL of the first `count` slots.
+local function shortest_ttl(semaphore, count)
   local shortest, ttls, slot_keys = -1, semaphore.ttls, semaphore.keys
-  for at = 1, #slot_keys do
+  for at = 1, count do
     local left = ttls[at] or call('PTTL', slot_keys[at])
     ttls[at] = left
     if left >= 0 and (shortest < 0 or left < shortest) then shortest = left end
   end
-  semaphore.shortest_ttl = shortest
   return shortest
+end
+
+local function current_semaphore(key, slots)
+  -- `reply` has an entry for each earlier operation, which gives this one's index in KEYS.
+  local index = #reply - 1
+  local name = slots .. ' ' .. key
+  local semaphore = semaphores[name] or read_semaphore(key, slots)
+  reread_used_slots(semaphore, (semaphore.last_query or index) + 1, index - 1)
+  semaphore.last_query = index
+  semaphores[name] = semaphore
+  return semaphore
 end
 
 arity.s = 2
@@ -78,13 +88,7 @@ operations.s = function(key, slots, request)
     return {'2', call('PTTL', key)}
   end
 
-  -- `reply` has an entry for each earlier operation, which gives this one's index in KEYS.
-  local index = #reply - 1
-  local name = slots .. ' ' .. key
-  local semaphore = semaphores[name] or read_semaphore(key, slots)
-  reread_used_slots(semaphore, (semaphore.last_query or index) + 1, index - 1)
-  semaphore.last_query = index
-  semaphores[name] = semaphore
+  local semaphore = current_semaphore(key, slots)
   if not semaphore.states then index_slots(semaphore) end
 
   local states = semaphore.states
@@ -93,6 +97,22 @@ operations.s = function(key, slots, request)
     states = string.sub(states, 1, at - 1) .. '2' .. string.sub(states, at + 1)
     at = semaphore.next_slot[at]
   end
-  return {states, string.find(states, '0', 1, true) and -1 or shortest_ttl(semaphore)}
+  if string.find(states, '0', 1, true) then return {states, -1} end
+
+  semaphore.shortest_ttl = semaphore.shortest_ttl or shortest_ttl(semaphore, #states)
+  return {states, semaphore.shortest_ttl}
+end
+
+arity.v = 2
+operations.v = function(key, slots, request)
+  local sample_size = 64
+  local semaphore = current_semaphore(key, slots)
+  local values = semaphore.values
+  if #values <= sample_size then return operations.s(key, slots, request) end
+
+  for at = 1, #values do
+    if not values[at] then return operations.s(key, slots, request) end
+  end
+  return {string.rep('1', #values), shortest_ttl(semaphore, sample_size)}
 end
 

@@ -1,5 +1,6 @@
 //! Tests that a batch reads a large lock once, and still sees its own changes.
 
+use redlockd_cluster::node::Operation;
 use redlockd_cluster::node::lua_scripts::RespValue;
 
 use super::shared_locks::{join, leave, prolong, swap};
@@ -162,4 +163,20 @@ async fn a_batch_of_renewals_continues_after_a_lost_lease() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_estimate_reads_few_ttls_and_finds_every_free_slot() {
+    let estimate =
+        |slots| Op::from(&Operation::EstimateSlots { key: KEY.into(), slots, request: "".into() });
+
+    for server in real_servers::servers() {
+        let node = &mut NodeUnderTest::real(&server).await;
+        node.call(&Vec::from_iter((0..500).map(|slot| take_slot(slot, 1)))).await;
+        let ttl_reads_before = command_count(node, "pttl");
+
+        let states = slot_states(node, &[estimate(500), estimate(501)]).await;
+        assert_eq!(states, ["1".repeat(500), "1".repeat(500) + "0"]);
+        assert_eq!(command_count(node, "pttl") - ttl_reads_before, 64);
+    }
 }

@@ -23,6 +23,9 @@ const PERMISSION_TEST: &str = "redlockd:check";
 /// The marker that makes an [`Op::Note`] run `write_probe.lua`. It goes in the `list` field.
 const WRITE_PROBE: &str = "redlockd:probe";
 
+/// The marker prefix that makes an [`Op::Slots`] an estimate. It goes in the `request` field.
+const ESTIMATE: &str = "estimate:";
+
 /// Implements both conversions from the list of variants that the two enums have in common.
 macro_rules! conversions {
     ($($released:ident $released_fields:tt = $live:ident $live_fields:tt,)*) => {
@@ -62,6 +65,9 @@ macro_rules! conversions {
                         mark: format!("{HOLD_ACTION}{action}").into(),
                         lesson: ResyncOp::Hold(value, ms),
                     },
+                    Operation::EstimateSlots { key, slots, request } => {
+                        Self::Slots { key, slots, request: format!("{ESTIMATE}{request}").into() }
+                    }
                     Operation::ScanHolders { key, cursor } => {
                         Self::Scan { key, from: cursor, all: true }
                     }
@@ -153,6 +159,9 @@ fn decode_newer(op: &Op) -> Option<Operation> {
             let action = mark.strip_prefix(HOLD_ACTION)?.into();
             Operation::WriteHold { key, action, value, ms }
         }
+        Op::Slots { key, slots, request } => {
+            Operation::EstimateSlots { key, slots, request: request.strip_prefix(ESTIMATE)?.into() }
+        }
         Op::Scan { key, from, .. } if from.starts_with(HOLDER_CURSOR) => {
             Operation::ScanHolders { key, cursor: from }
         }
@@ -172,9 +181,9 @@ impl Op {
             | Self::Scan { from: text, .. }
             | Self::Look { keys: text, .. }
             | Self::ReadNotes { keys: text, .. }
-            | Self::Slots { request: text, .. }
             | Self::GiveBlock { replid: text, .. }
             | Self::RaiseBlock { owner: text, .. } => vec![text],
+            Self::Slots { request, .. } => vec![request.strip_prefix(ESTIMATE).unwrap_or(request)],
             Self::LiftCounters { mark, numbers, .. } => vec![mark, numbers],
             Self::Lengthen { mark, from, .. } => vec![mark, from],
             Self::Note { text, list, .. } => vec![text, list],

@@ -206,6 +206,7 @@ fn opcode(op: &Operation) -> &'static str {
         Operation::Scan { .. } => "K",
         Operation::ReadLocks { .. } => "k",
         Operation::Slots { .. } => "s",
+        Operation::EstimateSlots { .. } => "v",
         Operation::WriteNote { .. } => "n",
         Operation::WriteMetadata { .. } => "d",
         Operation::ReadNotes { .. } => "a",
@@ -291,7 +292,8 @@ fn encode_one<'a>(op: &'a Operation, args: &mut Vec<ScriptArg<'a>>) {
         Operation::WriteMetadata { line, ms, before, .. } => {
             args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
         }
-        Operation::Slots { slots, request, .. } => {
+        Operation::Slots { slots, request, .. }
+        | Operation::EstimateSlots { slots, request, .. } => {
             args.extend([Number(u64::from(*slots)), Text(request)])
         }
         Operation::RaiseCounters { recovery_id, base, numbers, .. } => {
@@ -530,6 +532,10 @@ mod tests {
         let key = || Arc::<str>::from("k");
         for (op, expected) in [
             (Operation::add_tombstones("a b".into(), 5, "1:k".into()), "e|1|a b|5|1:k".to_owned()),
+            (
+                Operation::EstimateSlots { key: key(), slots: 9, request: "r".into() },
+                "v|1|9|r".to_owned(),
+            ),
             (Operation::read_tombstones(7), "f|1|7".to_owned()),
             (Operation::test_permissions(key(), true), "p|1|1".to_owned()),
             (Operation::probe_writes("lock:", "k", true), "y|1|lock:k|1".to_owned()),

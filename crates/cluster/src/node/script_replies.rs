@@ -163,15 +163,17 @@ fn entry(op: &Operation, raw: RespValue) -> Reply {
             }
         }
 
-        (Operation::Slots { .. }, RespValue::List(list)) => match list.as_slice() {
-            [RespValue::Bytes(taken), RespValue::Integer(left)] => {
-                Reply::Slots { taken: taken.clone(), full_for_ms: time_left(*left) }
+        (Operation::Slots { .. } | Operation::EstimateSlots { .. }, RespValue::List(list)) => {
+            match list.as_slice() {
+                [RespValue::Bytes(taken), RespValue::Integer(left)] => {
+                    Reply::Slots { taken: taken.clone(), full_for_ms: time_left(*left) }
+                }
+                _ => server_error(
+                    "unexpected reply from Redis when reading which semaphore slots are taken"
+                        .to_owned(),
+                ),
             }
-            _ => server_error(
-                "unexpected reply from Redis when reading which semaphore slots are taken"
-                    .to_owned(),
-            ),
-        },
+        }
         (
             Operation::ReadNotes { .. }
             | Operation::ReadTombstones { .. }

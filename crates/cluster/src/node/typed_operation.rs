@@ -110,6 +110,8 @@ pub enum Operation {
     ReadLocks { key: Key, keys: Arc<str> },
     /// Reads which slots of a semaphore are taken.
     Slots { key: Key, slots: u32, request: Arc<str> },
+    /// Like `Slots`, but only estimates when a slot of a large, full semaphore expires.
+    EstimateSlots { key: Key, slots: u32, request: Arc<str> },
     /// Stores a diagnostic report about this proxy's waiters, with a TTL.
     ///
     /// Also lists the report in an index, so that other proxies can find it.
@@ -247,6 +249,7 @@ impl Operation {
             | Self::Inspect { key }
             | Self::Scan { key, .. }
             | Self::Slots { key, .. }
+            | Self::EstimateSlots { key, .. }
             | Self::WriteNote { key, .. }
             | Self::WriteMetadata { key, .. }
             | Self::ReadNotes { key, .. }

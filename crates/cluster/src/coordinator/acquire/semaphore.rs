@@ -126,7 +126,14 @@ pub(super) async fn try_other_slots(
 pub(super) async fn query_slots(coordinator: &Coordinator, spec: &KeyRequest) -> SlotAvailability {
     let fan_out = Arc::new(FanOut::new(SemaphoreSlotQuery::new(coordinator.quorum(), spec.slots)));
     let request = request_hash(spec).map(|hash| format!("{hash:032x}.")).unwrap_or_default().into();
-    let op = Operation::Slots { key: coordinator.key(&spec.name), slots: spec.slots, request };
+    let key = coordinator.key(&spec.name);
+
+    // A waiter needs the first expiry, and a retry needs the slot of its earlier attempt.
+    let op = if spec.wait.is_zero() && !spec.is_retry() && !spec.abandon {
+        Operation::EstimateSlots { key, slots: spec.slots, request }
+    } else {
+        Operation::Slots { key, slots: spec.slots, request }
+    };
     coordinator.broadcast(&fan_out, coordinator.env.now(), op);
     fan_out.answer().await
 }
