@@ -35,10 +35,38 @@ impl Backoff {
 /// It applies when no release notification is expected, or after a failure of unknown duration.
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
+/// The average number of fallback polls per second that the waiters of a coordinator share.
+const POLLS_PER_SECOND: u32 = 400;
+
+/// The longest time for which a lost release notification can delay a waiter.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns the backoff for polling a lock while subscribed to its release notifications. The polling
+/// only guards against lost notifications, so it slows down with the number of `pollers`.
+#[doc(hidden)]
+pub fn fallback_poll(pollers: usize) -> Backoff {
+    let average = Duration::from_secs(pollers as u64) / POLLS_PER_SECOND;
+    // The jitter shortens a delay by a quarter on average.
+    let interval = (average * 4 / 3).min(MAX_POLL_INTERVAL);
+    Backoff::new(interval.max(Duration::from_millis(500)), interval.max(Duration::from_secs(2)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn many_pollers_share_a_budget_and_still_poll_every_minute() {
+        let shortest_ms = |pollers, failures| fallback_poll(pollers).delay(failures, 0).as_millis();
+
+        let pollers = [1, 150, 600, 12_000, 1_000_000];
+        assert_eq!(pollers.map(|count| shortest_ms(count, 1)), [250, 250, 1_000, 20_000, 30_000]);
+        assert_eq!(
+            pollers.map(|count| shortest_ms(count, 9)),
+            [1_000, 1_000, 1_000, 20_000, 30_000]
+        );
+    }
 
     proptest! {
         #[test]

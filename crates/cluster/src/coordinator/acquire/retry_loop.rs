@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlockd_engine::lease::LockName;
 use redlockd_engine::mutant;
 use redlockd_engine::operations::semaphore::slot_name;
-use redlockd_engine::waiting::backoff::{Backoff, RETRY};
+use redlockd_engine::waiting::backoff::{Backoff, RETRY, fallback_poll};
 use redlockd_engine::waiting::turn::{Turn, YieldStep};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
@@ -23,10 +23,6 @@ use super::{debug_log, no_wait, semaphore};
 use crate::coordinator::{Coordinator, operation_log};
 use crate::metrics::WakeCause;
 use crate::trace::TraceSpan;
-
-/// The backoff for polling a lock while subscribed to its release notifications. The polling only
-/// guards against lost notifications.
-const FALLBACK_POLL: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(2));
 
 /// The pause at the end of a turn for the waiters at older proxies, which store no turn requests.
 const YIELD_DELAY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(20));
@@ -206,7 +202,7 @@ async fn wait_in_queue(
         if !schedule.wants_turn || queue.view().before > 0 {
             turn_request.withdraw();
         } else if !is_first_retry {
-            turn_request.store();
+            turn_request.store(schedule.next_attempt);
         }
 
         let until = match action {
@@ -307,6 +303,8 @@ struct RetrySchedule {
     has_seen_holder: bool,
     /// Whether the waiter needs a turn request, because the lock is in use at another proxy.
     wants_turn: bool,
+    /// The reference that counts this waiter among the pollers, from its first failure on.
+    poller: Option<Arc<()>>,
 }
 
 impl RetrySchedule {
@@ -321,6 +319,7 @@ impl RetrySchedule {
             has_attempted: false,
             has_seen_holder: false,
             wants_turn: false,
+            poller: None,
         }
     }
 
@@ -364,8 +363,13 @@ impl RetrySchedule {
     ) {
         self.failures += 1;
         let failures = if self.one_first == 0 { self.failures } else { self.one_first };
-        let is_subscribed = coordinator.receives_all_releases(&spec.name);
-        let delay = pause(failure, failures, is_subscribed, coordinator.env.random());
+        let poller = self.poller.get_or_insert_with(|| coordinator.wait_queues.pollers.clone());
+        let poll = if coordinator.receives_all_releases(&spec.name) {
+            fallback_poll(Arc::strong_count(poller) - 1)
+        } else {
+            RETRY
+        };
+        let delay = pause(failure, failures, poll, coordinator.env.random());
 
         self.not_before = None;
         self.retry_in(delay, coordinator);
@@ -405,13 +409,13 @@ impl RetrySchedule {
 
 /// Returns the delay before the next acquire attempt, capped at the holder's remaining TTL.
 ///
-/// `is_subscribed` means that a release notification can be expected.
-fn pause(failure: &AcquireFailure, failures: u32, is_subscribed: bool, random: u64) -> Duration {
+/// `poll` is the backoff for a lock with a known holder.
+fn pause(failure: &AcquireFailure, failures: u32, poll: Backoff, random: u64) -> Duration {
     match failure {
         AcquireFailure::Contended { retry_after, settled, .. } => {
             // Poll slowly only if a quorum reported the holder. One node's refusal shows little
             // about the others, and a split vote publishes no release.
-            let backoff = if *settled && is_subscribed { FALLBACK_POLL } else { RETRY };
+            let backoff = if *settled { poll } else { RETRY };
             let delay = backoff.delay(failures, random);
             delay.min(*retry_after + Duration::from_millis(1))
         }
@@ -597,20 +601,20 @@ mod tests {
     }
 
     #[test]
-    fn long_pauses_require_a_known_holder_and_a_subscription() {
+    fn long_pauses_require_a_known_holder() {
+        let poll = fallback_poll(1);
         let (long, ms) = (Duration::from_secs(60), Duration::from_millis);
         for random in [0, u64::MAX / 2, u64::MAX] {
-            assert!(pause(&contended(true, long), 1, true, random) >= ms(250));
-            assert!(pause(&contended(true, long), 9, true, random) <= Duration::from_secs(2));
+            assert!(pause(&contended(true, long), 1, poll, random) >= ms(250));
+            assert!(pause(&contended(true, long), 9, poll, random) <= Duration::from_secs(2));
             // After a split vote or a single node's refusal, no release may ever be published.
-            assert!(pause(&contended(false, long), 1, true, random) <= ms(10));
-            assert!(pause(&contended(true, long), 1, false, random) <= ms(10));
+            assert!(pause(&contended(false, long), 1, poll, random) <= ms(10));
             assert_eq!(
-                pause(&contended(true, ms(3)), 9, true, random),
+                pause(&contended(true, ms(3)), 9, poll, random),
                 ms(4),
                 "the pause is capped at the lease's expiry"
             );
-            assert!(pause(&AcquireFailure::Draining, 9, true, random) <= ms(250));
+            assert!(pause(&AcquireFailure::Draining, 9, poll, random) <= ms(250));
         }
     }
 }

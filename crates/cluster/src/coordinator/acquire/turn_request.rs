@@ -14,17 +14,20 @@ use crate::node::operation_queue::DiscardReplyHandler;
 use crate::node::reserved_keys::TURN_PREFIX;
 use crate::node::{Key, Operation};
 
-/// The shortest interval between two writes of one request.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest TTL of a request.
+const MIN_REQUEST_TTL: Duration = Duration::from_secs(4);
 
-/// The TTL of a request. It covers `REFRESH_INTERVAL` and a waiter's longest sleep.
-const REQUEST_TTL: Duration = Duration::from_secs(4);
+/// The time by which a new request outlasts its waiter's sleep.
+const TTL_MARGIN: Duration = Duration::from_secs(2);
+
+/// The margin below which a request is written again. It covers a yield or an attempt.
+const REFRESH_MARGIN: Duration = Duration::from_millis(1_500);
 
 /// The turn request of the first waiter in a queue. Dropping it withdraws the request.
 pub(super) struct TurnRequest<'a> {
     coordinator: &'a Coordinator,
     spec: &'a KeyRequest,
-    /// The request's random ID and the time of its last write, or `None` if it is not stored.
+    /// The request's random ID and its expiry, or `None` if it is not stored.
     stored: Option<(u64, Instant)>,
 }
 
@@ -33,20 +36,22 @@ impl<'a> TurnRequest<'a> {
         Self { coordinator, spec, stored: None }
     }
 
-    /// Stores or refreshes the request.
-    pub(super) fn store(&mut self) {
+    /// Stores or refreshes the request, so that it lasts beyond the waiter's `next_attempt`.
+    pub(super) fn store(&mut self, next_attempt: Option<Instant>) {
         let now = self.coordinator.now();
+        let sleep = next_attempt.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
         let id = match self.stored {
-            Some((_, written)) if now < written + REFRESH_INTERVAL => return,
+            Some((_, expiry)) if now + sleep + REFRESH_MARGIN < expiry => return,
             Some((id, _)) => id,
             None => self.coordinator.env.random(),
         };
 
-        self.stored = Some((id, now));
+        let ttl = MIN_REQUEST_TTL.max(sleep + TTL_MARGIN);
+        self.stored = Some((id, now + ttl));
         self.post(Operation::WriteNote {
             key: self.key(id),
             text: "1".into(),
-            ms: whole_millis(REQUEST_TTL),
+            ms: whole_millis(ttl),
             list: self.index_key(),
         });
     }

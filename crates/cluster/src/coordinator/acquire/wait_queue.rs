@@ -158,6 +158,8 @@ pub(crate) struct LocalWaitQueues {
     epoch: Instant,
     /// The number of waiters that claim to hold other locks, and so could be deadlocked.
     pub(super) holding: AtomicUsize,
+    /// The waiters that poll the nodes. Each holds one reference.
+    pub(super) pollers: Arc<()>,
 }
 
 impl LocalWaitQueues {
@@ -166,6 +168,7 @@ impl LocalWaitQueues {
             queues: Mutex::new(WaitQueues::new(max_waiters)),
             epoch: now,
             holding: AtomicUsize::new(0),
+            pollers: Arc::default(),
         }
     }
 
