@@ -100,3 +100,23 @@ async fn attempts_completed_by_one_reply_get_consecutive_tokens_in_one_call() {
     let got = join_all((0..20).map(caller)).await;
     assert!(got.windows(2).all(|two| two[1] == (two[0].0 + 1, two[0].1)), "{got:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiters_whose_locks_become_free_together_need_one_more_attempt_each() {
+    let world = world(1).await;
+    let node = &world.nodes[0];
+    let names = Vec::from_iter((0..BURST_SIZE).map(|number| format!("crowd/{number}")));
+    names.iter().for_each(|name| node.hold(name));
+    let waiters = spawn_burst(&world, Duration::from_secs(10));
+    sleep(Duration::from_millis(2)).await;
+
+    node.set_delay(40);
+    names.iter().for_each(|name| node.delete_lock(name));
+    let attempts_before = node.with(|state| state.sets);
+
+    for waiter in waiters {
+        let grant = waiter.await.unwrap().unwrap();
+        assert!(validity_ms(&grant) > Some(880), "the lease does not pay for the backlog");
+    }
+    assert_eq!(node.with(|state| state.sets) - attempts_before, BURST_SIZE);
+}

@@ -7,6 +7,7 @@
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::admission::attempt_backlog::{AttemptBacklog, CAPACITY, weight};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::time::Instant;
 
 use super::grant::Grant;
 use super::request::{AcquireFailure, KeyRequest};
@@ -58,18 +59,39 @@ pub(super) async fn acquire_permit<'a>(
     tokio::select! {
         biased;
         () = answer.closed() => None,
-        permit = Box::pin(wait_for_permit(coordinator, spec, weight)) => Some(permit),
+        permit = Box::pin(wait_for_permit(coordinator, spec, spec.deadline)) => Some(permit),
     }
 }
 
+/// Like [`acquire_permit`], but never rejects the caller, which would lose its place in a wait
+/// queue.
+pub(super) async fn acquire_retry_permit<'a>(
+    coordinator: &'a Coordinator,
+    spec: &KeyRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> Option<Result<SemaphorePermit<'a>, AcquireFailure>> {
+    if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight(spec.ttl)) {
+        return Some(Ok(permit));
+    }
+
+    tokio::select! {
+        biased;
+        () = answer.closed() => None,
+        () = coordinator.waits_end() => Some(Err(AcquireFailure::Draining)),
+        permit = Box::pin(wait_for_permit(coordinator, spec, None)) => Some(permit),
+    }
+}
+
+/// Waits in the backlog. Fails at once if the attempt is unlikely to finish before `needed_by`.
 async fn wait_for_permit<'a>(
     coordinator: &'a Coordinator,
     spec: &KeyRequest,
-    weight: u32,
+    needed_by: Option<Instant>,
 ) -> Result<SemaphorePermit<'a>, AcquireFailure> {
     let attempts = &coordinator.attempts;
+    let weight = weight(spec.ttl);
     let began = coordinator.now();
-    let left = spec.deadline.map(|deadline| deadline.saturating_duration_since(began));
+    let left = needed_by.map(|deadline| deadline.saturating_duration_since(began));
 
     let before = attempts
         .backlog()

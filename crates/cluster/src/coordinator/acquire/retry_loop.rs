@@ -145,8 +145,8 @@ fn failure_summary(failure: &AcquireFailure) -> String {
 
 /// Gets a permit from the limiter of concurrent acquire attempts, then waits for the lock.
 ///
-/// A permit from the limiter is needed only if the waiter's first attempt can start immediately.
-/// Later attempts need no permit, because releases limit their rate.
+/// This step applies only if the waiter's first attempt can start immediately. Unlike the wait for
+/// a later permit, it rejects the request if the proxy is overloaded.
 async fn admit_and_wait(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -172,12 +172,12 @@ async fn admit_and_wait(
 
 /// Waits to reach the head of the wait queue, then tries to acquire the lock whenever it might be
 /// free.
-async fn wait_in_queue(
-    coordinator: &Arc<Coordinator>,
+async fn wait_in_queue<'a>(
+    coordinator: &'a Arc<Coordinator>,
     spec: &KeyRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
-    mut permit: Option<SemaphorePermit<'_>>,
+    mut permit: Option<SemaphorePermit<'a>>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
     let mut writer_intent = WaitingWriterMarker::new(coordinator, spec);
@@ -227,7 +227,13 @@ async fn wait_in_queue(
                 continue;
             }
             WaiterAction::Fail(failure) => return Some(Err(failure)),
-            WaiterAction::Attempt(mut collector) => {
+            WaiterAction::Attempt(source) => {
+                let started = start(coordinator, spec, queue, source, &mut permit, answer).await?;
+                let mut collector = match started {
+                    Ok(collector) => collector,
+                    Err(failure) => return Some(Err(failure)),
+                };
+
                 let is_handover = collector.is_handover();
                 // Only the head may try other slots. Free slots belong to the waiters in front.
                 let result = match spec.is_semaphore() && queue.has_turn() {
@@ -236,6 +242,7 @@ async fn wait_in_queue(
                     }
                     false => attempt::finish(coordinator, spec, collector, answer).await,
                 };
+                drop(permit.take());
 
                 let failure = match result {
                     AttemptResult::Granted(grant) => {
@@ -278,6 +285,30 @@ async fn wait_in_queue(
             }
         }
     }
+}
+
+/// Starts an attempt once `permit` is filled. Returns `None` if the caller cancelled.
+async fn start<'a>(
+    coordinator: &'a Arc<Coordinator>,
+    spec: &KeyRequest,
+    queue: &WaitQueueGuard,
+    source: AttemptSource,
+    permit: &mut Option<SemaphorePermit<'a>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> Option<Result<Arc<VoteCollector>, AcquireFailure>> {
+    let (slot, order) = match source {
+        AttemptSource::Handover(collector) => return Some(Ok(collector)),
+        AttemptSource::Waiter { slot, order } => (slot, order),
+    };
+
+    if permit.is_none() {
+        match attempt_limiter::acquire_retry_permit(coordinator, spec, answer).await? {
+            Ok(_) if queue.is_abandoned() => return Some(Err(AcquireFailure::Deadline)),
+            Ok(acquired) => *permit = Some(acquired),
+            Err(failure) => return Some(Err(failure)),
+        }
+    }
+    Some(Ok(attempt::start_attempt(coordinator, spec, slot, order)))
 }
 
 /// A waiter's retry timing and wait deadline.
@@ -427,17 +458,23 @@ fn pause(failure: &AcquireFailure, failures: u32, poll: Backoff, random: u64) ->
 enum WaiterAction {
     /// Sleep until woken, or until the given time.
     Wait(Option<Instant>),
-    /// Wait for the result of this in-flight acquire attempt.
-    ///
-    /// The previous holder's release might have started the attempt.
-    Attempt(Arc<VoteCollector>),
+    /// Run an acquire attempt.
+    Attempt(AttemptSource),
     /// Let the waiters at other proxies go first.
     Yield(YieldStep),
     /// Stop waiting and return the failure.
     Fail(AcquireFailure),
 }
 
-/// Chooses a waiter's next step, and starts its attempt if one is due.
+/// The origin of a waiter's attempt.
+enum AttemptSource {
+    /// The previous holder's release has already started it.
+    Handover(Arc<VoteCollector>),
+    /// The waiter starts it, for this lock or semaphore slot.
+    Waiter { slot: LockName, order: FanOutOrder },
+}
+
+/// Chooses a waiter's next step.
 fn next(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -445,7 +482,7 @@ fn next(
     schedule: &mut RetrySchedule,
 ) -> WaiterAction {
     if let Some(collector) = queue.take_handover() {
-        return WaiterAction::Attempt(collector);
+        return WaiterAction::Attempt(AttemptSource::Handover(collector));
     }
     if let Some(cycle) = queue.take_deadlock() {
         return WaiterAction::Fail(Deadlock(cycle));
@@ -456,8 +493,10 @@ fn next(
         && let Some(slot) = queue.try_spare()
     {
         let slot = slot_name(&spec.name, slot);
-        let collector = attempt::start_attempt(coordinator, spec, slot, FanOutOrder::AllAtOnce);
-        return WaiterAction::Attempt(collector);
+        return WaiterAction::Attempt(AttemptSource::Waiter {
+            slot,
+            order: FanOutOrder::AllAtOnce,
+        });
     }
 
     let ignores_queue = mutant!("every-waiter-attempts");
@@ -503,7 +542,7 @@ fn next(
         true => semaphore::first_slot(coordinator, spec, freed),
         false => spec.name.clone(),
     };
-    WaiterAction::Attempt(attempt::start_attempt(coordinator, spec, slot, order))
+    WaiterAction::Attempt(AttemptSource::Waiter { slot, order })
 }
 
 /// Reschedules the next attempt according to why the waiter was woken.
