@@ -21,7 +21,12 @@ pub(super) const SETTINGS: [&str; 5] = [
 
 /// Returns the value of a field in a reply to `INFO`.
 pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
-    // A busy connection searches for several absent fields every 20 ms, so do not split all lines.
+    // A busy connection searches for several absent fields every 20 ms. Unlike the other searches,
+    // `contains` uses vector instructions.
+    if !info.contains(name) {
+        return None;
+    }
+
     info.match_indices(name)
         .filter(|(at, _)| *at == 0 || info.as_bytes()[at - 1] == b'\n')
         .find_map(|(at, _)| info[at + name.len()..].lines().next()?.strip_prefix(':'))

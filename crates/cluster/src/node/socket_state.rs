@@ -16,6 +16,7 @@ use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 
 use super::ConnectionError;
+use super::lua_scripts::RespValue;
 use super::pipeline::CommandTransport;
 use super::resp::{self, RespReply, format_error};
 use super::secret_mask::SecretMask;
@@ -30,6 +31,9 @@ const MAX_RETAINED_BYTES: usize = 256 * 1024;
 
 /// The maximum number of unexpected bytes to quote in an error message.
 const MAX_QUOTED_BYTES: usize = 200;
+
+/// The reply to each command inside a transaction.
+const QUEUED: &[u8] = b"+QUEUED\r\n";
 
 /// A stream with its buffers and its unfinished round trips.
 pub(super) struct SocketState {
@@ -190,6 +194,13 @@ impl SocketState {
 
         // Read even if the write is incomplete: the server may have sent an error before closing.
         while answers.len() < commands {
+            // This is the most frequent reply, and the parser would allocate its text.
+            if self.incoming.starts_with(QUEUED) {
+                self.incoming.advance(QUEUED.len());
+                answers.push(Ok(RespValue::Done));
+                continue;
+            }
+
             match resp::read(&self.incoming)? {
                 Some((answer, length)) => {
                     self.incoming.advance(length);
