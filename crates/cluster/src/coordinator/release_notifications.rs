@@ -299,7 +299,7 @@ impl MessageHandler for NodeMessageHandler {
         }
 
         for name in &names {
-            coordinator.wait_queues.on_subscribed(name);
+            coordinator.wait_queues.on_subscription_change(name);
         }
         coordinator.review_watches();
     }
@@ -320,9 +320,18 @@ impl MessageHandler for NodeMessageHandler {
             );
         }
 
+        // These waiters have chosen a long sleep because they expected a notification.
+        let mut names: Vec<LockName> = Vec::new();
         for (channel, wanted) in self.coordinator.channels.interests().iter_mut() {
-            wanted.covered &= self.coordinator.subscription_count(*channel)
-                >= self.coordinator.needed_subscriptions();
+            let subscriptions = self.coordinator.subscription_count(*channel);
+            if wanted.covered && subscriptions < self.coordinator.needed_subscriptions() {
+                wanted.covered = false;
+                names.extend(wanted.names.iter().cloned());
+            }
+        }
+
+        for name in &names {
+            self.coordinator.wait_queues.on_subscription_change(name);
         }
         self.coordinator.review_watches();
         self.coordinator.metrics.node(self.node).set_subscribed(false);

@@ -1,5 +1,6 @@
 //! Runs a waiter's retry loop until it acquires the lock or its wait ends.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -202,7 +203,7 @@ async fn wait_in_queue<'a>(
         if !schedule.wants_turn || queue.view().before > 0 {
             turn_request.withdraw();
         } else if !is_first_retry {
-            turn_request.store(schedule.next_attempt);
+            turn_request.store();
         }
 
         let until = match action {
@@ -228,7 +229,11 @@ async fn wait_in_queue<'a>(
             }
             WaiterAction::Fail(failure) => return Some(Err(failure)),
             WaiterAction::Attempt(source) => {
-                let started = start(coordinator, spec, queue, source, &mut permit, answer).await?;
+                let started = {
+                    let starting =
+                        pin!(start(coordinator, spec, queue, source, &mut permit, answer));
+                    writer_intent.refresh_during(starting).await?
+                };
                 let mut collector = match started {
                     Ok(collector) => collector,
                     Err(failure) => return Some(Err(failure)),
@@ -579,11 +584,11 @@ fn apply_wake_reason(
             (Some(WakeCause::RemoteRelease), None)
         }
         // A waiter that has not been refused yet cannot have missed a release.
-        WakeReason::Subscribed if schedule.failures > 0 => {
+        WakeReason::SubscriptionChanged if schedule.failures > 0 => {
             schedule.retry_within(Duration::ZERO, coordinator);
             (Some(WakeCause::Listening), None)
         }
-        WakeReason::Subscribed | WakeReason::None => {
+        WakeReason::SubscriptionChanged | WakeReason::None => {
             reuse_last_refusal(coordinator, spec, queue, schedule);
             (None, None)
         }

@@ -14,20 +14,18 @@ use crate::node::operation_queue::DiscardReplyHandler;
 use crate::node::reserved_keys::TURN_PREFIX;
 use crate::node::{Key, Operation};
 
-/// The shortest TTL of a request.
-const MIN_REQUEST_TTL: Duration = Duration::from_secs(4);
+/// The shortest interval between two writes of one request.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time by which a new request outlasts its waiter's sleep.
-const TTL_MARGIN: Duration = Duration::from_secs(2);
-
-/// The margin below which a request is written again. It covers a yield or an attempt.
-const REFRESH_MARGIN: Duration = Duration::from_millis(1_500);
+/// The TTL of a request. It covers `REFRESH_INTERVAL` and a waiter's usual sleep. After a longer
+/// sleep, the next wake-up or poll stores the request again.
+const REQUEST_TTL: Duration = Duration::from_secs(4);
 
 /// The turn request of the first waiter in a queue. Dropping it withdraws the request.
 pub(super) struct TurnRequest<'a> {
     coordinator: &'a Coordinator,
     spec: &'a KeyRequest,
-    /// The request's random ID and its expiry, or `None` if it is not stored.
+    /// The request's random ID and the time of its last write, or `None` if it is not stored.
     stored: Option<(u64, Instant)>,
 }
 
@@ -36,22 +34,20 @@ impl<'a> TurnRequest<'a> {
         Self { coordinator, spec, stored: None }
     }
 
-    /// Stores or refreshes the request, so that it lasts beyond the waiter's `next_attempt`.
-    pub(super) fn store(&mut self, next_attempt: Option<Instant>) {
+    /// Stores or refreshes the request.
+    pub(super) fn store(&mut self) {
         let now = self.coordinator.now();
-        let sleep = next_attempt.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
         let id = match self.stored {
-            Some((_, expiry)) if now + sleep + REFRESH_MARGIN < expiry => return,
+            Some((_, written)) if now < written + REFRESH_INTERVAL => return,
             Some((id, _)) => id,
             None => self.coordinator.env.random(),
         };
 
-        let ttl = MIN_REQUEST_TTL.max(sleep + TTL_MARGIN);
-        self.stored = Some((id, now + ttl));
+        self.stored = Some((id, now));
         self.post(Operation::WriteNote {
             key: self.key(id),
             text: "1".into(),
-            ms: whole_millis(ttl),
+            ms: whole_millis(REQUEST_TTL),
             list: self.index_key(),
         });
     }

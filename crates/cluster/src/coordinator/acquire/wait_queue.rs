@@ -88,9 +88,9 @@ pub(crate) enum WakeReason {
     /// No event is pending.
     #[default]
     None,
-    /// The proxy has just subscribed to the lock's release notifications, so it might have missed
-    /// an earlier release.
-    Subscribed,
+    /// The proxy has just gained or lost its subscription to the lock's release notifications, so
+    /// it might have missed a release.
+    SubscriptionChanged,
     /// Another proxy released the lock.
     RemoteRelease {
         /// Whether the notification came from the node that waiters ask first when they retry.
@@ -286,11 +286,11 @@ impl LocalWaitQueues {
         self.queues().on_freed(name)
     }
 
-    /// Wakes the head of the queue once the subscription to releases of `name` is active.
-    pub(crate) fn on_subscribed(&self, name: &LockName) {
+    /// Wakes the head of the queue when the subscription to releases of `name` starts or ends.
+    pub(crate) fn on_subscription_change(&self, name: &LockName) {
         let head = self.queues().head(name);
         for waiter in head.into_iter().chain(self.readers_with_head(name)) {
-            waiter.wake(WakeReason::Subscribed);
+            waiter.wake(WakeReason::SubscriptionChanged);
         }
     }
 

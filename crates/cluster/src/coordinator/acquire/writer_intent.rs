@@ -94,6 +94,20 @@ impl<'a> WaitingWriterMarker<'a> {
         };
         self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, op);
     }
+
+    /// Waits for `work`, and refreshes the marker whenever that is due.
+    pub(super) async fn refresh_during<T>(
+        &mut self,
+        mut work: impl Future<Output = T> + Unpin,
+    ) -> T {
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut work => return output,
+                () = self.coordinator.deadline(self.due()) => self.refresh(),
+            }
+        }
+    }
 }
 
 impl Drop for WaitingWriterMarker<'_> {
