@@ -180,3 +180,16 @@ async fn an_estimate_reads_few_ttls_and_finds_every_free_slot() {
         assert_eq!(command_count(node, "pttl") - ttl_reads_before, 64);
     }
 }
+
+#[tokio::test]
+async fn matching_renewals_take_the_fast_path() {
+    for server in real_servers::servers() {
+        let node = &mut NodeUnderTest::real(&server).await;
+        node.call(&["a", "b"].map(|key| acquire(key, &value(1), ttl(HALF)))).await;
+        let reads_before = command_count(node, "get");
+
+        node.call(&["a", "b"].map(|key| renew(key, &value(1), LONG))).await;
+        assert_eq!(command_count(node, "pexpire"), 2);
+        assert_eq!(command_count(node, "get"), reads_before, "only renew.lua uses GET");
+    }
+}

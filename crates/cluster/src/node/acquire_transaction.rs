@@ -53,7 +53,7 @@ pub(super) struct AcquireTransactionState {
     initialized: Vec<u64>,
     /// The base that the latest transaction has read.
     base: Option<u64>,
-    /// Whether the server denies `HSETNX`, or stores buckets from before its base was raised.
+    /// Whether a transaction with `HSETNX` has failed, or has found a bucket below the base.
     needs_script_for_first_use: bool,
 }
 
@@ -197,8 +197,8 @@ pub(super) fn decode(
         }
     };
 
-    // The ACL rules of earlier releases lack this command.
-    if error.to_ascii_uppercase().contains("HSETNX") {
+    // The ACL rules of earlier releases lack HSETNX, and a gateway's error may not name it.
+    if transaction.initial_value.is_some() {
         state.needs_script_for_first_use = true;
     }
 
