@@ -37,7 +37,7 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         MetricKind::Counter,
         "Times that the first waiter for a lock was woken to try again, by cause: `released` (a \
          release at this proxy), `told` (a release at another proxy), `listening` (a pub/sub \
-         subscription started) or `timer` (lease expiry or periodic retry).",
+         subscription started or ended) or `timer` (lease expiry or periodic retry).",
     ),
     (
         "redlock_hints_total",

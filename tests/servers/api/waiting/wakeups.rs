@@ -214,3 +214,23 @@ async fn waiters_back_off_while_the_counter_is_down() {
     // would make thousands.
     assert!((4.0..400.0).contains(&tries), "{tries}");
 }
+
+/// One of thousands of waiters would otherwise sleep for up to a minute.
+#[tokio::test]
+async fn a_lost_subscription_wakes_its_waiter() {
+    let pair = ProxyPair::on(Cluster::start(1)).await;
+    let held = pair.take().await;
+    let waiter = pair.wait().await;
+    pair.until_listening(1.0).await;
+    let polls = pair.wakeups("timer").await;
+    until("a poll", || async { (pair.wakeups("timer").await > polls).then_some(()) }).await;
+    let before = pair.wakeups("listening").await;
+
+    let node = &pair.cluster.nodes[0];
+    node.cli(&["ACL", "SETUSER", "default", "-subscribe"]);
+    node.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
+    until("a wake-up", || async { (pair.wakeups("listening").await > before).then_some(()) }).await;
+
+    pair.release(&held).await;
+    assert!(token(&waiter.await.unwrap()) > token(&held));
+}
