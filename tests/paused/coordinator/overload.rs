@@ -102,7 +102,7 @@ async fn attempts_completed_by_one_reply_get_consecutive_tokens_in_one_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_whose_locks_become_free_together_need_one_more_attempt_each() {
+async fn waiters_whose_locks_become_free_together_keep_their_validity() {
     let world = world(1).await;
     let node = &world.nodes[0];
     let names = Vec::from_iter((0..BURST_SIZE).map(|number| format!("crowd/{number}")));
@@ -114,9 +114,13 @@ async fn waiters_whose_locks_become_free_together_need_one_more_attempt_each() {
     names.iter().for_each(|name| node.delete_lock(name));
     let attempts_before = node.with(|state| state.sets);
 
-    for waiter in waiters {
+    // Without the backlog, the last attempts would wait for five calls, and keep at most 800 ms.
+    let check_grant = async |waiter: JoinHandle<Result<Grant, AcquireFailure>>| {
         let grant = waiter.await.unwrap().unwrap();
-        assert!(validity_ms(&grant) > Some(880), "the lease does not pay for the backlog");
-    }
+        let validity = validity_ms(&grant);
+        assert!(validity > Some(850), "{validity:?}");
+        grant
+    };
+    let _grants = join_all(waiters.into_iter().map(check_grant)).await;
     assert_eq!(node.with(|state| state.sets) - attempts_before, BURST_SIZE);
 }
