@@ -62,7 +62,7 @@ impl HtmlReport<'_> {
             if checks.grants > 0 && !self.clients_share_locks() {
                 verdict.text(
                     " No two clients shared a lock, so this run did not test mutual exclusion. To \
-                     test it, run several clients with --names and --hold.",
+                     test it, run several clients with --names uniform:4 --hold 5ms.",
                 );
             }
 
