@@ -28,12 +28,13 @@ async fn renew_and_release_on_slow_node(together: bool, lost: bool) {
         gate.hold_replies_from_lock("orders/42");
     }
     // The other four answer both.
-    let reads = node.command_count("get");
+    let reads = || node.command_count("get") + node.command_count("pttl");
+    let reads_before = reads();
     let renewed = renew(&mut client, &lease.lock_id, seconds(LONG_TTL_SECONDS)).await;
     assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
     if !together {
         until("the renewal to be run on node 0", || async {
-            (gate.is_holding_replies() && node.command_count("get") > reads).then_some(())
+            (gate.is_holding_replies() && reads() > reads_before).then_some(())
         })
         .await;
     }
