@@ -400,12 +400,9 @@ impl RetrySchedule {
         self.failures += 1;
         let failures = if self.one_first == 0 { self.failures } else { self.one_first };
         let poller = self.poller.get_or_insert_with(|| coordinator.wait_queues.pollers.clone());
-        let poll = if coordinator.receives_all_releases(&spec.name) {
-            fallback_poll(Arc::strong_count(poller) - 1)
-        } else {
-            RETRY
-        };
-        let delay = pause(failure, failures, poll, coordinator.env.random());
+        let is_subscribed = coordinator.receives_all_releases(&spec.name);
+        let pollers = is_subscribed.then_some(Arc::strong_count(poller) - 1);
+        let delay = pause(failure, failures, pollers, coordinator.env.random());
 
         self.not_before = None;
         self.retry_in(delay, coordinator);
@@ -445,13 +442,17 @@ impl RetrySchedule {
 
 /// Returns the delay before the next acquire attempt, capped at the holder's remaining TTL.
 ///
-/// `poll` is the backoff for a lock with a known holder.
-fn pause(failure: &AcquireFailure, failures: u32, poll: Backoff, random: u64) -> Duration {
+/// `pollers` is the number of waiters that share the polling budget, or `None` if no release
+/// notification can be expected.
+fn pause(failure: &AcquireFailure, failures: u32, pollers: Option<usize>, random: u64) -> Duration {
     match failure {
         AcquireFailure::Contended { retry_after, settled, .. } => {
             // Poll slowly only if a quorum reported the holder. One node's refusal shows little
             // about the others, and a split vote publishes no release.
-            let backoff = if *settled { poll } else { RETRY };
+            let backoff = match pollers {
+                Some(pollers) if *settled => fallback_poll(pollers),
+                _ => RETRY,
+            };
             let delay = backoff.delay(failures, random);
             delay.min(*retry_after + Duration::from_millis(1))
         }
@@ -645,20 +646,21 @@ mod tests {
     }
 
     #[test]
-    fn long_pauses_require_a_known_holder() {
-        let poll = fallback_poll(1);
+    fn long_pauses_require_a_known_holder_and_a_subscription() {
         let (long, ms) = (Duration::from_secs(60), Duration::from_millis);
         for random in [0, u64::MAX / 2, u64::MAX] {
-            assert!(pause(&contended(true, long), 1, poll, random) >= ms(250));
-            assert!(pause(&contended(true, long), 9, poll, random) <= Duration::from_secs(2));
+            assert!(pause(&contended(true, long), 1, Some(1), random) >= ms(250));
+            assert!(pause(&contended(true, long), 9, Some(1), random) <= Duration::from_secs(2));
             // After a split vote or a single node's refusal, no release may ever be published.
-            assert!(pause(&contended(false, long), 1, poll, random) <= ms(10));
+            assert!(pause(&contended(false, long), 1, Some(1), random) <= ms(10));
+            assert!(pause(&contended(true, long), 1, None, random) <= ms(10));
+            assert!(pause(&contended(true, long), 1, Some(12_000), random) >= ms(20_000));
             assert_eq!(
-                pause(&contended(true, ms(3)), 9, poll, random),
+                pause(&contended(true, ms(3)), 9, Some(12_000), random),
                 ms(4),
                 "the pause is capped at the lease's expiry"
             );
-            assert!(pause(&AcquireFailure::Draining, 9, poll, random) <= ms(250));
+            assert!(pause(&AcquireFailure::Draining, 9, Some(1), random) <= ms(250));
         }
     }
 }
