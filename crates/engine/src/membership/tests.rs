@@ -8,6 +8,7 @@ mod displacement;
 mod key_prefixes;
 mod next_node_list;
 mod replaced_server;
+mod token_floor;
 
 const RUN: &str = "run-1";
 const TTL_MS: u64 = 10_000;

@@ -41,6 +41,9 @@ impl MembershipView {
 
         let SeenToken { number, seen_at } = self.highest_token;
         let allowance = now.saturating_sub(seen_at).min(MAX_ALLOWANCE);
-        number + u64::try_from(allowance.as_micros()).unwrap_or_default()
+
+        // Whole milliseconds give the same base to nodes that recover together. With different
+        // bases, the first use of each bucket would take a second round trip.
+        number + 1_000 * u64::try_from(allowance.as_millis()).unwrap_or_default()
     }
 }
