@@ -47,8 +47,8 @@ end
 -- Writes the base, and makes Redis store the buckets as a hash table. Redis keeps a small hash as a
 -- list, which every HINCRBY scans, until the hash gets a value of over 64 bytes.
 local function write_base(number)
-  -- The later value wins, so no failure can leave the long one behind. Some other servers keep the
-  -- earlier one, which is the same number.
+  -- The later value wins, so no failure can leave the long one behind. The second command is for a
+  -- server that might keep the earlier value, which is the same number.
   call('HSET', counters, 'base', string.rep('0', 64) .. number, 'base', number)
   call('HSET', counters, 'base', number)
 end
