@@ -83,9 +83,13 @@ impl FakeNode {
 
     /// Stores another client's lease on the lock, with 500 ms remaining.
     fn hold(&self, name: &str) {
+        self.hold_for(name, 500);
+    }
+
+    fn hold_for(&self, name: &str, ttl_ms: u64) {
         let owner = OwnerLabel::new("somebody").unwrap();
         let value = LockValue::new(1, None, owner.as_ref());
-        let ends_at_ms = Some(NODES_NOW.as_millis() + 500);
+        let ends_at_ms = Some(NODES_NOW.as_millis() + ttl_ms);
         self.with(|state| {
             state.server.put(&format!("lock:{name}"), value.as_str().as_bytes(), ends_at_ms)
         });
@@ -133,8 +137,24 @@ impl Node for FakeNode {
         Box::pin(async { Ok(Box::new(line) as Box<dyn Connection>) })
     }
 
-    /// Never completes, because these tests do not use Pub/Sub.
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
+        Box::pin(async { Ok(Box::new(SilentSubscription) as Box<dyn PubSubConnection>) })
+    }
+}
+
+/// A pub/sub connection that confirms every command and delivers no message.
+struct SilentSubscription;
+
+impl PubSubConnection for SilentSubscription {
+    fn subscribe(&self, _: &[PubSubChannel]) -> BoxFuture<'_, Result<(), ConnectionError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn unsubscribe(&self, _: &[PubSubChannel]) -> BoxFuture<'_, Result<(), ConnectionError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>> {
         Box::pin(std::future::pending())
     }
 }

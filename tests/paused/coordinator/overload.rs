@@ -124,3 +124,42 @@ async fn waiters_whose_locks_become_free_together_keep_their_validity() {
     let _grants = join_all(waiters.into_iter().map(check_grant)).await;
     assert_eq!(node.with(|state| state.sets) - attempts_before, BURST_SIZE);
 }
+
+#[tokio::test(start_paused = true)]
+async fn subscribed_waiters_share_400_polls_per_second() {
+    let world = world(1).await;
+    tokio::spawn(world.coordinator.clone().run_subscription(0));
+    let node = &world.nodes[0];
+    for number in 0..BURST_SIZE {
+        node.hold_for(&format!("crowd/{number}"), 300_000);
+    }
+    let _waiters = spawn_burst(&world, Duration::from_secs(60));
+    sleep(Duration::from_secs(3)).await;
+
+    let attempts_before = node.with(|state| state.sets);
+    sleep(Duration::from_secs(12)).await;
+
+    let polls_per_second = (node.with(|state| state.sets) - attempts_before) / 12;
+    assert!((300..500).contains(&polls_per_second), "{polls_per_second} polls per second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_refreshes_its_marker_while_it_waits_for_a_permit() {
+    const MARKER: &str = "redlockd:first:lock:a";
+    let world = world(1).await;
+    let node = &world.nodes[0];
+    hold(&world, AcquireSpec { mode: HoldMode::Shared, ..spec(300_000) }).await;
+    let _writer = world.start(waiting()).await;
+
+    // The attempts of the burst keep all permits while they wait for their tokens.
+    world.fence.set_delay(900);
+    let _burst = spawn_burst(&world, Duration::ZERO);
+    sleep(Duration::from_millis(300)).await;
+
+    let attempts_before = node.with(|state| state.sets);
+    node.with(|state| state.server.delete(MARKER));
+    sleep(Duration::from_millis(310)).await;
+
+    assert_eq!(node.with(|state| state.sets), attempts_before, "no attempt has got a permit");
+    assert_eq!(node.stored(MARKER).len(), 1);
+}
