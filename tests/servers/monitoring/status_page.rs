@@ -208,7 +208,7 @@ async fn page_explains_an_outage_and_suggests_a_next_step() {
 #[tokio::test]
 async fn pages_are_available_as_json() {
     let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     hold(&proxy, "a", "me").await;
     let front = until("the lock to show", || async {
         let front = get_page(&proxy, "/index.json").await.json();
