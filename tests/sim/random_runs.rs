@@ -379,6 +379,21 @@ fn a_node_is_up_after_an_overlapping_call_closes_its_breaker() {
     assert!(run.violations.is_empty(), "{:?}", run.violations);
 }
 
+/// A client closes its session while two of its adoptions are in flight.
+#[test]
+fn closing_a_session_ends_the_leases_that_it_is_adopting() {
+    let variant = RunVariant::Faults(Some(SevereFault::Forgets));
+    let run = run_one(270_102_484, FencingCounterKind::Designated, variant);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
+/// A retry replaces only the parent key of a path before its first attempt is granted.
+#[test]
+fn a_retry_supersedes_an_attempt_through_any_of_its_keys() {
+    let run = run_one(270_102_418, FencingCounterKind::Quorum, RunVariant::Migrations);
+    assert!(run.violations.is_empty(), "{:?}", run.violations);
+}
+
 /// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
 #[test]
 fn every_guarantee_holds_while_the_deployment_changes() {

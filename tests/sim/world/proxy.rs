@@ -560,7 +560,9 @@ impl Proxy {
         let lease = state.history.leases.len();
         // The lease is granted no earlier than the time at which its last key reached a quorum.
         let mut not_before = None;
+        let mut has_superseded_key = false;
         for id in lock_parts(id) {
+            has_superseded_key |= is_superseded(&state.landed, id.value.as_str());
             let mut landed = state.landed.get(id.value.as_str()).cloned().unwrap_or_default();
             landed.sort_unstable();
             not_before =
@@ -570,7 +572,7 @@ impl Proxy {
         record_extra_keys(&mut state.history, lease, id);
         // A retry may supersede this attempt between its quorum and its response. That violates no
         // guarantee, because the client uses only the response to its highest attempt.
-        if !is_superseded(&state.landed, value) {
+        if !has_superseded_key {
             state.history.promises.push(ValidityPromise { lease, until, kept_until });
         }
         if want.subtree {

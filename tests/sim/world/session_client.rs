@@ -577,6 +577,13 @@ impl SessionClient {
     fn mark_all_released(&self, session: &mut ClientSession) {
         let numbers: Vec<LeaseNumber> = session.leases.keys().copied().collect();
         numbers.into_iter().for_each(|number| self.mark_released(session, number));
+
+        // The proxy also releases a lease whose adoption the client has not yet seen confirmed.
+        for request in session.wanted.values() {
+            if let PendingRequest::Adoption(keep) = request {
+                self.stop_relying_on(keep);
+            }
+        }
     }
 
     /// Adopts the leases into a new session at a random proxy, and then ends the old session in a
