@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redlockd_cluster::node::Node;
-use redlockd_cluster::node::address::{Password, RedisAddress};
+use redlockd_cluster::node::address::{Password, ServerAddress};
 use redlockd_cluster::node::redis::RedisNode;
 use tokio::time::timeout;
 
@@ -19,9 +19,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) type PasswordContents = Vec<Result<Arc<str>, String>>;
 
 /// Returns the servers of one group that have a password file, each with that file.
-fn logins(group: &Config) -> impl Iterator<Item = (&RedisAddress, &Arc<Path>)> {
-    let servers = group.nodes.addresses.iter().chain(&group.fencing.address);
-    servers.filter_map(|address| match &address.password {
+fn logins(group: &Config) -> impl Iterator<Item = (ServerAddress, Arc<Path>)> {
+    group.redis_servers().into_iter().filter_map(|address| match address.password.clone() {
         Some(Password::File(path)) => Some((address, path)),
         _ => None,
     })
@@ -30,7 +29,7 @@ fn logins(group: &Config) -> impl Iterator<Item = (&RedisAddress, &Arc<Path>)> {
 /// Reads the password files that `config` names.
 pub(super) fn read(config: &Config) -> PasswordContents {
     let groups = config.each_group();
-    let mut paths = Vec::from_iter(groups.iter().flat_map(logins).map(|(_, path)| path.clone()));
+    let mut paths = Vec::from_iter(groups.iter().flat_map(logins).map(|(_, path)| path));
     paths.dedup();
     // A pipe can be read only once.
     paths.retain(|path| path.is_file() || !path.exists());
@@ -50,13 +49,12 @@ pub(super) async fn verify(config: &Config) -> Result<(), StartError> {
 
 async fn verify_login(
     group: &Config,
-    address: &RedisAddress,
-    path: &Arc<Path>,
+    mut address: ServerAddress,
+    path: Arc<Path>,
 ) -> Result<(), StartError> {
     // With a file, the connection would fall back to the password that last worked.
-    let password = Some(Password::Text(Password::File(path.clone()).read()?));
-    let login = RedisAddress { password, ..address.clone() };
-    let node = RedisNode::new(&login, group.tls()?, LOGIN_TIMEOUT, false);
+    address.password = Some(Password::Text(Password::File(path.clone()).read()?));
+    let node = RedisNode::for_address(&address, group.tls()?, LOGIN_TIMEOUT, false);
 
     match timeout(LOGIN_TIMEOUT, node.connect()).await {
         Ok(Err(error)) if error.failure().is_login_refused => {

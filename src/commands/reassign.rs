@@ -178,8 +178,9 @@ async fn reassign(args: &ReassignArgs, config: &ProxyConfig) -> Result<String, R
     let tls = config.tls()?;
     let target = args.node.as_ref().map(|node| position(names, node, "node")).transpose()?;
 
-    let reads = names.iter().zip(&config.nodes.addresses).map(|(name, address)| {
-        let node = RedisNode::new(address, tls.clone(), CALL_TIMEOUT, true).ignoring_eviction();
+    let reads = names.iter().zip(config.nodes.servers()).map(|(name, address)| {
+        let node =
+            RedisNode::for_address(&address, tls.clone(), CALL_TIMEOUT, true).ignoring_eviction();
         within_timeout(name, Server::read(node, name.clone()))
     });
     let mut servers = join_all(reads).await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use redlock_types::text;
 use redlockd_api::toml_syntax;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::address::topology::join_url_entries;
 use redlockd_engine::membership::FencingCounterKind;
 
@@ -452,12 +452,12 @@ fn as_toml(key: &Key, value: &RawConfigValue, layers: &Layers) -> String {
 /// Masks the password in a URL. An unparsable URL is masked entirely, because any part of it might
 /// be a password. So is a lone user name, unless another key has its password.
 fn without_password(url: &str, has_password_key: bool) -> String {
-    let Ok(nodes) = RedisAddress::parse_nodes(url) else { return "***".to_owned() };
+    let Ok(nodes) = ServerAddress::parse_nodes(url) else { return "***".to_owned() };
     let formatted = nodes[0].to_string();
     let has_secret =
         nodes[0].password.is_some() || (nodes[0].username.is_some() && !has_password_key);
 
     // The formatted URL masks a user name and has no percent-encoding, which a socket path can need.
-    let keeps_meaning = RedisAddress::parse_nodes(&formatted) == Ok(nodes);
+    let keeps_meaning = ServerAddress::parse_nodes(&formatted) == Ok(nodes);
     if has_secret || keeps_meaning { formatted } else { url.to_owned() }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::{RedisAddress, ServerAddress};
 use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;
 use redlockd_engine::lease::TtlBounds;
@@ -254,8 +254,7 @@ impl Config {
 
     /// Loads the TLS client settings for `rediss://` servers. Returns `None` if no server uses TLS.
     pub fn tls(&self) -> Result<Option<Arc<NodeTls>>, TlsError> {
-        let mut servers = self.nodes.addresses.iter().chain(&self.fencing.address);
-        if !servers.any(RedisAddress::is_encrypted) {
+        if !self.redis_servers().iter().any(ServerAddress::is_encrypted) {
             return Ok(None);
         }
 

@@ -71,7 +71,7 @@ impl AddressReloader {
             self.running.set_group_servers(&new);
             self.hide_unused_servers();
 
-            let addresses: Vec<String> = new.nodes.addresses.iter().map(|it| it.label()).collect();
+            let addresses: Vec<String> = new.nodes.servers().iter().map(|it| it.label()).collect();
             info!(group = %previous.name, nodes = %addresses.join(","), "reloaded the Redis addresses");
         }
         Ok(())
@@ -79,9 +79,8 @@ impl AddressReloader {
 
     /// Hides the metrics of every Redis server that is not in the running configuration.
     fn hide_unused_servers(&self) {
-        let servers = Config::each_group(&self.running)
-            .into_iter()
-            .flat_map(|group| group.nodes.addresses.into_iter().chain(group.fencing.address));
+        let servers =
+            Config::each_group(&self.running).into_iter().flat_map(|group| group.redis_servers());
         self.registry.show_only_servers(servers.map(|address| address.label()));
     }
 

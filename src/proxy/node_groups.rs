@@ -13,7 +13,7 @@ use redlockd_cluster::coordinator::token::designated_counter::CounterServerClien
 use redlockd_cluster::coordinator::{Coordinator, CoordinatorSettings, FencingCounter};
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter, WorkerConnections};
 use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::discovery::SharedMemberList;
 use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
@@ -99,14 +99,14 @@ fn start_shard(
     membership.check_identities(config.get(CLUSTER_ID), config.get(ON_DATA_LOSS), replaced);
 
     let mut links = Vec::with_capacity(nodes.addresses.len());
-    for (index, address) in nodes.addresses.iter().enumerate() {
+    for (index, address) in nodes.servers().iter().enumerate() {
         let handle = MembershipHandle::new(&membership, index);
         links.push(factory.link(index, address, nodes.timeout, metrics.node(index), Some(handle)));
     }
 
     let mut all_links = links.clone();
     let mut tasks = Vec::<BoxFuture<()>>::new();
-    let counter = match &config.fencing.address {
+    let counter = match &config.fencing.server() {
         // The designated counter can share a server with a lock node, because its link does not
         // vote.
         Some(address) => {
@@ -187,7 +187,7 @@ impl LinkFactory<'_> {
     fn link(
         &self,
         index: usize,
-        address: &RedisAddress,
+        address: &ServerAddress,
         timeout: Duration,
         metrics: NodeMetrics,
         membership: Option<MembershipHandle>,
@@ -199,8 +199,9 @@ impl LinkFactory<'_> {
         };
 
         let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
-        let node = RedisNode::new(address, self.tls.clone(), timing.connect, membership.is_some())
-            .sharing(&self.members);
+        let node =
+            RedisNode::for_address(address, self.tls.clone(), timing.connect, membership.is_some())
+                .sharing(&self.members);
         let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
 
         let observer: Box<dyn LinkObserver> = if self.is_first {
@@ -217,8 +218,8 @@ impl LinkFactory<'_> {
 /// nodes and counter server, and the names of all node groups.
 fn shard_metrics(config: &Config, registry: &Registry) -> Arc<Metrics> {
     let labels: Vec<Arc<str>> =
-        config.nodes.addresses.iter().map(|address| address.label().into()).collect();
-    let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
+        config.nodes.servers().iter().map(|address| address.label().into()).collect();
+    let fence_label = config.fencing.server().map(|address| Arc::from(address.label()));
     let groups: Vec<Arc<str>> = std::iter::once(DEFAULT_GROUP.into())
         .chain(config.groups.iter().map(|group| group.name.clone()))
         .collect();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use redlock_types::text;
 use redlockd_cli::CredentialOptions;
-use redlockd_cluster::node::address::{RedisAddress, Transport};
+use redlockd_cluster::node::address::{self, Transport};
 
 use crate::Error;
 use crate::transport::ServerAddress;
@@ -100,9 +100,9 @@ impl ExternalServerArgs {
             .into());
         }
 
-        let address = RedisAddress::parse(url).map_err(|why| format!("invalid {flag}: {why}"))?;
-        let endpoint = address.endpoint();
-        let host = match &endpoint {
+        let address =
+            address::ServerAddress::parse(url).map_err(|why| format!("invalid {flag}: {why}"))?;
+        let host = match address.transport()? {
             Transport::Tcp { host, .. } => host,
             Transport::Unix { .. } => "localhost",
         };

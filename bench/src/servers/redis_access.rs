@@ -9,7 +9,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
 use redlock_types::tls_error::{self, TlsOptionNames};
 use redlockd::config::Layers;
-use redlockd_cluster::node::address::{Password, RedisAddress, Transport};
+use redlockd_cluster::node::address::{Password, ServerAddress, Transport};
 use redlockd_cluster::tls::nodes::{NodeTls, TlsFiles};
 use tokio::net::UnixStream;
 
@@ -62,7 +62,7 @@ impl RedisAccess {
         url: &str,
         timeout: Duration,
     ) -> RedisResult<MultiplexedConnection> {
-        let address = RedisAddress::parse(url).map_err(io::Error::other)?;
+        let address = ServerAddress::parse(url).map_err(io::Error::other)?;
         let login = self.login(&address)?;
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(timeout));
 
@@ -76,7 +76,7 @@ impl RedisAccess {
         Ok(connection)
     }
 
-    fn login(&self, address: &RedisAddress) -> io::Result<RedisConnectionInfo> {
+    fn login(&self, address: &ServerAddress) -> io::Result<RedisConnectionInfo> {
         // The proxy's ACL does not allow `CLIENT SETINFO`.
         let mut login = RedisConnectionInfo::default().set_skip_set_lib_name();
 
@@ -91,8 +91,8 @@ impl RedisAccess {
         Ok(login.set_db(address.database.into()))
     }
 
-    async fn open_stream(&self, address: &RedisAddress) -> io::Result<Box<dyn ByteStream>> {
-        match &address.endpoint() {
+    async fn open_stream(&self, address: &ServerAddress) -> io::Result<Box<dyn ByteStream>> {
+        match address.transport()? {
             Transport::Unix { path } => Ok(Box::new(UnixStream::connect(path).await?)),
             Transport::Tcp { host, port, tls: false } => connect_tcp(host, *port, None).await,
             Transport::Tcp { host, port, tls: true } => self.open_tls(address, host, *port).await,
@@ -101,7 +101,7 @@ impl RedisAccess {
 
     async fn open_tls(
         &self,
-        address: &RedisAddress,
+        address: &ServerAddress,
         host: &str,
         port: u16,
     ) -> io::Result<Box<dyn ByteStream>> {

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use redlock_types::text;
 use redlockd::config::Layers;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::lua_scripts::RECORD_KEY;
 use redlockd_engine::nodes::membership_record::{FencingCounterKind, MembershipRecord};
 use redlockd_engine::nodes::node_identity::{DataLossPolicy, NodeIdentity};
@@ -155,7 +155,7 @@ fn check_node_list(
         names.extend(text::entries(&list).into_iter().map(str::to_owned));
     } else {
         for url in &launcher.nodes {
-            names.extend(RedisAddress::parse_nodes(url)?.iter().map(RedisAddress::label));
+            names.extend(ServerAddress::parse_nodes(url)?.iter().map(ServerAddress::label));
         }
     }
 

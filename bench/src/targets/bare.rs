@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{
@@ -97,7 +97,9 @@ pub async fn clients(
 
 async fn connect(url: &str, votes: bool) -> Result<(Box<dyn Connection>, ServerInfo), Error> {
     let connection =
-        RedisNode::new(&RedisAddress::parse(url)?, None, CONNECT_TIMEOUT, votes).connect().await?;
+        RedisNode::for_address(&ServerAddress::parse(url)?, None, CONNECT_TIMEOUT, votes)
+            .connect()
+            .await?;
     let probe = connection.probe().await?;
     Ok((connection, probe))
 }

@@ -3,7 +3,7 @@
 //! One problem can hide the next, so each correction is tested with a new inspection.
 
 use redlock_types::text::shell_quote;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::{DiscoveredPrimary, HashSlotProblem, claimed_slot};
 use redlockd_engine::membership::preflight::ServerProbe;
@@ -82,7 +82,7 @@ impl CorrectedConfig {
 
     /// Applies `correction`. Returns `None` if it conflicts with another setting.
     pub(super) fn with(mut self, correction: &Correction) -> Option<Self> {
-        let address = self.config.nodes.addresses[0].clone();
+        let address = self.config.nodes.first_server();
         let (key, value) = match correction {
             Correction::PlainUrl { slot } => ("nodes.urls", url(&address, "", slot.as_slice())),
             Correction::ClusterUrl { slots } => ("nodes.urls", url(&address, "+cluster", slots)),
@@ -103,7 +103,7 @@ impl CorrectedConfig {
 
     /// Returns the flags that turn `original` into this configuration. A password in the URL is masked.
     pub(super) fn flags(&self, original: &Layers) -> String {
-        let mut address = self.config.nodes.addresses[0].clone();
+        let mut address = self.config.nodes.first_server();
         if !original.value("nodes.urls").is_some_and(|url| url.contains('@')) {
             address.username = None;
             address.password = None;
@@ -115,10 +115,10 @@ impl CorrectedConfig {
 }
 
 /// Returns a URL for the hosts of `address`, without credentials. `kind` is the end of its scheme.
-fn url(address: &RedisAddress, kind: &str, slots: &[u16]) -> String {
+fn url(address: &ServerAddress, kind: &str, slots: &[u16]) -> String {
     let scheme = if address.is_encrypted() { "rediss" } else { "redis" };
     let hosts = match address.topology() {
-        Some(Topology::Slot { seeds, .. }) => join(&seeds),
+        Some(Topology::Slot { seeds, .. }) => join(seeds),
         _ => address.label(),
     };
 
@@ -129,7 +129,7 @@ fn url(address: &RedisAddress, kind: &str, slots: &[u16]) -> String {
     if !slots.is_empty() {
         url += &format!("?slots={}", join(slots));
     }
-    if address.options().skips_verification {
+    if address.options.skips_verification {
         url += "#insecure";
     }
     url

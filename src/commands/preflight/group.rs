@@ -138,8 +138,9 @@ impl GroupReport {
         self.findings.extend(inspected.iter().filter_map(InspectedServer::undetectable_failover));
         preflight::tolerate_managed_eviction(&self.servers, &mut self.findings);
 
+        let addresses = config.nodes.servers();
         let mut nodes = Vec::new();
-        for (address, probe) in config.nodes.addresses.iter().zip(&self.servers) {
+        for (address, probe) in addresses.iter().zip(&self.servers) {
             let placement = details.placements.get(&probe.address);
             nodes.push(InspectedNode { address, probe, placement });
         }
@@ -205,8 +206,7 @@ impl GroupReport {
     }
 
     fn check_tls(&mut self, config: &Config) {
-        let addresses = config.nodes.addresses.iter().chain(&config.fencing.address);
-        for finding in addresses.filter_map(services::unverified_tls_finding) {
+        for finding in config.redis_servers().iter().filter_map(services::unverified_tls_finding) {
             self.accepted.push(finding.clone());
             self.findings.push(finding);
         }
@@ -338,12 +338,12 @@ impl InspectedServer {
 /// Inspects the servers of one group, and returns their results in configuration order.
 async fn inspect_servers(config: &Config) -> Result<Vec<InspectedServer>, TlsError> {
     let tls = config.tls()?;
-    let nodes = config.nodes.addresses.iter().map(|address| (address, true));
-    let counter = config.fencing.address.iter().map(|address| (address, false));
+    let nodes = config.nodes.servers().into_iter().map(|address| (address, true));
+    let counter = config.fencing.server().map(|address| (address, false));
 
     let mut inspections = Vec::new();
     for (address, votes) in nodes.chain(counter) {
-        let node = RedisNode::new(address, tls.clone(), INSPECT_TIMEOUT, votes)
+        let node = RedisNode::for_address(&address, tls.clone(), INSPECT_TIMEOUT, votes)
             .with_small_buffer()
             .ignoring_eviction();
         inspections.push(InspectedServer::inspect(node, address.label().into(), config, votes));

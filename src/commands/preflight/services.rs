@@ -1,6 +1,6 @@
 //! Preflight checks for hosted and compatible services, which report less than Redis does.
 
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_engine::membership::preflight::{FindingSeverity, PreflightFinding};
 use redlockd_engine::membership::{AnonymousServerConflict, MembershipView};
 use redlockd_engine::nodes::membership_record::ANONYMOUS;
@@ -70,8 +70,8 @@ pub(super) fn accept_under_resume(finding: &mut PreflightFinding) -> bool {
 }
 
 /// Returns a warning if the URL of `address` turns certificate verification off.
-pub(super) fn unverified_tls_finding(address: &RedisAddress) -> Option<PreflightFinding> {
-    if !address.options().skips_verification {
+pub(super) fn unverified_tls_finding(address: &ServerAddress) -> Option<PreflightFinding> {
+    if !address.options.skips_verification {
         return None;
     }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::{
     ConnectionFailure, ConnectionStep, DiscoveredPrimary, HashSlotProblem,
@@ -21,7 +21,7 @@ const MAX_SCANNED_KEYS: u64 = 1_000_000;
 
 /// One configured lock node, with the result of its inspection.
 pub(super) struct InspectedNode<'a> {
-    pub address: &'a RedisAddress,
+    pub address: &'a ServerAddress,
     pub probe: &'a ServerProbe,
     /// The location of the node's current primary. `None` for a standalone or unreachable server.
     pub placement: Option<&'a DiscoveredPrimary>,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
-use redlockd_cluster::node::address::{Password, RedisAddress};
+use redlockd_cluster::node::address::{Password, ServerAddress};
 use redlockd_engine::membership::FencingCounterKind;
 use redlockd_engine::nodes::primary_selection::MIN_SENTINEL_MARGIN;
 use redlockd_engine::quorum::{MAX_NODES, Quorum};
@@ -18,13 +18,13 @@ use crate::config::{Fencing, Nodes, TlsFiles};
 impl Nodes {
     /// Returns whether there is exactly one node, whose name is its address.
     pub(crate) fn is_only_node_unnamed(&self) -> bool {
-        let [address] = &self.addresses[..] else { return false };
+        let [address] = &self.servers()[..] else { return false };
         !is_slot_node(address) && self.names == [default_name(address)]
     }
 }
 
 /// Returns the name of a node that is not in `nodes.names`.
-fn default_name(address: &RedisAddress) -> Arc<str> {
+fn default_name(address: &ServerAddress) -> Arc<str> {
     // The stored node list is comma-separated, and a socket path can contain a comma.
     address.label().replace(',', "%2C").into()
 }
@@ -50,7 +50,7 @@ impl ConfigValidator<'_> {
             bootstrap: bootstrap? && stale_bootstrap.is_none(),
             stale_bootstrap,
             probe_interval: probe_interval?,
-            addresses,
+            addresses: addresses.into_iter().map(Into::into).collect(),
             timeout: timeout?,
             key_prefix: key_prefix?,
             drift: drift?,
@@ -76,7 +76,7 @@ impl ConfigValidator<'_> {
         files
     }
 
-    fn addresses(&mut self) -> Option<Vec<RedisAddress>> {
+    fn addresses(&mut self) -> Option<Vec<ServerAddress>> {
         let entries = self.read(&settings::NODES_URLS)?;
         let urls = join_url_entries(entries.iter().map(String::as_str));
         if urls.is_empty() {
@@ -87,7 +87,7 @@ impl ConfigValidator<'_> {
             );
         }
 
-        let parsed: Vec<_> = urls.iter().map(|url| RedisAddress::parse_nodes(url)).collect();
+        let parsed: Vec<_> = urls.iter().map(|url| ServerAddress::parse_nodes(url)).collect();
         let count: usize = parsed.iter().map(|nodes| nodes.as_ref().map_or(1, Vec::len)).sum();
         if count > MAX_NODES {
             return self.invalid(
@@ -103,7 +103,7 @@ impl ConfigValidator<'_> {
         );
         let (_, origin) = self.layers.raw_value(&settings::NODES_URLS);
 
-        let mut addresses: Vec<RedisAddress> = Vec::new();
+        let mut addresses: Vec<ServerAddress> = Vec::new();
         let mut is_complete = true;
         for (index, nodes) in parsed.into_iter().enumerate() {
             match nodes.and_then(|nodes| check_new_nodes(nodes, &addresses, urls.len())) {
@@ -121,7 +121,7 @@ impl ConfigValidator<'_> {
         if is_complete { Some(addresses) } else { None }
     }
 
-    fn apply_sentinel_login(&mut self, addresses: &mut [RedisAddress]) {
+    fn apply_sentinel_login(&mut self, addresses: &mut [ServerAddress]) {
         let username = self.read(&settings::SENTINEL_USERNAME).flatten();
         if username.as_ref().is_some_and(|name| name.contains(char::is_control)) {
             self.report(&settings::SENTINEL_USERNAME, "control characters are not allowed");
@@ -143,8 +143,8 @@ impl ConfigValidator<'_> {
     ///
     /// With Sentinel, the old primary stays writable for a while after a failover. The margin must
     /// therefore be at least `MIN_SENTINEL_MARGIN`.
-    fn check_sentinel_margin(&mut self, addresses: &[RedisAddress]) {
-        let mut topologies = addresses.iter().filter_map(RedisAddress::topology);
+    fn check_sentinel_margin(&mut self, addresses: &[ServerAddress]) {
+        let mut topologies = addresses.iter().filter_map(ServerAddress::topology);
         let has_sentinel = topologies.any(|topology| matches!(topology, Topology::Sentinel { .. }));
 
         if has_sentinel
@@ -182,7 +182,7 @@ impl ConfigValidator<'_> {
         ))
     }
 
-    fn names(&mut self, addresses: &[RedisAddress]) -> Option<Vec<Arc<str>>> {
+    fn names(&mut self, addresses: &[ServerAddress]) -> Option<Vec<Arc<str>>> {
         let names: Vec<Arc<str>> =
             self.read(&settings::NODES_NAMES)?.into_iter().map(Arc::from).collect();
         if names.is_empty() {
@@ -233,13 +233,13 @@ impl ConfigValidator<'_> {
             }
             None
         } else {
-            Some(credentials.apply_to(self.counter_server()?))
+            Some(credentials.apply_to(self.counter_server()?).into())
         };
 
         Some(Fencing { counter, address, timeout: timeout? })
     }
 
-    fn counter_server(&mut self) -> Option<RedisAddress> {
+    fn counter_server(&mut self) -> Option<ServerAddress> {
         let Some(url) = self.read(&settings::FENCING_URL)? else {
             return self.invalid(
                 &settings::FENCING_URL,
@@ -248,7 +248,7 @@ impl ConfigValidator<'_> {
             );
         };
 
-        match RedisAddress::parse(&url) {
+        match ServerAddress::parse(&url) {
             Ok(address) => Some(address),
             Err(error) => self.invalid(&settings::FENCING_URL, &error),
         }
@@ -298,7 +298,7 @@ fn is_valid_node_name(name: &str) -> bool {
     name.len() <= 128 && !name.contains(|c: char| c.is_control() || c == ',')
 }
 
-fn is_slot_node(address: &RedisAddress) -> bool {
+fn is_slot_node(address: &ServerAddress) -> bool {
     matches!(address.topology(), Some(Topology::Slot { .. }))
 }
 
@@ -307,10 +307,10 @@ fn is_slot_node(address: &RedisAddress) -> bool {
 /// Also fails if a Redis Cluster URL is combined with other URLs. `urls` is the total number of
 /// configured URLs.
 fn check_new_nodes(
-    nodes: Vec<RedisAddress>,
-    earlier: &[RedisAddress],
+    nodes: Vec<ServerAddress>,
+    earlier: &[ServerAddress],
     urls: usize,
-) -> Result<Vec<RedisAddress>, String> {
+) -> Result<Vec<ServerAddress>, String> {
     if urls > 1 && is_slot_node(&nodes[0]) {
         return Err("a cluster URL must be the only URL; list further seeds inside it, as in \
              redis+cluster://r1:6379,r2:6379"
@@ -341,7 +341,7 @@ impl DefaultCredentials {
     /// In that case, a missing user name is filled in too.
     ///
     /// A URL with only a password is left unchanged, because it refers to Redis's default user.
-    fn apply_to(&self, mut address: RedisAddress) -> RedisAddress {
+    fn apply_to(&self, mut address: ServerAddress) -> ServerAddress {
         if address.password.is_none() {
             address.password.clone_from(&self.password);
             address.username = address.username.or_else(|| self.username.clone());

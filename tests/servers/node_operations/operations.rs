@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::lua_scripts::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{Node, NodeTimestamp, ReleaseNotification};
@@ -672,8 +672,12 @@ async fn a_record_update_fails_if_the_block_end_cannot_be_written() {
     for server in super::real_servers::servers() {
         println!("on {}", server.name);
         let redis = Redis::start_program(&server.program, &[], &[]);
-        let node =
-            RedisNode::new(&RedisAddress::parse(&redis.url()).unwrap(), None, TEST_TIMEOUT, true);
+        let node = RedisNode::for_address(
+            &ServerAddress::parse(&redis.url()).unwrap(),
+            None,
+            TEST_TIMEOUT,
+            true,
+        );
         let connection = node.connect().await.unwrap();
         connection.probe().await.unwrap();
         let call = async || {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use redlockd_cluster::node::NodeTimestamp;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::lua_scripts::RespValue;
 use redlockd_cluster::node::redis::RedisNode;
 
@@ -66,7 +66,12 @@ impl RunningServer {
     }
 
     pub fn node(&self) -> RedisNode {
-        RedisNode::new(&RedisAddress::parse(&self.redis.url()).unwrap(), None, TEST_TIMEOUT, true)
+        RedisNode::for_address(
+            &ServerAddress::parse(&self.redis.url()).unwrap(),
+            None,
+            TEST_TIMEOUT,
+            true,
+        )
     }
 
     /// Runs a binary-safe command and returns its reply. Panics on an error reply.

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use redlockd::dev::child_process::ChildGuard;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::lua_scripts::COUNTERS_KEY;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::{
@@ -65,8 +65,8 @@ async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
         ChildGuard::spawn_server(command.current_dir(folder.path()).stdout(Stdio::null()))?;
     wait_until("start", || socket.exists()).await?;
 
-    let address = RedisAddress::parse(&format!("redis+unix://{}", socket.display()))?;
-    let connection = RedisNode::new(&address, None, SERVER_TIMEOUT, true).connect().await?;
+    let address = ServerAddress::parse(&format!("redis+unix://{}", socket.display()))?;
+    let connection = RedisNode::for_address(&address, None, SERVER_TIMEOUT, true).connect().await?;
     connection.probe().await?;
     let initialize = Operation::RaiseCounters {
         key: COUNTERS_KEY.into(),

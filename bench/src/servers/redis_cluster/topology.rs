@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use redis::Value;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::address::topology::{HostPort, Topology};
 
 use crate::Error;
@@ -50,9 +50,9 @@ impl ClusterUrl {
         else {
             return Err(invalid("it must start with redis+cluster:// or rediss+cluster://").into());
         };
-        let nodes = RedisAddress::parse_nodes(url).map_err(|why| invalid(&why))?;
+        let nodes = ServerAddress::parse_nodes(url).map_err(|why| invalid(&why))?;
         let Some(Topology::Slot { slots, seeds, .. }) =
-            nodes.first().and_then(RedisAddress::topology)
+            nodes.first().and_then(ServerAddress::topology).cloned()
         else {
             return Err(invalid("it names no slot").into());
         };
@@ -60,7 +60,7 @@ impl ClusterUrl {
         let credentials = rest.rfind('@').map_or("", |at| &rest[..=at]);
         let url_prefix = format!("{scheme}://{credentials}");
         let url_suffix =
-            if nodes[0].options().skips_verification { "?ssl_cert_reqs=none" } else { "" };
+            if nodes[0].options.skips_verification { "?ssl_cert_reqs=none" } else { "" };
 
         access.seed_hosts = seeds.iter().map(|seed| seed.host.clone()).collect();
         Ok(Self {

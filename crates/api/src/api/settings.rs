@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use humantime::format_duration;
 use redlockd_cluster::groups::NodeGroup;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_engine::admission::permissions::Permission;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::Ttl;
@@ -173,7 +173,7 @@ pub(super) fn node_name(
 
     // Such a text can contain a password, so an error must not repeat it.
     let address = if text.contains("://") || text.contains('@') {
-        match RedisAddress::parse_nodes(text).as_deref() {
+        match ServerAddress::parse_nodes(text).as_deref() {
             Ok([address]) => address.label(),
             _ => {
                 let problem = "an entry is not a valid Redis URL for one node; give each node as \

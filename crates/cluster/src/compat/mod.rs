@@ -1,6 +1,8 @@
 //! Methods of earlier releases that have been renamed or replaced, and the conversions into released
 //! types that cannot grow. The proxy calls only the conversions.
 
+mod address_encoding;
+mod address_methods;
 mod background_scan;
 mod batch_flush_methods;
 mod connection_error_encoding;
@@ -10,5 +12,3 @@ mod no_quorum_encoding;
 mod op_encoding;
 mod op_methods;
 mod renamed_methods;
-mod topology_encoding;
-mod url_options_encoding;

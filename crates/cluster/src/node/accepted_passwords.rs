@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::ConnectionError;
-use super::address::{Password, RedisAddress};
+use super::address::{Password, ServerAddress};
 use super::pipeline::CommandTransport;
 use super::resp;
 use super::secret_mask::SecretMask;
@@ -30,7 +30,7 @@ type Login = (Arc<Path>, String);
 
 static ACCEPTED: Mutex<BTreeMap<Login, Arc<str>>> = Mutex::new(BTreeMap::new());
 
-fn login_of(address: &RedisAddress) -> Option<Login> {
+fn login_of(address: &ServerAddress) -> Option<Login> {
     match &address.password {
         Some(Password::File(path)) => Some((path.clone(), address.label())),
         _ => None,
@@ -39,14 +39,14 @@ fn login_of(address: &RedisAddress) -> Option<Login> {
 
 /// Returns the password that the server last accepted, or `None` if `address` has no password file
 /// or no login has succeeded.
-fn get(address: &RedisAddress) -> Option<Arc<str>> {
+fn get(address: &ServerAddress) -> Option<Arc<str>> {
     ACCEPTED.lock().get(&login_of(address)?).cloned()
 }
 
 /// Calls `attempt` with the configured password. If a password file fails, tries the content that
 /// the server last accepted.
 pub(super) async fn log_in<T, Attempt>(
-    address: &RedisAddress,
+    address: &ServerAddress,
     attempt: impl Fn(Option<Arc<str>>) -> Attempt,
 ) -> Result<T, ConnectionError>
 where
@@ -75,7 +75,7 @@ where
 }
 
 /// Returns the `AUTH` command for the user of `address`.
-pub(super) fn auth_command<'a>(address: &'a RedisAddress, password: &'a str) -> Vec<&'a str> {
+pub(super) fn auth_command<'a>(address: &'a ServerAddress, password: &'a str) -> Vec<&'a str> {
     match &address.username {
         Some(user) => vec!["AUTH", user, password],
         None => vec!["AUTH", password],
@@ -88,7 +88,7 @@ pub(super) fn auth_command<'a>(address: &'a RedisAddress, password: &'a str) -> 
 /// A service with expiring tokens closes a connection that does not present a new one in time.
 pub(super) async fn follow_password_file(
     socket: impl CommandTransport,
-    address: RedisAddress,
+    address: ServerAddress,
     mut current: Arc<str>,
 ) {
     let Some(file @ Password::File(path)) = &address.password else { return };

@@ -6,6 +6,7 @@
 //! Reconnects and retries in `fred` are disabled, because a subscriber must know when it might have
 //! missed messages. Each client therefore lives only as long as its one connection.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use tokio::task::{AbortHandle, JoinError};
 
 use crate::tls::nodes::NodeTls;
 
-use super::address::{RedisAddress, Transport};
+use super::address::{ServerAddress, Transport};
 use super::current_server::CurrentServer;
 use super::data_loss_detection::SharedDataLossState;
 use super::discovery::{Dialer, Discovery, SharedMemberList};
@@ -54,7 +55,7 @@ const MIN_TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection factory for one node on Redis or Valkey.
 pub struct RedisNode {
-    address: RedisAddress,
+    address: ServerAddress,
     tls: Option<Arc<NodeTls>>,
     connect_timeout: Duration,
     scripts: Arc<Scripts>,
@@ -72,8 +73,9 @@ impl RedisNode {
     ///
     /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the counter
     /// server.
-    pub fn new(
-        address: &RedisAddress,
+    #[doc(hidden)]
+    pub fn for_address(
+        address: &ServerAddress,
         tls: Option<Arc<NodeTls>>,
         connect_timeout: Duration,
         is_lock_node: bool,
@@ -89,7 +91,7 @@ impl RedisNode {
                 tcp_user_timeout,
                 scripts: scripts.clone(),
             };
-            Discovery::new(address, topology, dialer)
+            Discovery::new(address, topology.clone(), dialer)
         });
 
         Self {
@@ -137,14 +139,13 @@ impl RedisNode {
         peer: Option<SocketAddr>,
         password: Option<Arc<str>>,
     ) -> Result<Config, ConnectionError> {
-        let (server, encrypted) = match &self.address.endpoint() {
+        let failed = |error: io::Error| ConnectionError::Closed(error.to_string().into());
+        let (server, encrypted) = match self.address.transport().map_err(failed)? {
             Transport::Tcp { host, port, tls } => {
                 let address = match peer {
                     Some(peer) => peer,
                     // Resolve here, because fred would spend the whole timeout on the first address.
-                    None => tcp_connect::resolve_reachable(host, *port)
-                        .await
-                        .map_err(|error| ConnectionError::Closed(error.to_string().into()))?,
+                    None => tcp_connect::resolve_reachable(host, *port).await.map_err(failed)?,
                 };
                 let name = if *tls { Some(host.as_str().into()) } else { None };
                 let server = Server {
@@ -238,7 +239,7 @@ impl RedisNode {
 
         let tls = self.tls.as_deref().map(NodeTls::config);
         let timeout = self.tcp_user_timeout();
-        RedisConnection::open(&self.address, tls, timeout, self.scripts.clone(), true).await.ok()
+        RedisConnection::connect(&self.address, tls, timeout, self.scripts.clone(), true).await.ok()
     }
 
     async fn open_connection(&self) -> Result<Box<dyn Connection>, ConnectionError> {
@@ -248,7 +249,7 @@ impl RedisNode {
         let open = move || {
             let (address, tls, scripts) = settings.clone();
             let tls = tls.as_deref().map(NodeTls::config);
-            async move { RedisConnection::open(&address, tls, timeout, scripts, is_lock_node).await }
+            async move { RedisConnection::connect(&address, tls, timeout, scripts, is_lock_node).await }
         };
 
         let mut connection = open().await?.with_endpoint(self.endpoint.clone());

@@ -21,7 +21,7 @@ use rustls::ClientConfig;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::address::{RedisAddress, Transport};
+use super::address::{Location, ServerAddress, Transport};
 use super::current_server::{CommandServer, CurrentServer};
 use super::data_loss_detection::{DataLossDetector, SharedDataLossState};
 use super::gateway_slot::GatewaySlot;
@@ -66,15 +66,15 @@ impl RedisConnection {
     /// Connects to a Redis server, authenticates and selects the database.
     ///
     /// The kernel closes a TCP connection whose data stays unacknowledged for `tcp_user_timeout`.
-    pub async fn open(
-        address: &RedisAddress,
+    pub(crate) async fn connect(
+        address: &ServerAddress,
         tls: Option<ClientConfig>,
         tcp_user_timeout: Duration,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
         let tls = tls.map(|tls| address.adapt_tls(tls));
-        let socket = stream::connect(&address.endpoint(), tls, tcp_user_timeout).await;
+        let socket = stream::connect(address, tls, tcp_user_timeout).await;
         let (socket, peer) = socket.map_err(|error| closed(&error))?;
 
         let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
@@ -89,12 +89,12 @@ impl RedisConnection {
     /// connects to that hostname.
     pub(super) fn watch_hostname<Opening>(
         &mut self,
-        address: &RedisAddress,
+        address: &ServerAddress,
         open: impl Fn() -> Opening + Send + 'static,
     ) where
         Opening: Future<Output = Result<Self, ConnectionError>> + Send,
     {
-        let Transport::Tcp { host, .. } = address.endpoint() else { return };
+        let Location::Fixed(Transport::Tcp { host, .. }) = address.location.clone() else { return };
         let Some(peer) = self.peer else { return };
         if host.parse::<IpAddr>().is_ok() {
             return;
@@ -112,12 +112,12 @@ impl RedisConnection {
     /// Authenticates on an open stream and selects the database, both as given in `address`.
     pub(super) async fn over(
         socket: Box<dyn AsyncStream>,
-        address: &RedisAddress,
+        address: &ServerAddress,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
         let ended = CancellationToken::new();
-        let slot = address.options().slot.map(|slot| GatewaySlot::new(slot, &scripts));
+        let slot = address.options.slot.map(|slot| GatewaySlot::new(slot, &scripts));
         let mut planner = PipelinePlanner::new(scripts, is_lock_node);
         planner.is_sharded = slot.is_some();
 
@@ -146,7 +146,7 @@ impl RedisConnection {
     }
 
     /// Makes the connection authenticate again whenever the password file of `address` changes.
-    pub(super) fn watch_password_file(&mut self, address: &RedisAddress) {
+    pub(super) fn watch_password_file(&mut self, address: &ServerAddress) {
         let watch = accepted_passwords::follow_password_file(
             self.state.clone(),
             address.clone(),
@@ -188,7 +188,7 @@ impl RedisConnection {
     /// Sends `AUTH` and `SELECT`, if the address requires them. Returns the accepted password.
     async fn send_login(
         &self,
-        address: &RedisAddress,
+        address: &ServerAddress,
         password: Option<Arc<str>>,
     ) -> Result<Arc<str>, ConnectionError> {
         self.state().secrets = SecretMask::new(password.clone());
@@ -415,9 +415,9 @@ mod tests {
     async fn connected() -> (RedisConnection, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address =
-            RedisAddress::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
+            ServerAddress::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
         let (connection, accepted) = tokio::join!(
-            RedisConnection::open(&address, None, Duration::from_secs(60), scripts(), true),
+            RedisConnection::connect(&address, None, Duration::from_secs(60), scripts(), true),
             listener.accept()
         );
         (connection.unwrap(), accepted.unwrap().0)
@@ -509,9 +509,11 @@ mod tests {
     #[tokio::test]
     async fn auth_error_omits_the_password() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address =
-            RedisAddress::parse(&format!("redis://user:secret@{}", listener.local_addr().unwrap()))
-                .unwrap();
+        let address = ServerAddress::parse(&format!(
+            "redis://user:secret@{}",
+            listener.local_addr().unwrap()
+        ))
+        .unwrap();
         let refusing = async {
             let mut peer = listener.accept().await.unwrap().0;
             read_request(&mut peer).await;
@@ -523,7 +525,7 @@ mod tests {
             peer
         };
         let (opened, _peer) = tokio::join!(
-            RedisConnection::open(&address, None, Duration::from_secs(60), scripts(), true),
+            RedisConnection::connect(&address, None, Duration::from_secs(60), scripts(), true),
             refusing
         );
         let Err(ConnectionError::Closed(why)) = opened else {

@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use super::address::topology::Topology;
-use super::address::{RedisAddress, Transport};
+use super::address::{Location, ServerAddress, Transport};
 use super::{platform, tcp_connect};
 
 /// A TCP, TLS or Unix byte stream.
@@ -26,11 +26,11 @@ pub(super) fn boxed(stream: impl AsyncStream + 'static) -> Box<dyn AsyncStream> 
 
 /// Connects to a server with a fixed address. Also returns the peer address of a TCP connection.
 pub(super) async fn connect(
-    transport: &Transport,
+    address: &ServerAddress,
     tls: Option<ClientConfig>,
     tcp_user_timeout: Duration,
 ) -> io::Result<(Box<dyn AsyncStream>, Option<SocketAddr>)> {
-    match transport {
+    match address.transport()? {
         Transport::Unix { path } => Ok((boxed(UnixStream::connect(path).await?), None)),
         Transport::Tcp { host, port, tls: is_encrypted } => {
             let stream = connect_tcp(host, *port, tcp_user_timeout).await?;
@@ -43,8 +43,8 @@ pub(super) async fn connect(
 }
 
 /// Returns whether nothing listens at any host or socket in `address`.
-pub(super) async fn is_refused(address: &RedisAddress) -> bool {
-    if let Transport::Unix { path } = &address.transport {
+pub(super) async fn is_refused(address: &ServerAddress) -> bool {
+    if let Location::Fixed(Transport::Unix { path }) = &address.location {
         // A stopped server removes its socket.
         let signs = [io::ErrorKind::ConnectionRefused, io::ErrorKind::NotFound];
         return UnixStream::connect(path).await.is_err_and(|error| signs.contains(&error.kind()));

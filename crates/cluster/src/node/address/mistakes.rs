@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use super::RedisAddress;
+use super::ServerAddress;
 
 /// Removes credentials that a list of hosts repeats, as in `u:pw@h1,u:pw@h2`.
 ///
@@ -67,7 +67,7 @@ pub(super) fn explain(error: &str, url: &str) -> String {
     }
 }
 
-impl RedisAddress {
+impl ServerAddress {
     /// Returns a likely reason for a rejected login, or `None` if the credentials look normal.
     pub(in crate::node) fn login_hint(&self) -> Option<&'static str> {
         match self.password.as_ref().map(super::Password::read) {
@@ -98,8 +98,8 @@ mod tests {
             ("redis+cluster://:pw@a,b,:pw@c?slots=1", "redis+cluster://:pw@a,b,c?slots=1"),
             ("redis+sentinel://u:pw@a,u:pw@b,u:pw@c/main", "redis+sentinel://u:pw@a,b,c/main"),
         ] {
-            let expected = RedisAddress::parse_nodes(plain).unwrap();
-            assert_eq!(RedisAddress::parse_nodes(repeated), Ok(expected), "{repeated}");
+            let expected = ServerAddress::parse_nodes(plain).unwrap();
+            assert_eq!(ServerAddress::parse_nodes(repeated), Ok(expected), "{repeated}");
         }
     }
 
@@ -120,7 +120,7 @@ mod tests {
             ("\"redis://:pa55@a\"", "quotation mark"),
             ("['redis+cluster://a'", "quotation mark"),
         ] {
-            let error = RedisAddress::parse_nodes(url).unwrap_err();
+            let error = ServerAddress::parse_nodes(url).unwrap_err();
             assert!(error.contains(cause) && !error.contains("pa55"), "{url}: {error}");
         }
     }
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn a_lone_user_name_is_masked_because_it_may_be_a_password() {
         for url in ["redis://pa55@a", "redis+cluster://pa55@a", "redis+unix://pa55@/socket"] {
-            let address = RedisAddress::parse_nodes(url).unwrap().remove(0);
+            let address = ServerAddress::parse_nodes(url).unwrap().remove(0);
             assert!(!format!("{address} {address:?}").contains("pa55"), "{url}");
             assert!(address.login_hint().unwrap().contains("colon"), "{url}");
         }
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn whitespace_around_a_password_is_named() {
-        let hint = |url| RedisAddress::parse(url).unwrap().login_hint();
+        let hint = |url| ServerAddress::parse(url).unwrap().login_hint();
         assert!(hint("redis://:pw%20@a").unwrap().contains("whitespace"));
         assert_eq!([hint("redis://u:p%20w@a"), hint("redis://a")], [None, None]);
     }
@@ -149,7 +149,7 @@ mod tests {
             scheme in "redis|redis\\+cluster",
             password in "[ab1,;:@$]{1,8}",
         ) {
-            let nodes = RedisAddress::parse_nodes(&format!("{scheme}://user:{password}@host"));
+            let nodes = ServerAddress::parse_nodes(&format!("{scheme}://user:{password}@host"));
             prop_assume!(!password.split(',').any(has_cluster_bus_port));
             prop_assert_eq!(&nodes.unwrap()[0].password, &Some(Password::Text(password.into())));
         }

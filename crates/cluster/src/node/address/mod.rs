@@ -1,6 +1,7 @@
-//! Parses Redis URLs into a transport, a database number and credentials.
+//! Parses Redis URLs into a location, a database number and credentials.
 
 use std::fmt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,11 +13,14 @@ use crate::tls::unverified::skip_verification;
 
 mod mistakes;
 mod options;
+mod released;
 #[doc(hidden)]
 pub mod topology;
 
 #[doc(hidden)]
 pub use options::UrlOptions;
+pub use released::RedisAddress;
+use topology::Topology;
 
 /// The size limit of a password file. A larger file is assumed to be the wrong file.
 const MAX_PASSWORD_BYTES: u64 = 64 * 1024;
@@ -68,20 +72,33 @@ pub enum Transport {
     },
 }
 
-/// The endpoint, database and credentials of one configured Redis server.
+/// The way in which a configured Redis server is found. Not offered to users.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Location {
+    /// The URL names the server itself.
+    Fixed(Transport),
+    /// Redis Cluster or the Sentinels announce the server. `tls` also applies to the discovery.
+    Discovered { topology: Topology, tls: bool },
+}
+
+/// The location, database and credentials of one configured Redis server. Not offered to users.
+#[doc(hidden)]
 #[derive(Clone, PartialEq, Eq)]
-pub struct RedisAddress {
-    /// The TCP endpoint or Unix socket to connect to.
-    pub transport: Transport,
+#[non_exhaustive]
+pub struct ServerAddress {
+    pub location: Location,
     /// The database number, 0 to 255.
     pub database: u8,
     /// The ACL user name, or `None` for the server's default user.
     pub username: Option<String>,
     /// The password for `AUTH`, if one is configured.
     pub password: Option<Password>,
+    pub options: UrlOptions,
 }
 
-impl RedisAddress {
+impl ServerAddress {
     /// Appends the database number to `server`, unless it is 0.
     pub(super) fn with_database(&self, server: String) -> Arc<str> {
         match self.database {
@@ -104,7 +121,7 @@ impl RedisAddress {
         }
 
         let address = Self::parse_nodes(text)?.remove(0);
-        if address.options().slot.is_some() {
+        if address.options.slot.is_some() {
             return Err("?slots= is allowed only in nodes.urls".to_owned());
         }
         Ok(address)
@@ -114,7 +131,6 @@ impl RedisAddress {
     /// configured hash slot.
     ///
     /// Errors never quote the input, as in [`Self::parse`].
-    #[doc(hidden)]
     pub fn parse_nodes(url: &str) -> Result<Vec<Self>, String> {
         let (url, skips_verification) = options::normalize(url)?;
         let mut nodes = if topology::is_topology_url(&url) {
@@ -124,7 +140,7 @@ impl RedisAddress {
         };
 
         for node in &mut nodes {
-            node.set_options(UrlOptions { skips_verification, ..node.options() });
+            node.options.skips_verification = skips_verification;
         }
         Ok(nodes)
     }
@@ -137,7 +153,7 @@ impl RedisAddress {
         let (url, slot) = split_slot(url)?;
         let address = Self::parse_tcp(&mistakes::normalize_credentials(url)?);
         let mut address = address.map_err(|why| mistakes::explain(&why, url))?;
-        address.set_options(UrlOptions { slot, ..UrlOptions::default() });
+        address.options.slot = slot;
         Ok(address)
     }
 
@@ -157,14 +173,15 @@ impl RedisAddress {
         }
 
         Ok(Self {
-            transport: Transport::Tcp {
+            location: Location::Fixed(Transport::Tcp {
                 host: host(&url)?,
                 port: url.port().unwrap_or(6379),
                 tls: url.scheme() == "rediss",
-            },
+            }),
             database: database(url.path().trim_start_matches('/'))?,
             username: user(url.username())?,
             password: url.password().map(password).transpose()?,
+            options: UrlOptions::default(),
         })
     }
 
@@ -213,22 +230,43 @@ impl RedisAddress {
             None => (credentials, None),
         };
         Ok(Self {
-            transport: Transport::Unix { path: PathBuf::from(path) },
+            location: Location::Fixed(Transport::Unix { path: PathBuf::from(path) }),
             database: database(number)?,
             username: user(name)?,
             password: secret.map(password).transpose()?,
+            options: UrlOptions::default(),
         })
+    }
+
+    /// Returns the endpoint to connect to. Fails for a cluster or Sentinel URL, which has none.
+    pub fn transport(&self) -> io::Result<&Transport> {
+        match &self.location {
+            Location::Fixed(transport) => Ok(transport),
+            Location::Discovered { .. } => {
+                Err(io::Error::other(format!("{self} has no fixed address")))
+            }
+        }
+    }
+
+    /// Returns how the node's server is found, or `None` if the node has a fixed address.
+    pub fn topology(&self) -> Option<&Topology> {
+        match &self.location {
+            Location::Fixed(_) => None,
+            Location::Discovered { topology, .. } => Some(topology),
+        }
     }
 
     /// Returns whether the connection uses TLS.
     pub fn is_encrypted(&self) -> bool {
-        matches!(self.transport, Transport::Tcp { tls: true, .. })
+        match self.location {
+            Location::Fixed(Transport::Tcp { tls, .. }) | Location::Discovered { tls, .. } => tls,
+            Location::Fixed(Transport::Unix { .. }) => false,
+        }
     }
 
     /// Applies the URL's TLS options to `config`.
-    #[doc(hidden)]
     pub fn adapt_tls(&self, mut config: ClientConfig) -> ClientConfig {
-        if self.options().skips_verification {
+        if self.options.skips_verification {
             skip_verification(&mut config);
         }
         config
@@ -238,10 +276,11 @@ impl RedisAddress {
     ///
     /// For a cluster or Sentinel URL, the label is the hash slot (`slot-5000`) or the service name.
     pub fn label(&self) -> String {
-        if let Some(topology) = self.topology() {
-            return topology.node_name();
-        }
-        match &self.endpoint() {
+        let transport = match &self.location {
+            Location::Fixed(transport) => transport,
+            Location::Discovered { topology, .. } => return topology.node_name(),
+        };
+        match transport {
             Transport::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
             Transport::Tcp { host, port, .. } => format!("{host}:{port}"),
             Transport::Unix { path } => path.display().to_string(),
@@ -249,14 +288,14 @@ impl RedisAddress {
     }
 }
 
-impl fmt::Debug for RedisAddress {
+impl fmt::Debug for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RedisAddress({self})")
+        write!(f, "ServerAddress({self})")
     }
 }
 
 /// Formats the URL with the password masked.
-impl fmt::Display for RedisAddress {
+impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = match (&self.username, &self.password) {
             (Some(user), Some(_)) => format!("{user}:***@"),
@@ -266,28 +305,27 @@ impl fmt::Display for RedisAddress {
             (None, None) => String::new(),
         };
 
-        match &self.transport {
-            Transport::Tcp { tls, .. } => {
+        match &self.location {
+            Location::Fixed(Transport::Tcp { tls, .. }) | Location::Discovered { tls, .. } => {
                 let scheme = if *tls { "rediss" } else { "redis" };
-                let (kind, mut location) =
-                    match self.topology().map(|topology| topology.url_parts()) {
-                        Some((kind, location)) => (format!("+{kind}"), location),
-                        None => (String::new(), self.label()),
-                    };
+                let (kind, mut location) = match self.topology().map(Topology::url_parts) {
+                    Some((kind, location)) => (format!("+{kind}"), location),
+                    None => (String::new(), self.label()),
+                };
 
                 if self.database > 0 {
                     location += &format!("/{}", self.database);
                 }
-                if let Some(slot) = self.options().slot {
+                if let Some(slot) = self.options.slot {
                     location += &format!("?slots={slot}");
                 }
-                if self.options().skips_verification {
+                if self.options.skips_verification {
                     location.push(if location.contains('?') { '&' } else { '?' });
                     location += "ssl_cert_reqs=none";
                 }
                 write!(f, "{scheme}{kind}://{user}{location}")
             }
-            Transport::Unix { .. } => {
+            Location::Fixed(Transport::Unix { .. }) => {
                 write!(f, "redis+unix://{user}{}", self.label())?;
                 if self.database > 0 { write!(f, "?db={}", self.database) } else { Ok(()) }
             }
@@ -377,22 +415,25 @@ mod tests {
 
     #[test]
     fn parses_tcp_and_unix_urls() {
-        let full = RedisAddress::parse("rediss://ann:s%40cret@r1.example:7000/3").unwrap();
+        let full = ServerAddress::parse("rediss://ann:s%40cret@r1.example:7000/3").unwrap();
         assert_eq!(
-            full.transport,
-            Transport::Tcp { host: "r1.example".into(), port: 7000, tls: true }
+            full.location,
+            Location::Fixed(Transport::Tcp { host: "r1.example".into(), port: 7000, tls: true })
         );
         assert_eq!((full.database, full.username.as_deref()), (3, Some("ann")));
         assert_eq!(full.password, Some(Password::Text("s@cret".into())));
         assert_eq!(full.to_string(), "rediss://ann:***@r1.example:7000/3");
         assert_eq!(full.label(), "r1.example:7000");
 
-        let plain = RedisAddress::parse("redis://127.0.0.1").unwrap();
+        let plain = ServerAddress::parse("redis://127.0.0.1").unwrap();
         assert_eq!(plain.label(), "127.0.0.1:6379");
-        assert_eq!(RedisAddress::parse("redis://[::1]:7001").unwrap().label(), "[::1]:7001");
+        assert_eq!(ServerAddress::parse("redis://[::1]:7001").unwrap().label(), "[::1]:7001");
 
-        let socket = RedisAddress::parse("redis+unix:///run/redis%201.sock?db=2").unwrap();
-        assert_eq!(socket.transport, Transport::Unix { path: "/run/redis 1.sock".into() });
+        let socket = ServerAddress::parse("redis+unix:///run/redis%201.sock?db=2").unwrap();
+        assert_eq!(
+            socket.location,
+            Location::Fixed(Transport::Unix { path: "/run/redis 1.sock".into() })
+        );
         assert_eq!(socket.database, 2);
         for (credentials, user, password) in [
             ("", None, None),
@@ -400,15 +441,19 @@ mod tests {
             ("ann:s%2Fx@", Some("ann"), Some("s/x")),
             (":x@", None, Some("x")),
         ] {
-            let read = RedisAddress::parse(&format!("redis+unix://{credentials}/run/redis@1.sock"))
-                .unwrap();
+            let read =
+                ServerAddress::parse(&format!("redis+unix://{credentials}/run/redis@1.sock"))
+                    .unwrap();
             let password = password.map(|password| Password::Text(password.into()));
             assert_eq!(
                 (read.username.as_deref(), read.password),
                 (user, password),
                 "{credentials}"
             );
-            assert_eq!(read.transport, Transport::Unix { path: "/run/redis@1.sock".into() });
+            assert_eq!(
+                read.location,
+                Location::Fixed(Transport::Unix { path: "/run/redis@1.sock".into() })
+            );
         }
     }
 
@@ -438,7 +483,7 @@ mod tests {
             "redis+unix:///run/redis.sock?insecure=1",
             "redis+unix:///run/redis.sock?db=pa55",
         ] {
-            let error = RedisAddress::parse(bad).unwrap_err();
+            let error = ServerAddress::parse(bad).unwrap_err();
             assert!(!error.contains("pa55"), "{error}");
             assert!(error.len() > 20, "{error}");
         }
@@ -446,7 +491,7 @@ mod tests {
 
     #[test]
     fn debug_output_omits_the_password() {
-        let address = RedisAddress::parse("redis://u:pa55@h").unwrap();
+        let address = ServerAddress::parse("redis://u:pa55@h").unwrap();
         assert!(!format!("{address:?}").contains("pa55"));
     }
 }

@@ -81,10 +81,10 @@ fn skips_verification(parameter: &str) -> Result<Option<bool>, String> {
 mod tests {
     use proptest::prelude::*;
 
-    use crate::node::address::RedisAddress;
+    use crate::node::address::ServerAddress;
 
     fn parsed(url: &str) -> Result<String, String> {
-        RedisAddress::parse_nodes(url).map(|nodes| nodes[0].to_string())
+        ServerAddress::parse_nodes(url).map(|nodes| nodes[0].to_string())
     }
 
     #[test]
@@ -127,9 +127,9 @@ mod tests {
 
     #[test]
     fn a_sentinel_login_keeps_the_options() {
-        let mut nodes = RedisAddress::parse_nodes("rediss+sentinel://a,b,c/m#insecure").unwrap();
+        let mut nodes = ServerAddress::parse_nodes("rediss+sentinel://a,b,c/m#insecure").unwrap();
         nodes[0].set_sentinel_login(Some("watcher".into()), None);
-        assert!(nodes[0].options().skips_verification);
+        assert!(nodes[0].options.skips_verification);
         assert_eq!(nodes[0].label(), "m");
     }
 
@@ -138,8 +138,8 @@ mod tests {
         fn a_parsed_url_parses_again_to_the_same_nodes(
             url in "(redis|valkey)s?(\\+cluster)?://h(/1)?(\\?(slots=1|skip_verify=[01é]))?(&slots=2|&verifyPeer=NONE|#insecure){0,2}"
         ) {
-            if let Ok(nodes) = RedisAddress::parse_nodes(&url) {
-                prop_assert_eq!(RedisAddress::parse_nodes(&nodes[0].to_string()), Ok(nodes));
+            if let Ok(nodes) = ServerAddress::parse_nodes(&url) {
+                prop_assert_eq!(ServerAddress::parse_nodes(&nodes[0].to_string()), Ok(nodes));
             }
         }
     }

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use super::{RedisAddress, database, host, mistakes, password, percent_decode, user};
+use super::{
+    Location, ServerAddress, UrlOptions, database, host, mistakes, password, percent_decode, user,
+};
 
 /// The default hash slots for a Redis Cluster URL without `?slots=`. Each slot acts as one lock
 /// node.
@@ -97,21 +99,20 @@ impl Topology {
 }
 
 /// Parses a URL for which [`is_topology_url`] is true.
-pub(super) fn parse(url: &str) -> Result<Vec<RedisAddress>, String> {
+pub(super) fn parse(url: &str) -> Result<Vec<ServerAddress>, String> {
     let url = mistakes::normalize_credentials(url)?;
     let (scheme, rest) = Scheme::split(&url).expect("normalization keeps the scheme");
     scheme.parse(rest).map_err(|why| mistakes::explain(&why, &url))
 }
 
-impl RedisAddress {
+impl ServerAddress {
     /// Sets the credentials for logging in to the Sentinels. Does nothing for a non-Sentinel URL.
-    #[doc(hidden)]
-    pub fn set_sentinel_login(&mut self, username: Option<String>, password_file: Option<PathBuf>) {
-        if let Some(Topology::Sentinel { service, sentinels, .. }) = self.topology() {
-            let topology = Topology::Sentinel { service, sentinels, username, password_file };
-            let options = self.options();
-            self.transport = topology.to_transport(self.is_encrypted());
-            self.set_options(options);
+    pub fn set_sentinel_login(&mut self, user: Option<String>, file: Option<PathBuf>) {
+        if let Location::Discovered { topology, .. } = &mut self.location
+            && let Topology::Sentinel { username, password_file, .. } = topology
+        {
+            *username = user;
+            *password_file = file;
         }
     }
 }
@@ -160,7 +161,7 @@ impl Scheme {
         Some((Self { is_cluster, tls }, rest))
     }
 
-    fn parse(self, rest: &str) -> Result<Vec<RedisAddress>, String> {
+    fn parse(self, rest: &str) -> Result<Vec<ServerAddress>, String> {
         let (authority, tail) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         // Such a URL could otherwise parse, with a part of the password as its host or service.
         if tail.contains('@') || tail.contains('#') {
@@ -180,11 +181,12 @@ impl Scheme {
 
         let username = user(name)?;
         let password = secret.map(password).transpose()?;
-        let addresses = topologies.into_iter().map(|topology| RedisAddress {
-            transport: topology.to_transport(self.tls),
+        let addresses = topologies.into_iter().map(|topology| ServerAddress {
+            location: Location::Discovered { topology, tls: self.tls },
             database,
             username: username.clone(),
             password: password.clone(),
+            options: UrlOptions::default(),
         });
         Ok(addresses.collect())
     }
@@ -296,18 +298,19 @@ mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
-    use super::super::Password;
+    use super::super::{Password, RedisAddress};
     use super::*;
 
     fn labels(url: &str) -> Vec<String> {
-        RedisAddress::parse_nodes(url).unwrap().iter().map(RedisAddress::label).collect()
+        ServerAddress::parse_nodes(url).unwrap().iter().map(ServerAddress::label).collect()
     }
 
     #[test]
     fn a_cluster_url_gives_one_node_per_slot() {
         assert_eq!(labels("redis+cluster://a"), ["slot-5000", "slot-10500", "slot-16000"]);
         assert_eq!(labels("REDIS+CLUSTER://a/?slots=0%2C16383"), ["slot-0", "slot-16383"]);
-        let nodes = RedisAddress::parse_nodes("rediss+cluster://u:p%40@a,[::1]:7?slots=9").unwrap();
+        let nodes =
+            ServerAddress::parse_nodes("rediss+cluster://u:p%40@a,[::1]:7?slots=9").unwrap();
         assert_eq!(nodes[0].to_string(), "rediss+cluster://u:***@a:6379,[::1]:7?slots=9");
         assert_eq!(nodes[0].password, Some(Password::Text("p@".into())));
         assert!(nodes[0].is_encrypted());
@@ -315,11 +318,12 @@ mod tests {
 
     #[test]
     fn a_sentinel_url_gives_one_node_with_its_own_login() {
-        let mut nodes = RedisAddress::parse_nodes("redis+sentinel://:p@a,b,c:1/main/2").unwrap();
+        let mut nodes = ServerAddress::parse_nodes("redis+sentinel://:p@a,b,c:1/main/2").unwrap();
         nodes[0].set_sentinel_login(Some("watcher".into()), Some("/run/secret".into()));
         assert_eq!(nodes[0].label(), "main");
         assert_eq!(nodes[0].to_string(), "redis+sentinel://:***@a:26379,b:26379,c:1/main/2");
-        let Some(Topology::Sentinel { username, password_file, .. }) = nodes[0].topology() else {
+        let Some(Topology::Sentinel { username, password_file, .. }) = nodes[0].topology().cloned()
+        else {
             panic!("not a Sentinel node");
         };
         assert_eq!((username, password_file), (Some("watcher".into()), Some("/run/secret".into())));
@@ -360,10 +364,10 @@ mod tests {
             ("sentinel://:pa55@a,b,a/main", "twice"),
             ("sentinel://:pa55@a,b,c/main/x", "database"),
         ] {
-            let error = RedisAddress::parse_nodes(&format!("redis+{rest}")).unwrap_err();
+            let error = ServerAddress::parse_nodes(&format!("redis+{rest}")).unwrap_err();
             assert!(error.contains(cause) && !error.contains("pa55"), "{rest}: {error}");
         }
-        assert!(RedisAddress::parse("redis+cluster://a").unwrap_err().contains("nodes.urls"));
+        assert!(ServerAddress::parse("redis+cluster://a").unwrap_err().contains("nodes.urls"));
     }
 
     proptest! {
@@ -374,9 +378,11 @@ mod tests {
             kind in "cluster|sentinel",
             rest in r"([a-c\[\]:,%\n é1]{1,4},){0,3}[a-c]{1,2}(/[a-c/1]{0,4}|\?slots=[0-9, ]{0,6})?",
         ) {
-            if let Ok(nodes) = RedisAddress::parse_nodes(&format!("redis+{kind}://{rest}")) {
+            if let Ok(nodes) = ServerAddress::parse_nodes(&format!("redis+{kind}://{rest}")) {
                 prop_assert!(nodes.iter().all(|node| node.topology().is_some()));
-                prop_assert_eq!(RedisAddress::parse_nodes(&nodes[0].to_string()), Ok(nodes));
+                let released = RedisAddress::from(nodes[0].clone());
+                prop_assert_eq!(&ServerAddress::from(&released), &nodes[0]);
+                prop_assert_eq!(ServerAddress::parse_nodes(&nodes[0].to_string()), Ok(nodes));
             }
         }
     }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::dialer::{Dialer, ServerEndpoint};
 use crate::node::ConnectionError;
-use crate::node::address::RedisAddress;
+use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::RespValue;
 use crate::node::pipeline::CommandTransport;
@@ -198,7 +198,7 @@ impl ClusterMembers {
         &self,
         slot: u16,
         dialer: &Dialer,
-        login: &RedisAddress,
+        login: &ServerAddress,
     ) -> Result<ServerEndpoint, ConnectionError> {
         let mut remaining = self.candidates().into_iter();
         let mut asked = FuturesUnordered::new();
@@ -251,7 +251,7 @@ impl ClusterMembers {
         member: ServerEndpoint,
         slot: u16,
         dialer: &Dialer,
-        login: &RedisAddress,
+        login: &ServerAddress,
     ) -> (HostPort, Result<(ServerEndpoint, SlotMap), String>) {
         let answer = self.ask(&member, slot, dialer, login);
         let answer = timeout(dialer.discovery_timeout(), answer).await;
@@ -264,7 +264,7 @@ impl ClusterMembers {
         member: &ServerEndpoint,
         slot: u16,
         dialer: &Dialer,
-        login: &RedisAddress,
+        login: &ServerAddress,
     ) -> Result<(ServerEndpoint, SlotMap), String> {
         let socket = dialer.open(member, login).await.map_err(|error| error.to_string())?;
         let replies =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::ConnectionError;
-use crate::node::address::RedisAddress;
+use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::Scripts;
 use crate::node::socket::RedisConnection;
@@ -81,7 +81,7 @@ impl Dialer {
     pub(super) async fn open(
         &self,
         server: &ServerEndpoint,
-        login: &RedisAddress,
+        login: &ServerAddress,
     ) -> Result<RedisConnection, ConnectionError> {
         let host = &server.address.host;
         let name = server.certificate_name();
@@ -100,7 +100,7 @@ impl Dialer {
     async fn connect(
         &self,
         address: &HostPort,
-        login: &RedisAddress,
+        login: &ServerAddress,
         certificate_name: &str,
     ) -> std::io::Result<Box<dyn stream::AsyncStream>> {
         let stream =

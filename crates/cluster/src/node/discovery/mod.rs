@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::address::RedisAddress;
+use super::address::ServerAddress;
 use super::address::topology::Topology;
 use super::current_server::CurrentServer;
 use super::data_loss_detection::SharedDataLossState;
@@ -40,7 +40,7 @@ use subscriber::Subscriber;
 /// The connection factory of one node without a fixed address.
 pub(super) struct Discovery {
     /// The credentials and database for the node's servers.
-    login: RedisAddress,
+    login: ServerAddress,
     dialer: Arc<Dialer>,
     kind: Arc<NodeKind>,
     current: CurrentServer<ServerEndpoint>,
@@ -53,7 +53,7 @@ enum NodeKind {
 
 impl Discovery {
     /// Creates the factory, without connecting yet.
-    pub(super) fn new(login: &RedisAddress, topology: Topology, dialer: Dialer) -> Self {
+    pub(super) fn new(login: &ServerAddress, topology: Topology, dialer: Dialer) -> Self {
         let dialer = Arc::new(dialer);
         let kind = match topology {
             Topology::Slot { slot, slots, seeds } => {
@@ -142,7 +142,7 @@ struct DiscoveredConnection {
     kind: Arc<NodeKind>,
     server: ServerEndpoint,
     dialer: Arc<Dialer>,
-    login: RedisAddress,
+    login: ServerAddress,
     /// The Sentinel service's `config-epoch` under which `server` is the primary.
     config_epoch: Option<u64>,
     placement: OnceLock<DiscoveredPrimary>,

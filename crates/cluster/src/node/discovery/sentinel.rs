@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::dialer::{Dialer, ServerEndpoint};
 use crate::node::address::topology::HostPort;
-use crate::node::address::{Password, RedisAddress};
+use crate::node::address::{Password, ServerAddress};
 use crate::node::lua_scripts::RespValue;
 use crate::node::pipeline::CommandTransport;
 use crate::node::resp::{self, RespReply};
@@ -33,12 +33,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// Connections to the Sentinels use TLS if the node does.
 pub(super) fn login(
-    node: &RedisAddress,
+    node: &ServerAddress,
     username: Option<String>,
     password_file: Option<PathBuf>,
-) -> RedisAddress {
+) -> ServerAddress {
     let password = password_file.map(|path| Password::File(path.into()));
-    RedisAddress { transport: node.transport.clone(), database: 0, username, password }
+    ServerAddress { database: 0, username, password, ..node.clone() }
 }
 
 /// A primary's address and the service's `config-epoch`, which changes with every failover.
@@ -58,7 +58,7 @@ struct SentinelState {
 struct SentinelQueries {
     service: String,
     sentinels: Vec<ServerEndpoint>,
-    login: RedisAddress,
+    login: ServerAddress,
     dialer: Arc<Dialer>,
     epoch: Instant,
     states: watch::Sender<Vec<SentinelState>>,
@@ -75,7 +75,7 @@ impl SentinelNode {
     pub(super) fn new(
         service: String,
         sentinels: Vec<HostPort>,
-        login: RedisAddress,
+        login: ServerAddress,
         dialer: Arc<Dialer>,
     ) -> Self {
         let states = watch::Sender::new(vec![SentinelState::default(); sentinels.len()]);

@@ -11,7 +11,7 @@ use redlockd_engine::nodes::primary_selection::{RecordOrigin, voting_slot};
 
 use super::cluster_members::{ClusterMembers, SlotMap};
 use super::dialer::{Dialer, ServerEndpoint};
-use crate::node::address::RedisAddress;
+use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::{RECORD_KEY, RespValue, Scripts};
 use crate::node::pipeline::CommandTransport;
@@ -101,7 +101,7 @@ impl SlotNode {
     pub(super) async fn find_primary(
         &self,
         dialer: &Dialer,
-        login: &RedisAddress,
+        login: &ServerAddress,
     ) -> Result<ServerEndpoint, ConnectionError> {
         self.members.find_primary(self.slot, dialer, login).await
     }
