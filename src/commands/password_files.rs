@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlockd_cluster::node::Node;
 use redlockd_cluster::node::address::{Password, ServerAddress};
 use redlockd_cluster::node::redis::RedisNode;
 use tokio::time::timeout;
@@ -56,8 +55,8 @@ async fn verify_login(
     address.password = Some(Password::Text(Password::File(path.clone()).read()?));
     let node = RedisNode::for_address(&address, group.tls()?, LOGIN_TIMEOUT, false);
 
-    match timeout(LOGIN_TIMEOUT, node.connect()).await {
-        Ok(Err(error)) if error.failure().is_login_refused => {
+    match timeout(LOGIN_TIMEOUT, node.open()).await {
+        Ok(Err(error)) if error.failure.is_login_refused => {
             Err(format!("{} refuses the password in {}: {error}", address.label(), path.display())
                 .into())
         }

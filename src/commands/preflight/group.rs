@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use redlockd_api::stored_settings::{differences, policy_difference};
-use redlockd_cluster::node::DiscoveredPrimary;
-use redlockd_cluster::node::HashSlotProblem;
 use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::{ConnectionFailure, DiscoveredPrimary, HashSlotProblem};
 use redlockd_cluster::tls::TlsError;
 use redlockd_engine::membership::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
@@ -140,9 +139,9 @@ impl GroupReport {
 
         let addresses = config.nodes.servers();
         let mut nodes = Vec::new();
-        for (address, probe) in addresses.iter().zip(&self.servers) {
+        for ((address, probe), server) in addresses.iter().zip(&self.servers).zip(inspected) {
             let placement = details.placements.get(&probe.address);
-            nodes.push(InspectedNode { address, probe, placement });
+            nodes.push(InspectedNode { address, probe, placement, failure: server.failure });
         }
         topology::adapt_findings(&mut self.findings, &nodes, config.get(FAILOVER_MARGIN));
     }
@@ -305,6 +304,8 @@ struct InspectedServer {
     /// The server's state, or `None` if no test call succeeded.
     observed: Option<ObservedServerState>,
     placement: Option<DiscoveredPrimary>,
+    /// The reason why the server is unreachable, if it is.
+    failure: Option<ConnectionFailure>,
 }
 
 impl InspectedServer {
@@ -312,11 +313,12 @@ impl InspectedServer {
         let mut placement = None;
         let inspection = inspect_server(&node, &address, config, votes, &mut placement).await;
 
+        let failure = inspection.as_ref().err().map(|error| error.failure);
         let (server, observed) = match inspection {
             Ok((server, observed)) => (Ok(server), observed),
-            Err(why) => (Err(why.into()), None),
+            Err(error) => (Err(error.message), None),
         };
-        Self { probe: ServerProbe { address, votes, server }, observed, placement }
+        Self { probe: ServerProbe { address, votes, server }, observed, placement, failure }
     }
 
     /// Returns a finding if the proxy might not detect a failover of this server.

@@ -9,7 +9,7 @@ use redlockd_cluster::node::lua_scripts::LockEvent;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, Connection, ConnectionError, DiscoveredPrimary, Key, Node, Operation,
+    BatchReplies, Connection, ConnectionError, DiscoveredPrimary, Key, Node, OpenError, Operation,
     PubSubChannel, ReleaseNotification, ServerInfo, channel_number,
 };
 use redlockd_engine::lease::{LockValue, Ttl};
@@ -63,15 +63,15 @@ pub(super) async fn inspect_server(
     config: &Config,
     votes: bool,
     placement: &mut Option<DiscoveredPrimary>,
-) -> Result<Inspection, String> {
+) -> Result<Inspection, OpenError> {
     let (connection, probe, probe_duration) = within_timeout(async {
-        let connection = node.connect().await?;
+        let connection = node.open().await?;
         let started = SystemEnv.now();
         let probe = connection.probe().await;
 
         *placement = connection.placement().cloned();
         match placement.as_ref().and_then(|placement| placement.problem) {
-            Some(problem) => Err(ConnectionError::Closed(problem.to_string().into())),
+            Some(problem) => Err(OpenError::other(problem.to_string())),
             None => Ok((connection, probe?, SystemEnv.now() - started)),
         }
     })
@@ -85,7 +85,7 @@ pub(super) async fn inspect_server(
     }
 
     let inspection = inspect_connection(&*connection, label, config, votes, probe, refused);
-    let (mut server, mut observed) = within_timeout(inspection.map(Ok)).await?;
+    let (mut server, mut observed) = within_timeout(inspection.map(Ok::<_, OpenError>)).await?;
     // Use the faster of two samples, so that one pause of this host causes no finding.
     server.round_trip = server.round_trip.min(probe_duration);
 
@@ -108,12 +108,14 @@ pub(super) async fn inspect_server(
 }
 
 /// Runs `check` for at most `INSPECT_TIMEOUT`, counted from the first poll.
-async fn within_timeout<T>(
-    check: impl Future<Output = Result<T, ConnectionError>>,
-) -> Result<T, String> {
+async fn within_timeout<T, E: Into<OpenError>>(
+    check: impl Future<Output = Result<T, E>>,
+) -> Result<T, OpenError> {
     match timeout(INSPECT_TIMEOUT, check).await {
-        Ok(outcome) => outcome.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {} s", INSPECT_TIMEOUT.as_secs())),
+        Ok(outcome) => outcome.map_err(Into::into),
+        Err(_) => {
+            Err(OpenError::other(format!("no response within {} s", INSPECT_TIMEOUT.as_secs())))
+        }
     }
 }
 

@@ -25,6 +25,8 @@ pub(super) struct InspectedNode<'a> {
     pub probe: &'a ServerProbe,
     /// The location of the node's current primary. `None` for a standalone or unreachable server.
     pub placement: Option<&'a DiscoveredPrimary>,
+    /// The reason why the node is unreachable, if it is.
+    pub failure: Option<ConnectionFailure>,
 }
 
 impl InspectedNode<'_> {
@@ -75,7 +77,8 @@ fn adapt(
     all: &[InspectedNode<'_>],
 ) -> bool {
     let scheme = if node.address.is_encrypted() { "rediss" } else { "redis" };
-    let failure = ConnectionFailure::decode(&finding.value);
+    let step = node.failure.map(|failure| failure.step);
+    let is_login_refused = node.failure.is_some_and(|failure| failure.is_login_refused);
 
     match (finding.name, node.address.topology(), node.problem()) {
         ("replicas", Some(_), _) => return false,
@@ -93,7 +96,7 @@ fn adapt(
             finding.advice = advice;
         }
         ("unreachable", Some(_), _)
-            if failure.step == ConnectionStep::AnnouncedPrimary && !failure.is_login_refused =>
+            if step == Some(ConnectionStep::AnnouncedPrimary) && !is_login_refused =>
         {
             finding.advice =
                 "The cluster or the Sentinels announced this address: make it reachable \
@@ -102,7 +105,7 @@ fn adapt(
                     .to_owned();
         }
         ("unreachable", Some(Topology::Sentinel { .. }), _)
-            if failure.step == ConnectionStep::SentinelMajority =>
+            if step == Some(ConnectionStep::SentinelMajority) =>
         {
             finding.name = "sentinels";
             finding.advice = "Start the Sentinels, or correct their addresses, their login or the \

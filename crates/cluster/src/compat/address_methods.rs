@@ -112,6 +112,6 @@ impl RedisConnection {
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
-        Self::connect(&address.into(), tls, tcp_user_timeout, scripts, is_lock_node).await
+        Ok(Self::connect(&address.into(), tls, tcp_user_timeout, scripts, is_lock_node).await?)
     }
 }

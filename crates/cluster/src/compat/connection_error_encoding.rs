@@ -1,16 +1,18 @@
-//! Stores a [`ConnectionFailure`] in a message, and decodes it again.
+//! Converts between [`OpenError`] and the released [`ConnectionError`].
 //!
-//! The released [`ConnectionError`], `Reachability` and `ServerProbe` carry only text, and cannot
-//! gain variants or fields.
+//! `ConnectionError` and `Reachability` carry only text, and cannot gain variants or fields. After
+//! an error has passed through a released trait, its [`ConnectionFailure`] is decoded again.
 
-use std::fmt::Display;
 use std::sync::Arc;
 
-use crate::node::{ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary};
+use crate::coordinator::ServerStatusSnapshot;
+use crate::node::open_error::PRIMARY;
+use crate::node::{
+    ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary, OpenError,
+};
 
 /// The marker of a refused login. It counts only as a whole word, which no `host:port` can be.
 const LOGIN: &str = "auth:";
-const PRIMARY: &str = "primary ";
 
 impl ConnectionFailure {
     /// Decodes the message of a [`ConnectionError`].
@@ -41,44 +43,26 @@ impl ConnectionError {
         let (Self::Server(message) | Self::Closed(message)) = self;
         ConnectionFailure::decode(message)
     }
+}
 
-    pub(crate) fn at_primary(address: impl Display, error: impl Display) -> Self {
-        Self::Closed(format!("{PRIMARY}{address}: {error}").into())
-    }
-
-    pub(crate) fn no_sentinel_majority(answers: &[String]) -> Self {
-        let answers = answers.join("; ");
-        Self::Closed(format!("{} ({answers})", DiscoveredPrimary::NO_SENTINEL_MAJORITY).into())
+impl From<OpenError> for ConnectionError {
+    fn from(error: OpenError) -> Self {
+        Self::Closed(error.message)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_is_not_a_refused_login() {
-        for address in ["redis-auth:6379", "auth:6379", "/run/auth"] {
-            let failure = ConnectionFailure::decode(&format!("{address}: Connection refused"));
-            assert_eq!(failure.step, ConnectionStep::Other, "{address}");
-            assert!(!failure.is_login_refused, "{address}");
-
-            let login = ConnectionFailure::login_message("WRONGPASS");
-            assert!(ConnectionError::at_primary(address, login).failure().is_login_refused);
-        }
+impl From<ConnectionError> for OpenError {
+    fn from(error: ConnectionError) -> Self {
+        let failure = error.failure();
+        let (ConnectionError::Server(message) | ConnectionError::Closed(message)) = error;
+        Self { failure, message }
     }
+}
 
-    #[test]
-    fn each_step_survives_its_message() {
-        let login = ConnectionError::Closed(ConnectionFailure::login_message("WRONGPASS"));
-        let primary = ConnectionError::at_primary("a:1", &login);
-        for (error, step, is_login_refused) in [
-            (login, ConnectionStep::Login, true),
-            (primary, ConnectionStep::AnnouncedPrimary, true),
-            (ConnectionError::no_sentinel_majority(&[]), ConnectionStep::SentinelMajority, false),
-        ] {
-            let expected = ConnectionFailure { step, is_login_refused };
-            assert_eq!(error.failure(), expected);
-        }
+impl ServerStatusSnapshot {
+    /// Returns whether the server is unusable because it refuses the credentials.
+    pub(crate) fn is_login_refused(&self) -> bool {
+        let (_, why) = self.condition();
+        ConnectionFailure::decode(&why).is_login_refused
     }
 }

@@ -11,7 +11,6 @@ use redlockd_engine::mutant;
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::{Coordinator, ServerHealth, ServerStatusSnapshot};
-use crate::node::ConnectionFailure;
 use crate::node::time_and_random::Env;
 use crate::task::spawn_boxed;
 
@@ -166,7 +165,7 @@ impl NodeGroup {
             (ServerHealth::Quarantined, _) => server.status.vote_status != Some(VoteStatus::Unread),
             (_, None) => !self.first().has_wrong_server(node),
             (_, Some(true)) => server.status.vote_status.is_some_and(|it| it.is_standby()),
-            (_, Some(false)) => !was_up && !ConnectionFailure::decode(&why).is_login_refused,
+            (_, Some(false)) => !was_up && !server.is_login_refused(),
         };
         if !is_acceptable {
             return Err(AddressChangeError::NodeFails(name, why));

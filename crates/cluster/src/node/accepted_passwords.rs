@@ -5,6 +5,7 @@
 //! rotation does not stop locking at the next reconnect.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::ConnectionError;
+use super::OpenError;
 use super::address::{Password, ServerAddress};
 use super::pipeline::CommandTransport;
 use super::resp;
@@ -45,16 +46,17 @@ fn get(address: &ServerAddress) -> Option<Arc<str>> {
 
 /// Calls `attempt` with the configured password. If a password file fails, tries the content that
 /// the server last accepted.
-pub(super) async fn log_in<T, Attempt>(
+pub(super) async fn log_in<T, E, Attempt>(
     address: &ServerAddress,
     attempt: impl Fn(Option<Arc<str>>) -> Attempt,
-) -> Result<T, ConnectionError>
+) -> Result<T, E>
 where
-    Attempt: Future<Output = Result<T, ConnectionError>>,
+    E: From<OpenError> + Display,
+    Attempt: Future<Output = Result<T, E>>,
 {
     let password = address.password.as_ref().map(Password::read).transpose();
     let error = match &password {
-        Err(why) => ConnectionError::Closed(why.as_str().into()),
+        Err(why) => E::from(OpenError::other(why.as_str())),
         Ok(password) => match attempt(password.clone()).await {
             Err(error) => error,
             Ok(connection) => {

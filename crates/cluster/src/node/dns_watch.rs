@@ -16,7 +16,7 @@ use super::reserved_keys::PROBE_KEY;
 use super::resp;
 use super::server_info::first_text;
 use super::time_and_random::{Env as _, SystemEnv};
-use super::{Connection, ConnectionError};
+use super::{Connection, ConnectionError, OpenError};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -33,7 +33,7 @@ pub(super) async fn moved<Server: Connection + CommandTransport, Opening>(
     run_id: impl Fn() -> Option<Arc<str>>,
     open: impl Fn() -> Opening,
 ) where
-    Opening: Future<Output = Result<Server, ConnectionError>>,
+    Opening: Future<Output = Result<Server, OpenError>>,
 {
     loop {
         sleep(LOOKUP_INTERVAL).await;

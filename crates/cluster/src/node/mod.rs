@@ -35,6 +35,7 @@ mod late_replies;
 pub mod link;
 pub mod lua_scripts;
 pub mod membership;
+pub(crate) mod open_error;
 pub mod operation;
 pub mod operation_queue;
 pub mod pipeline;
@@ -61,6 +62,8 @@ pub mod write_probe;
 pub use discovered_primary::{DiscoveredPrimary, HashSlotProblem};
 #[doc(hidden)]
 pub use gateway_slot::claimed_slot;
+#[doc(hidden)]
+pub use open_error::OpenError;
 pub use operation::{Key, Op, ReleaseNotification};
 #[doc(hidden)]
 pub use typed_operation::Operation;
@@ -428,7 +431,7 @@ pub enum ConnectionError {
     Closed(Arc<str>),
 }
 
-/// The facts about a [`ConnectionError`] that decisions depend on. Not offered to users.
+/// The facts about an [`OpenError`] that decisions depend on. Not offered to users.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

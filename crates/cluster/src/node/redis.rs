@@ -19,7 +19,7 @@ use fred::types::config::{
     UnresponsiveConfig,
 };
 use fred::types::{Builder, ConnectHandle, InfoKind, Message, RespVersion, Value};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, TryFutureExt as _};
 use tokio::sync::broadcast;
 use tokio::task::{AbortHandle, JoinError};
 
@@ -33,7 +33,9 @@ use super::lua_scripts::Scripts;
 use super::resp::format_error;
 use super::secret_mask::SecretMask;
 use super::socket::RedisConnection;
-use super::{Connection, ConnectionError, Node, PubSubChannel, PubSubConnection, ServerInfo};
+use super::{
+    Connection, ConnectionError, Node, OpenError, PubSubChannel, PubSubConnection, ServerInfo,
+};
 use super::{accepted_passwords, stream, tcp_connect};
 pub use crate::hash::sha1;
 
@@ -242,14 +244,23 @@ impl RedisNode {
         RedisConnection::connect(&self.address, tls, timeout, self.scripts.clone(), true).await.ok()
     }
 
-    async fn open_connection(&self) -> Result<Box<dyn Connection>, ConnectionError> {
+    /// Opens a command connection like [`Node::connect`], but with a typed error.
+    #[doc(hidden)]
+    pub fn open(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, OpenError>> {
+        match &self.discovery {
+            Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
+            None => Box::pin(self.open_fixed()),
+        }
+    }
+
+    async fn open_fixed(&self) -> Result<Box<dyn Connection>, OpenError> {
         let timeout = self.tcp_user_timeout();
         let is_lock_node = self.is_lock_node;
         let settings = (self.address.clone(), self.tls.clone(), self.scripts.clone());
         let open = move || {
-            let (address, tls, scripts) = settings.clone();
+            let (node, tls, scripts) = settings.clone();
             let tls = tls.as_deref().map(NodeTls::config);
-            async move { RedisConnection::connect(&address, tls, timeout, scripts, is_lock_node).await }
+            async move { RedisConnection::connect(&node, tls, timeout, scripts, is_lock_node).await }
         };
 
         let mut connection = open().await?.with_endpoint(self.endpoint.clone());
@@ -262,10 +273,7 @@ impl RedisNode {
 
 impl Node for RedisNode {
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
-        match &self.discovery {
-            Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
-            None => Box::pin(self.open_connection()),
-        }
+        Box::pin(self.open().err_into())
     }
 
     fn probe_last_server(&self) -> BoxFuture<'_, Option<ServerInfo>> {

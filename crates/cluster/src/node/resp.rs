@@ -12,10 +12,14 @@ pub type RespReply = Result<RespValue, Arc<str>>;
 
 /// Escapes control characters in a server error, and prefixes authentication errors with `auth:`.
 pub fn format_error(error: &str) -> Arc<str> {
-    let is_auth_error = ["NOAUTH", "WRONGPASS"].iter().any(|word| error.starts_with(word));
     // The message ends up in logs, API responses and terminals.
-    let error = text::visible(error);
-    if is_auth_error { ConnectionFailure::login_message(&error) } else { error.into() }
+    let message = text::visible(error);
+    if is_auth_error(error) { ConnectionFailure::login_message(&message) } else { message.into() }
+}
+
+/// Returns whether the code of a server error means missing or wrong credentials.
+pub(super) fn is_auth_error(error: &str) -> bool {
+    ["NOAUTH", "WRONGPASS"].iter().any(|code| error.starts_with(code))
 }
 
 /// The maximum nesting depth of arrays. No legitimate reply is deeper.

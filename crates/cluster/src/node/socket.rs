@@ -7,7 +7,6 @@
 //! module never reconnects, retries or times out; [`super::link`] does that.
 
 use std::future::poll_fn;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -33,8 +32,8 @@ use super::server_info::{SETTINGS, field, parse_info, settings};
 use super::socket_state::SocketState;
 use super::stream::{self, AsyncStream};
 use super::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, Operation, ServerInfo,
-    accepted_passwords, dns_watch,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, OpenError, Operation,
+    ServerInfo, accepted_passwords, dns_watch,
 };
 use crate::task::spawn_boxed;
 use crate::tls::nodes::describe_io_error;
@@ -72,10 +71,10 @@ impl RedisConnection {
         tcp_user_timeout: Duration,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
-    ) -> Result<Self, ConnectionError> {
+    ) -> Result<Self, OpenError> {
         let tls = tls.map(|tls| address.adapt_tls(tls));
         let socket = stream::connect(address, tls, tcp_user_timeout).await;
-        let (socket, peer) = socket.map_err(|error| closed(&error))?;
+        let (socket, peer) = socket.map_err(|error| OpenError::other(describe_io_error(&error)))?;
 
         let endpoint = address.with_database(peer.map_or(address.label(), |peer| peer.to_string()));
         Ok(Self {
@@ -92,7 +91,7 @@ impl RedisConnection {
         address: &ServerAddress,
         open: impl Fn() -> Opening + Send + 'static,
     ) where
-        Opening: Future<Output = Result<Self, ConnectionError>> + Send,
+        Opening: Future<Output = Result<Self, OpenError>> + Send,
     {
         let Location::Fixed(Transport::Tcp { host, .. }) = address.location.clone() else { return };
         let Some(peer) = self.peer else { return };
@@ -115,7 +114,7 @@ impl RedisConnection {
         address: &ServerAddress,
         scripts: Arc<Scripts>,
         is_lock_node: bool,
-    ) -> Result<Self, ConnectionError> {
+    ) -> Result<Self, OpenError> {
         let ended = CancellationToken::new();
         let slot = address.options.slot.map(|slot| GatewaySlot::new(slot, &scripts));
         let mut planner = PipelinePlanner::new(scripts, is_lock_node);
@@ -190,7 +189,7 @@ impl RedisConnection {
         &self,
         address: &ServerAddress,
         password: Option<Arc<str>>,
-    ) -> Result<Arc<str>, ConnectionError> {
+    ) -> Result<Arc<str>, OpenError> {
         self.state().secrets = SecretMask::new(password.clone());
 
         let password = password.as_deref();
@@ -213,13 +212,13 @@ impl RedisConnection {
             return Ok(password.unwrap_or_default().into());
         };
 
-        let mut message = format_error(&error);
+        let mut refusal = OpenError::from_reply(&error);
         if let Some(hint) = address.login_hint()
             && error.starts_with("WRONGPASS")
         {
-            message = format!("{message} ({hint})").into();
+            refusal.message = format!("{refusal} ({hint})").into();
         }
-        Err(ConnectionError::Closed(message))
+        Err(refusal)
     }
 
     /// Reads the server's identity, role and settings.
@@ -396,10 +395,6 @@ impl Connection for RedisConnection {
     }
 }
 
-fn closed(error: &io::Error) -> ConnectionError {
-    ConnectionError::Closed(describe_io_error(error))
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -528,7 +523,7 @@ mod tests {
             RedisConnection::connect(&address, None, Duration::from_secs(60), scripts(), true),
             refusing
         );
-        let Err(ConnectionError::Closed(why)) = opened else {
+        let Err(OpenError { message: why, .. }) = opened else {
             panic!("authentication should have failed")
         };
         assert!(why.contains("unknown command") && !why.contains("secret"), "{why}");

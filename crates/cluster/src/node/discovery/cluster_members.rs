@@ -11,7 +11,7 @@ use redlock_types::text;
 use tokio::time::{sleep, timeout};
 
 use super::dialer::{Dialer, ServerEndpoint};
-use crate::node::ConnectionError;
+use crate::node::OpenError;
 use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::RespValue;
@@ -52,10 +52,10 @@ pub(super) struct SlotMap(Vec<SlotRange>);
 impl SlotMap {
     /// Parses the reply of `member` to `CLUSTER SLOTS`. Skips the ranges whose primary has no
     /// address.
-    pub(super) fn parse(reply: RespReply, member: &ServerEndpoint) -> Result<Self, String> {
-        let reply = reply.map_err(|error| resp::format_error(&error).to_string())?;
+    pub(super) fn parse(reply: RespReply, member: &ServerEndpoint) -> Result<Self, OpenError> {
+        let reply = reply.map_err(|error| OpenError::from_reply(&error))?;
         let RespValue::List(ranges) = reply else {
-            return Err("the reply to CLUSTER SLOTS is not a list".to_owned());
+            return Err(OpenError::other("the reply to CLUSTER SLOTS is not a list"));
         };
         Ok(Self(ranges.iter().filter_map(|range| SlotRange::parse(range, member)).collect()))
     }
@@ -199,7 +199,7 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> Result<ServerEndpoint, ConnectionError> {
+    ) -> Result<ServerEndpoint, OpenError> {
         let mut remaining = self.candidates().into_iter();
         let mut asked = FuturesUnordered::new();
         let mut errors = Vec::new();
@@ -218,12 +218,13 @@ impl ClusterMembers {
                         if known.0.is_empty() || map.shares_server_with(&known) {
                             return Ok(self.choose(primary, map));
                         }
-                        errors.push(format!("{member}: the server has left the cluster"));
+                        let error = OpenError::other("the server has left the cluster");
+                        errors.push(error.at(&member));
                         if self.seeds.iter().any(|seed| seed.address == member) {
                             of_other_cluster.push((primary, map));
                         }
                     }
-                    Some((member, Err(why))) => errors.push(format!("{member}: {why}")),
+                    Some((member, Err(why))) => errors.push(why.at(member)),
                     None => break,
                 },
                 // Silent members must not use up the time for connecting to a new cluster.
@@ -238,12 +239,9 @@ impl ClusterMembers {
         }
 
         // A constant text is logged once, however often the discovery fails.
-        errors.sort();
+        errors.sort_by(|one, other| one.message.cmp(&other.message));
         errors.truncate(3);
-        let errors = errors.join("; ");
-        Err(ConnectionError::Closed(
-            format!("cannot find the primary of slot {slot} ({errors})").into(),
-        ))
+        Err(OpenError::no_slot_primary(slot, &errors))
     }
 
     async fn ask_with_timeout(
@@ -252,10 +250,10 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> (HostPort, Result<(ServerEndpoint, SlotMap), String>) {
+    ) -> (HostPort, Result<(ServerEndpoint, SlotMap), OpenError>) {
         let answer = self.ask(&member, slot, dialer, login);
         let answer = timeout(dialer.discovery_timeout(), answer).await;
-        let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
+        let answer = answer.unwrap_or_else(|_| Err(OpenError::other("no response")));
         (member.address, answer)
     }
 
@@ -265,11 +263,11 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> Result<(ServerEndpoint, SlotMap), String> {
-        let socket = dialer.open(member, login).await.map_err(|error| error.to_string())?;
+    ) -> Result<(ServerEndpoint, SlotMap), OpenError> {
+        let socket = dialer.open(member, login).await?;
         let replies =
             socket.exchange(1, |out| resp::write_command(out, &["CLUSTER", "SLOTS"])).await;
-        let reply = replies.map_err(|error| error.to_string())?.remove(0);
+        let reply = replies?.remove(0);
 
         // The probe of this server reports that the URL is wrong.
         if reply.as_ref().is_err_and(|error| error.contains("cluster support disabled")) {
@@ -277,8 +275,10 @@ impl ClusterMembers {
         }
 
         let map = SlotMap::parse(reply, member)?;
-        let primary =
-            map.primary(slot).cloned().ok_or("no server owns the slot in the Redis Cluster")?;
+        let primary = map
+            .primary(slot)
+            .cloned()
+            .ok_or_else(|| OpenError::other("no server owns the slot in the Redis Cluster"))?;
         Ok((primary, map))
     }
 }

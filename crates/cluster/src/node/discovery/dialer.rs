@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::ConnectionError;
+use crate::node::OpenError;
 use crate::node::address::ServerAddress;
 use crate::node::address::topology::HostPort;
 use crate::node::lua_scripts::Scripts;
@@ -82,7 +82,7 @@ impl Dialer {
         &self,
         server: &ServerEndpoint,
         login: &ServerAddress,
-    ) -> Result<RedisConnection, ConnectionError> {
+    ) -> Result<RedisConnection, OpenError> {
         let host = &server.address.host;
         let name = server.certificate_name();
         let stream = match self.connect(&server.address, login, name.unwrap_or(host)).await {
@@ -93,7 +93,7 @@ impl Dialer {
             stream => stream,
         };
 
-        let stream = stream.map_err(|error| ConnectionError::Closed(describe_io_error(&error)))?;
+        let stream = stream.map_err(|error| OpenError::other(describe_io_error(&error)))?;
         RedisConnection::over(stream, login, self.scripts.clone(), true).await
     }
 

@@ -20,7 +20,7 @@ use super::resp::{self, RespReply};
 use super::socket::RedisConnection;
 use super::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Op,
-    Operation, PubSubConnection, ServerInfo,
+    OpenError, Operation, PubSubConnection, ServerInfo,
 };
 
 mod cluster_members;
@@ -78,7 +78,7 @@ impl Discovery {
     pub(super) async fn connect(
         &self,
         detection: Arc<SharedDataLossState>,
-    ) -> Result<Box<dyn Connection>, ConnectionError> {
+    ) -> Result<Box<dyn Connection>, OpenError> {
         let (server, config_epoch) = match &*self.kind {
             NodeKind::Slot(slot) => (slot.find_primary(&self.dialer, &self.login).await?, None),
             NodeKind::Sentinel(sentinel) => sentinel.find_primary().await?,
@@ -87,7 +87,7 @@ impl Discovery {
             .dialer
             .open(&server, &self.login)
             .await
-            .map_err(|error| ConnectionError::at_primary(&server.address, error))?;
+            .map_err(|error| error.at_primary(&server.address))?;
         socket.watch_password_file(&self.login);
 
         Ok(Box::new(DiscoveredConnection {

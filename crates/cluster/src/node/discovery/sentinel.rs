@@ -21,7 +21,7 @@ use crate::node::resp::{self, RespReply};
 use crate::node::server_info;
 use crate::node::socket::RedisConnection;
 use crate::node::time_and_random::{Env, SystemEnv};
-use crate::node::{ConnectionError, ConnectionFailure, ConnectionStep, DiscoveredPrimary};
+use crate::node::{ConnectionError, ConnectionStep, DiscoveredPrimary, OpenError};
 
 /// The interval at which each Sentinel is queried for the primary.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,9 +87,7 @@ impl SentinelNode {
 
     /// Returns the primary that a majority of the Sentinels reports, and its `config-epoch`. Waits for
     /// those that have not replied yet.
-    pub(super) async fn find_primary(
-        &self,
-    ) -> Result<(ServerEndpoint, Option<u64>), ConnectionError> {
+    pub(super) async fn find_primary(&self) -> Result<(ServerEndpoint, Option<u64>), OpenError> {
         let poll = &self.poll;
         self.tasks.get_or_init(|| {
             (0..poll.sentinels.len()).map(|index| poll.clone().run(index)).collect()
@@ -146,7 +144,7 @@ impl SentinelNode {
             Some((primary, _)) => Err(ConnectionError::Closed(
                 format!("the Sentinels have replaced the primary with {primary}").into(),
             )),
-            None => Err(self.poll.no_majority(&states)),
+            None => Err(self.poll.no_majority(&states).into()),
         }
     }
 }
@@ -185,10 +183,12 @@ impl SentinelQueries {
         }
     }
 
-    fn no_majority(&self, states: &[SentinelState]) -> ConnectionError {
+    fn no_majority(&self, states: &[SentinelState]) -> OpenError {
         let answers: Vec<String> =
             (0..states.len()).map(|index| self.describe_sentinel(states, index)).collect();
-        ConnectionError::no_sentinel_majority(&answers)
+        let message =
+            format!("{} ({})", DiscoveredPrimary::NO_SENTINEL_MAJORITY, answers.join("; "));
+        OpenError::new(ConnectionStep::SentinelMajority, message)
     }
 
     /// Queries one Sentinel for the primary once per interval. Never returns.
@@ -220,7 +220,7 @@ impl SentinelQueries {
             Some(socket) => socket,
             None => {
                 let opened = self.dialer.open(&self.sentinels[index], &self.login).await;
-                socket.insert(opened.map_err(|error| explain(&error.to_string()))?)
+                socket.insert(opened.map_err(|error| explain(&error))?)
             }
         };
 
@@ -279,7 +279,7 @@ fn parse_field<T: std::str::FromStr>(fields: &[String], name: &str) -> Option<T>
 
 /// Returns the strings of a Sentinel's reply.
 fn strings(reply: RespReply) -> Result<Vec<String>, String> {
-    let values = match reply.map_err(|error| explain(&resp::format_error(&error)))? {
+    let values = match reply.map_err(|error| explain(&OpenError::from_reply(&error)))? {
         RespValue::List(values) => values,
         value => vec![value],
     };
@@ -293,14 +293,14 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
 }
 
 /// Appends a suggested fix to an error message from a Sentinel.
-fn explain(error: &str) -> String {
-    if ConnectionFailure::decode(error).step == ConnectionStep::Login {
+fn explain(error: &OpenError) -> String {
+    if error.failure.step == ConnectionStep::Login {
         "the Sentinel refused the login; set nodes.sentinel_username and \
          nodes.sentinel_password_file"
             .into()
-    } else if error.contains("unknown command") {
+    } else if error.message.contains("unknown command") {
         "the server is not a Sentinel".to_owned()
     } else {
-        error.to_owned()
+        error.to_string()
     }
 }

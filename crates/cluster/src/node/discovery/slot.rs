@@ -19,7 +19,7 @@ use crate::node::resp::{self, RespReply};
 use crate::node::server_info::{config_value, field, first_text};
 use crate::node::slot_commands::{ABSENT_KEY, SlotAccess, SlotCommandRewriter, slot_prefix};
 use crate::node::socket::RedisConnection;
-use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem};
+use crate::node::{ConnectionError, DiscoveredPrimary, HashSlotProblem, OpenError};
 
 const MIGRATION_SCRIPT: &str = include_str!("../../../../../lua/slot_migration.lua");
 
@@ -102,7 +102,7 @@ impl SlotNode {
         &self,
         dialer: &Dialer,
         login: &ServerAddress,
-    ) -> Result<ServerEndpoint, ConnectionError> {
+    ) -> Result<ServerEndpoint, OpenError> {
         self.members.find_primary(self.slot, dialer, login).await
     }
 
@@ -190,7 +190,7 @@ impl SlotNode {
             return Ok(DiscoveredPrimary { problem: Some(HashSlotProblem::TooOld), ..placement });
         }
 
-        let map = SlotMap::parse(next(), server).map_err(closed)?;
+        let map = SlotMap::parse(next(), server)?;
         if !self.members.is_same_cluster(&map) {
             return Err(closed(format_args!("{} has left the cluster", server.address)));
         }
