@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, AcquireSpec, CallerInfo};
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest, CallerInfo};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
@@ -77,7 +77,7 @@ impl ScenarioDriver {
     async fn queue(&self, request: LockRequest) {
         let groups = self.world.proxy(0).coordinator.clone();
         let spec = LockRequest { wait: 5 * WAIT, ..request }.spec(groups.now());
-        tokio::spawn(async move { groups.acquire(spec).await.map(drop) });
+        tokio::spawn(async move { groups.acquire_lock(spec).await.map(drop) });
         self.wait(500).await;
     }
 
@@ -86,7 +86,7 @@ impl ScenarioDriver {
         &self,
         request: LockRequest,
         held: &LockId,
-    ) -> Result<(), AcquireFailure> {
+    ) -> Result<(), AcquireError> {
         let declare = |key: LockId| HeldLease {
             lease: lease_id(key.value.as_str().as_bytes()),
             name: key.name,
@@ -94,12 +94,10 @@ impl ScenarioDriver {
         };
         let holds =
             held.parts().unwrap_or_else(|| vec![held.clone()]).into_iter().map(declare).collect();
-        let (groups, about) = (
-            &self.world.proxy(0).coordinator,
-            CallerInfo { holds, refuses: true, ..CallerInfo::default() },
-        );
-        let spec = AcquireSpec { about: Arc::new(about), wait: WAIT, ..request.spec(groups.now()) };
-        groups.acquire(spec).await.map(drop)
+        let groups = &self.world.proxy(0).coordinator;
+        let caller = Arc::new(CallerInfo { holds, refuses: true, ..CallerInfo::default() });
+        let spec = AcquireRequest { caller, wait: WAIT, ..request.spec(groups.now()) };
+        groups.acquire_lock(spec).await.map(drop)
     }
 }
 
@@ -209,7 +207,7 @@ async fn late_earlier_attempt(stage: ScenarioDriver) {
     let groups = stage.world.proxy(1).coordinator.clone();
     stage.require(
         "no grant for the late attempt",
-        groups.acquire(attempt(2).spec(groups.now())).await.is_err(),
+        groups.acquire_lock(attempt(2).spec(groups.now())).await.is_err(),
     );
     stage.require(
         "ann's lease",
@@ -361,7 +359,7 @@ async fn second_lock_behind_a_writer(stage: ScenarioDriver, is_tree: bool) {
     let newcomer = stage.world.proxy(1).coordinator.clone();
     stage.require(
         "no lock for a newcomer",
-        newcomer.acquire(request(names[2]).spec(newcomer.now())).await.is_err(),
+        newcomer.acquire_lock(request(names[2]).spec(newcomer.now())).await.is_err(),
     );
     stage.require(
         "ann's second lock",
@@ -374,7 +372,7 @@ async fn deadlock_through_a_kept_key(stage: ScenarioDriver) {
     let Some(id) = stage.hold(0, &stage.request("ann", "//a/x", LONG_TTL_MS)).await else { return };
     stage.queue(LockRequest { subtree: true, ..stage.request("bob", "//a", LONG_TTL_MS) }).await;
     let outcome = stage.acquire_while_holding(stage.request("ann", "//a", 1_000), &id).await;
-    stage.require("a deadlock report", matches!(outcome, Err(AcquireFailure::Circle(_))));
+    stage.require("a deadlock report", matches!(outcome, Err(AcquireError::Deadlock(_))));
 }
 
 /// Deletes the name `//a`, which Bob's waiting subtree request has kept. The revocation's tombstone
@@ -411,10 +409,10 @@ async fn names_become_free_in_turn(stage: ScenarioDriver) {
 async fn slow_first_attempt(stage: ScenarioDriver) {
     let groups = stage.world.proxy(0).coordinator.clone();
     stage.delay_requests(0, &[0, 1, 2], 600);
-    let spec = AcquireSpec {
+    let spec = AcquireRequest {
         wait: WAIT,
         min_validity_ms: 19_600,
         ..stage.request("ann", "//a/b", 20_000).spec(groups.now())
     };
-    stage.require("a second attempt", groups.acquire(spec).await.is_ok());
+    stage.require("a second attempt", groups.acquire_lock(spec).await.is_ok());
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::attempt::AcquireSpec;
+use redlockd_cluster::coordinator::acquire::request::AcquireRequest;
 use redlockd_cluster::coordinator::caller_info::CallerInfo;
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::node_observer::NodeObserver;
@@ -14,9 +14,8 @@ use redlockd_cluster::metrics::{Metrics, NodeMetrics, Registry};
 use redlockd_cluster::node::link::{LinkConfig, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
 use redlockd_cluster::node::time_and_random::Env;
-use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::validity::DriftFactor;
-use redlockd_engine::lease::{HoldMode, LockName, Ttl};
+use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use redlockd_engine::quorum::Quorum;
 use tokio::runtime::{Builder, Runtime};
@@ -98,26 +97,15 @@ impl MemoryCluster {
 
     /// Acquires and releases a lock as the gRPC handlers do, and returns the fencing token.
     pub async fn acquire_and_release(&self, name: &LockName) -> u64 {
-        let spec = AcquireSpec {
-            bundle: None,
-            about: self.caller_info.clone(),
-            name: name.clone(),
-            slots: 1,
-            mode: HoldMode::Alone,
-            ttl: ttl(10_000),
-            wait: Duration::ZERO,
-            owner: None,
-            token_required: true,
-            request: None,
-            min_validity_ms: 1,
-            received: Instant::now(),
-            deadline: None,
-            trace: Trace::default(),
-            half: Default::default(),
-        };
+        let spec = AcquireRequest::new(
+            name.clone(),
+            ttl(10_000),
+            self.caller_info.clone(),
+            Instant::now(),
+        );
         let grant = self
             .coordinator
-            .acquire(spec)
+            .acquire_lock(spec)
             .await
             .expect("acquiring an uncontended lock should succeed");
         let id = grant.lock_id();

@@ -10,13 +10,12 @@ use redlockd::api::error::ApiError;
 use redlockd::commands::args::{Cli, Command};
 use redlockd::config::{ConfigError, ProxyConfig};
 use redlockd::run;
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::Registry;
-use redlockd_cluster::trace::Trace;
-use redlockd_engine::lease::{HoldMode, LockName, Ttl};
+use redlockd_engine::lease::{LockName, Ttl};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -132,7 +131,7 @@ impl LockClient for DirectClient {
         let sent = Instant::now();
         let received = coordinator.now();
         let grant =
-            coordinator.acquire(spec(name, self.options, received)?).await.map_err(failure)?;
+            coordinator.acquire_lock(spec(name, self.options, received)?).await.map_err(failure)?;
 
         let Some((validity, served_for)) = grant.answer() else {
             return Err(OperationError::new(
@@ -181,7 +180,7 @@ fn spec(
     name: &str,
     options: LockOptions,
     received: Instant,
-) -> Result<AcquireSpec, OperationError> {
+) -> Result<AcquireRequest, OperationError> {
     let invalid_argument = |what: String| OperationError::new("acquire: invalid argument", what);
     let name = LockName::new(name).map_err(|error| invalid_argument(error.to_string()))?;
     let ttl = Ttl::from_millis(options.ttl.as_millis() as u64, Ttl::LONGEST);
@@ -189,37 +188,24 @@ fn spec(
         invalid_argument(format!("TTL {:?} is outside the supported range", options.ttl))
     })?;
 
-    Ok(AcquireSpec {
-        bundle: None,
-        about: std::sync::Arc::default(),
-        name,
-        slots: 1,
-        mode: HoldMode::Alone,
-        ttl,
+    Ok(AcquireRequest {
         wait: options.wait,
-        owner: None,
-        token_required: true,
-        request: None,
-        min_validity_ms: 1,
-        received,
-        deadline: None,
-        trace: Trace::default(),
-        half: Default::default(),
+        ..AcquireRequest::new(name, ttl, Arc::default(), received)
     })
 }
 
-fn failure(failure: AcquireFailure) -> OperationError {
+fn failure(failure: AcquireError) -> OperationError {
     let kind = match &failure {
-        AcquireFailure::Contended { .. } => return OperationError::contended(),
-        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => {
+        AcquireError::Contended { .. } => return OperationError::contended(),
+        AcquireError::QueueFull(_) | AcquireError::Overloaded { .. } => {
             "acquire: resource exhausted"
         }
-        AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_) | AcquireFailure::Draining => {
+        AcquireError::NoQuorum(_) | AcquireError::NoToken(_) | AcquireError::Draining => {
             "acquire: unavailable"
         }
-        AcquireFailure::TooLate { .. } => "acquire: too late",
-        AcquireFailure::Deadline => "acquire: deadline exceeded",
-        AcquireFailure::Circle(_) => "acquire: aborted",
+        AcquireError::TooLate { .. } => "acquire: too late",
+        AcquireError::Deadline => "acquire: deadline exceeded",
+        AcquireError::Deadlock(_) => "acquire: aborted",
     };
     OperationError::new(kind, format!("acquire: {}", ApiError::from(failure).text()))
 }

@@ -50,7 +50,7 @@ async fn a_suspended_node_returns_when_the_quorum_needs_it() {
     assert_eq!(world.coordinator.voting(), 2);
 
     world.set_delays(&[1_200, HUNG_MS, 0]);
-    let waiting = AcquireSpec { wait: Duration::from_secs(20), ..spec(30_000) };
+    let waiting = AcquireRequest { wait: Duration::from_secs(20), ..spec(30_000) };
     assert!(world.acquire(waiting).await.is_ok());
 }
 
@@ -90,7 +90,7 @@ async fn a_late_token_is_awaited_for_half_of_the_ttl() {
         world.fence.set_delay(delay_ms);
 
         let start = Instant::now();
-        let best_effort = AcquireSpec { token_required: false, ..spec(30_000) };
+        let best_effort = AcquireRequest { token_required: false, ..spec(30_000) };
         let grant = world.acquire(best_effort).await.ok().unwrap();
         assert_eq!(grant.lock_id().token.is_some(), has_token);
         assert_eq!(ms_since(start), expected_ms);

@@ -22,7 +22,7 @@ async fn a_writer_intent_is_refreshed_and_removed_when_the_wait_ends() {
     const MARKER: &str = "redlockd:first:lock:a";
     for is_granted in [true, false] {
         let world = world(3).await;
-        let reader = hold(&world, AcquireSpec { mode: HoldMode::Shared, ..spec(300_000) }).await;
+        let reader = hold(&world, AcquireRequest { mode: HoldMode::Shared, ..spec(300_000) }).await;
         let writer = world.start(waiting()).await;
         assert_eq!(ttls_after(&world, 0, MARKER).await, [1_000]);
         world.nodes[0].with(|state| state.server.delete(MARKER));
@@ -51,8 +51,8 @@ async fn a_queue_is_reported_after_one_second() {
 async fn lease_metadata_is_stored_after_one_second_or_at_once_with_a_reason() {
     for (reason, early, lease_left_ms) in [("", 0, 8_995), ("backup", 1, 10_000)] {
         let world = world(3).await;
-        let about = Arc::new(CallerInfo { reason: reason.to_owned(), ..CallerInfo::default() });
-        hold(&world, AcquireSpec { about, ..spec(10_000) }).await;
+        let caller = Arc::new(CallerInfo { reason: reason.to_owned(), ..CallerInfo::default() });
+        hold(&world, AcquireRequest { caller, ..spec(10_000) }).await;
         assert_eq!(ttls_after(&world, 950, "redlockd:about:").await.len(), early);
         assert_eq!(ttls_after(&world, 50, "redlockd:about:").await, [120_000 + lease_left_ms]);
     }
@@ -75,8 +75,8 @@ async fn a_deadlock_is_broken_after_100_ms_and_only_if_its_leases_are_held() {
             }];
             named(
                 name,
-                AcquireSpec {
-                    about: Arc::new(CallerInfo { holds, refuses: true, ..CallerInfo::default() }),
+                AcquireRequest {
+                    caller: Arc::new(CallerInfo { holds, refuses: true, ..CallerInfo::default() }),
                     ..waiting()
                 },
             )

@@ -10,6 +10,7 @@ mod metadata;
 mod multi_key;
 mod overload;
 mod recovery;
+mod released_api;
 mod sessions;
 mod split_votes;
 
@@ -19,7 +20,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use redlockd::admission::{AdmissionControl, CallerResourceUsage};
 use redlockd::session::SessionManager;
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
+use redlockd_cluster::coordinator::acquire::grant::Grant;
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::token::block_allocator::TokenBlockAllocator;
@@ -35,7 +37,6 @@ use redlockd_cluster::node::{
     BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
     PubSubChannel, PubSubConnection, ServerInfo, channel_number,
 };
-use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::validity::{DriftFactor, Validity};
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
@@ -301,43 +302,28 @@ impl TestCluster {
         (0..self.nodes.len()).filter(|i| !self.nodes[*i].is_empty()).collect()
     }
 
-    async fn acquire(&self, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
-        self.coordinator.acquire(spec).await
+    async fn acquire(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
+        self.coordinator.acquire_lock(spec).await
     }
 
     /// Starts an acquire in the background and lets it run for 5 ms of the paused clock.
-    async fn start(&self, spec: AcquireSpec) -> PendingAcquire {
+    async fn start(&self, spec: AcquireRequest) -> PendingAcquire {
         let coordinator = self.coordinator.clone();
-        let task = tokio::spawn(async move { coordinator.acquire(spec).await });
+        let task = tokio::spawn(async move { coordinator.acquire_lock(spec).await });
         sleep(Duration::from_millis(5)).await;
         task
     }
 }
 
-type PendingAcquire = tokio::task::JoinHandle<Result<Grant, AcquireFailure>>;
+type PendingAcquire = tokio::task::JoinHandle<Result<Grant, AcquireError>>;
 
-fn named(name: &str, spec: AcquireSpec) -> AcquireSpec {
-    AcquireSpec { name: LockName::new(name).unwrap(), ..spec }
+fn named(name: &str, spec: AcquireRequest) -> AcquireRequest {
+    AcquireRequest { name: LockName::new(name).unwrap(), ..spec }
 }
 
-fn spec(ttl_ms: u64) -> AcquireSpec {
-    AcquireSpec {
-        bundle: None,
-        about: std::sync::Arc::default(),
-        name: LockName::new("a").unwrap(),
-        slots: 1,
-        mode: HoldMode::Alone,
-        ttl: Ttl::from_millis(ttl_ms, Ttl::LONGEST).unwrap(),
-        wait: Duration::ZERO,
-        owner: None,
-        token_required: true,
-        request: None,
-        min_validity_ms: 1,
-        received: Instant::now(),
-        deadline: None,
-        trace: Trace::default(),
-        half: Default::default(),
-    }
+fn spec(ttl_ms: u64) -> AcquireRequest {
+    let ttl = Ttl::from_millis(ttl_ms, Ttl::LONGEST).unwrap();
+    AcquireRequest::new(LockName::new("a").unwrap(), ttl, Arc::default(), Instant::now())
 }
 
 fn ms_since(start: Instant) -> u128 {
@@ -387,11 +373,11 @@ async fn a_wait_ends_when_drift_would_use_up_the_lease() {
     let held = world.acquire(spec(60_000)).await.ok().unwrap();
     let start = Instant::now();
     let failure = world
-        .acquire(AcquireSpec { wait: Duration::from_secs(60), ..spec(10) })
+        .acquire(AcquireRequest { wait: Duration::from_secs(60), ..spec(10) })
         .await
         .err()
         .unwrap();
-    assert!(matches!(failure, AcquireFailure::Contended { .. }), "{failure:?}");
+    assert!(matches!(failure, AcquireError::Contended { .. }), "{failure:?}");
     assert!(ms_since(start) > 1_000 && ms_since(start) < 3_500, "{} ms", ms_since(start));
     drop(held);
 }
@@ -412,7 +398,7 @@ async fn a_late_token_fails_the_acquire_and_leaves_no_keys() {
     let world = world(3).await;
     world.fence.set_delay(997);
     let failure = world.acquire(spec(1_000)).await.err().unwrap();
-    assert!(matches!(failure, AcquireFailure::TooLate { .. }), "{failure:?}");
+    assert!(matches!(failure, AcquireError::TooLate { .. }), "{failure:?}");
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
 
@@ -420,11 +406,11 @@ async fn a_late_token_fails_the_acquire_and_leaves_no_keys() {
 async fn an_acquire_below_min_validity_fails() {
     let world = world(3).await;
     world.set_delays(&[50, 50, 50]);
-    let wanted = |min_validity_ms| AcquireSpec { min_validity_ms, ..spec(1_000) };
+    let wanted = |min_validity_ms| AcquireRequest { min_validity_ms, ..spec(1_000) };
     assert!(world.acquire(wanted(1_000 - 50 - 12)).await.is_ok());
     sleep(Duration::from_secs(1)).await;
     let failure = world.acquire(wanted(1_000 - 50 - 3)).await.err().unwrap();
-    assert!(matches!(failure, AcquireFailure::TooLate { .. }), "{failure:?}");
+    assert!(matches!(failure, AcquireError::TooLate { .. }), "{failure:?}");
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
 
@@ -436,9 +422,7 @@ async fn a_quorum_of_refusals_ends_the_attempt_and_the_other_nodes_are_cleaned_u
     let start = Instant::now();
     let failure = world.acquire(spec(10_000)).await.err().unwrap();
     assert_eq!(ms_since(start), 20, "not with the slow ones");
-    let AcquireFailure::Contended { owner, retry_after, .. } = failure else {
-        panic!("{failure:?}")
-    };
+    let AcquireError::Contended { owner, retry_after, .. } = failure else { panic!("{failure:?}") };
     assert_eq!(owner, OwnerLabel::new("somebody").unwrap());
     assert_eq!(retry_after, Duration::from_millis(500));
     assert!(
@@ -455,7 +439,7 @@ async fn timeouts_do_not_count_as_refusals_and_are_cleaned_up() {
     let start = Instant::now();
     let failure = world.acquire(spec(300_000)).await.err().unwrap();
     assert_eq!(ms_since(start), 3_500, "the wait for a late reply");
-    let AcquireFailure::NoQuorum(no_quorum) = failure else { panic!("{failure:?}") };
+    let AcquireError::NoQuorum(no_quorum) = failure else { panic!("{failure:?}") };
     assert_eq!(no_quorum.needed, 3);
     assert_eq!(
         no_quorum.nodes.iter().filter(|word| word.said.contains("timeout")).count(),
@@ -481,7 +465,7 @@ async fn an_attempt_waits_half_of_its_ttl_for_a_quorum() {
     let start = Instant::now();
     let failure = world.acquire(spec(1_000)).await.err().unwrap();
     assert_eq!(ms_since(start), 500);
-    let AcquireFailure::NoQuorum(error) = failure else { panic!("{failure:?}") };
+    let AcquireError::NoQuorum(error) = failure else { panic!("{failure:?}") };
     assert!(error.nodes[1].said.contains("request a longer TTL"), "{error:?}");
     let start = Instant::now();
     sleep(Duration::from_secs(10)).await;
@@ -511,12 +495,15 @@ async fn a_grant_without_a_token_requires_best_effort() {
     let world = world(3).await;
     world.fence.set_delay(38_000);
     let failure = world.acquire(spec(300_000)).await.err().unwrap();
-    let AcquireFailure::NoToken(word) = failure else { panic!("{failure:?}") };
+    let AcquireError::NoToken(word) = failure else { panic!("{failure:?}") };
     assert!(word.said.contains("timeout"), "{word:?}");
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
     world.fence.set_delay(38_000);
-    let grant =
-        world.acquire(AcquireSpec { token_required: false, ..spec(300_000) }).await.ok().unwrap();
+    let grant = world
+        .acquire(AcquireRequest { token_required: false, ..spec(300_000) })
+        .await
+        .ok()
+        .unwrap();
     assert!(grant.token.is_err());
 }
 
@@ -526,7 +513,7 @@ async fn attempts_that_reach_their_quorum_together_share_one_request_for_tokens(
     world.fence.set_delay(50);
     let attempts = (0..100).map(|i| {
         let name = LockName::new(&format!("n{i}")).unwrap();
-        world.acquire(AcquireSpec { name, ..spec(10_000) })
+        world.acquire(AcquireRequest { name, ..spec(10_000) })
     });
     let grants: Vec<Grant> = futures::future::join_all(attempts)
         .await
@@ -546,14 +533,14 @@ async fn attempts_that_reach_their_quorum_together_share_one_request_for_tokens(
 async fn a_waiter_is_granted_on_release_or_refused_at_its_deadline() {
     let world = world(3).await;
     let first = world.acquire(spec(300_000)).await.ok().unwrap();
-    let waiting = AcquireSpec { wait: Duration::from_secs(2), ..spec(300_000) };
+    let waiting = AcquireRequest { wait: Duration::from_secs(2), ..spec(300_000) };
     let start = Instant::now();
     let failure =
-        world.acquire(AcquireSpec { received: start, ..waiting.clone() }).await.err().unwrap();
-    assert!(matches!(failure, AcquireFailure::Contended { .. }), "{failure:?}");
+        world.acquire(AcquireRequest { received: start, ..waiting.clone() }).await.err().unwrap();
+    assert!(matches!(failure, AcquireError::Contended { .. }), "{failure:?}");
     assert_eq!(ms_since(start), 2_000);
     let start = Instant::now();
-    let waiter = world.acquire(AcquireSpec { received: start, ..waiting });
+    let waiter = world.acquire(AcquireRequest { received: start, ..waiting });
     let releaser = async {
         sleep(Duration::from_millis(700)).await;
         drop(first);
@@ -604,12 +591,12 @@ async fn reserving_a_token_block_reads_and_writes_a_quorum() {
 }
 
 /// Returns a request whose wait and TTL both outlast the test.
-fn waiting() -> AcquireSpec {
-    AcquireSpec { wait: Duration::from_secs(3_000), received: Instant::now(), ..spec(300_000) }
+fn waiting() -> AcquireRequest {
+    AcquireRequest { wait: Duration::from_secs(3_000), received: Instant::now(), ..spec(300_000) }
 }
 
 /// The index and result of each waiter that has finished, in completion order.
-type WaiterResults = Vec<(usize, Result<Grant, AcquireFailure>)>;
+type WaiterResults = Vec<(usize, Result<Grant, AcquireError>)>;
 
 /// A group of requests that wait for the same lock in a known order, with their results.
 struct QueuedWaiters {
@@ -624,7 +611,7 @@ impl QueuedWaiters {
         for number in 0..count {
             let (coordinator, done, spec) = (world.coordinator.clone(), done.clone(), waiting());
             tasks.push(tokio::spawn(async move {
-                let outcome = coordinator.acquire(spec).await;
+                let outcome = coordinator.acquire_lock(spec).await;
                 done.lock().unwrap().push((number, outcome));
             }));
             while world.coordinator.waiters(&waiting().name) <= number {
@@ -641,7 +628,7 @@ impl QueuedWaiters {
     /// Takes the grant of the waiter that finished last, if it has one.
     fn pop(&self) -> Option<Grant> {
         self.done.lock().unwrap().iter_mut().last().and_then(|(_, outcome)| {
-            let taken = std::mem::replace(outcome, Err(AcquireFailure::Deadline));
+            let taken = std::mem::replace(outcome, Err(AcquireError::Deadline));
             taken.ok()
         })
     }
@@ -724,19 +711,19 @@ async fn cancelled_waiters_leave_the_queue_and_are_skipped() {
 #[tokio::test(start_paused = true)]
 async fn a_timed_out_wait_reports_the_holder_and_queue_position() {
     let world = world(3).await;
-    let mine = AcquireSpec { owner: OwnerLabel::new("the holder").unwrap(), ..spec(300_000) };
+    let mine = AcquireRequest { owner: OwnerLabel::new("the holder").unwrap(), ..spec(300_000) };
     let held = world.acquire(mine).await.ok().unwrap();
     let _queue = QueuedWaiters::of(&world, 7).await;
-    let brief = AcquireSpec { wait: Duration::from_secs(1), ..waiting() };
+    let brief = AcquireRequest { wait: Duration::from_secs(1), ..waiting() };
     let start = Instant::now();
-    for brief in [brief, AcquireSpec { wait: Duration::ZERO, ..waiting() }] {
+    for brief in [brief, AcquireRequest { wait: Duration::ZERO, ..waiting() }] {
         let failure = world.acquire(brief).await.err().unwrap();
-        let AcquireFailure::Contended { owner, retry_after, line, .. } = failure else {
+        let AcquireError::Contended { owner, retry_after, position, .. } = failure else {
             panic!("{failure:?}")
         };
         assert_eq!(owner, OwnerLabel::new("the holder").unwrap());
         assert!(retry_after > Duration::from_millis(400), "{retry_after:?}");
-        assert_eq!((line.before, line.expected), (7, None));
+        assert_eq!((position.before, position.expected), (7, None));
     }
     assert_eq!(start.elapsed().as_secs(), 1);
     drop(held);
@@ -748,17 +735,17 @@ async fn a_timed_out_wait_reports_the_holder_and_queue_position() {
 async fn later_waiters_do_not_inherit_the_first_waiters_failure() {
     let world = world(3).await;
     world.fence.set_delay(60_000);
-    let head = AcquireSpec { wait: Duration::from_secs(1_000), ..waiting() };
+    let head = AcquireRequest { wait: Duration::from_secs(1_000), ..waiting() };
     let head = tokio::spawn({
         let coordinator = world.coordinator.clone();
-        async move { coordinator.acquire(head).await.is_ok() }
+        async move { coordinator.acquire_lock(head).await.is_ok() }
     });
     // By now, the first waiter has failed at least once for lack of a token.
     sleep(Duration::from_secs(25)).await;
     let content =
-        AcquireSpec { token_required: false, wait: Duration::from_millis(100), ..waiting() };
+        AcquireRequest { token_required: false, wait: Duration::from_millis(100), ..waiting() };
     let failure = world.acquire(content).await.err().unwrap();
-    assert!(matches!(failure, AcquireFailure::Contended { .. }), "{failure:?}");
+    assert!(matches!(failure, AcquireError::Contended { .. }), "{failure:?}");
     head.abort();
 }
 
@@ -769,17 +756,17 @@ async fn a_full_wait_queue_rejects_immediately() {
     let _queue = QueuedWaiters::of(&world, 100).await;
     let start = Instant::now();
     let failure = world.acquire(waiting()).await.err().unwrap();
-    assert_eq!(failure, AcquireFailure::LineFull(QueueFull { waiters: 100, expected: None }));
+    assert_eq!(failure, AcquireError::QueueFull(QueueFull { waiters: 100, expected: None }));
     assert_eq!(start.elapsed(), Duration::ZERO);
     // Another name has its own queue, and a request with no wait joins no queue.
-    let other = AcquireSpec { name: LockName::new("b").unwrap(), ..waiting() };
+    let other = AcquireRequest { name: LockName::new("b").unwrap(), ..waiting() };
     assert!(world.acquire(other).await.is_ok());
-    assert!(matches!(world.acquire(spec(1_000)).await, Err(AcquireFailure::Contended { .. })));
+    assert!(matches!(world.acquire(spec(1_000)).await, Err(AcquireError::Contended { .. })));
     drop(held);
 }
 
 /// Acquires a lock and marks the grant as delivered, so that dropping it does not release it.
-async fn hold(world: &TestCluster, spec: AcquireSpec) -> LockId {
+async fn hold(world: &TestCluster, spec: AcquireRequest) -> LockId {
     let grant = world.acquire(spec).await.ok().unwrap();
     let id = grant.lock_id();
     grant.delivered();
@@ -1004,7 +991,7 @@ async fn a_handover_token_exceeds_all_tokens_issued_before_its_quorum() {
     sleep(Duration::from_millis(50)).await;
     // The other client takes its token.
     let theirs = world
-        .acquire(AcquireSpec { name: LockName::new("b").unwrap(), ..spec(300_000) })
+        .acquire(AcquireRequest { name: LockName::new("b").unwrap(), ..spec(300_000) })
         .await
         .ok()
         .unwrap();
@@ -1055,15 +1042,15 @@ async fn a_waiter_contacts_one_node_before_the_others() {
 async fn a_request_without_a_wait_is_briefly_refused_from_the_cache() {
     let world = world(3).await;
     let request = |attempt| Some((b"a request id of 16+ bytes".to_vec(), attempt));
-    let holder = AcquireSpec {
+    let holder = AcquireRequest {
         owner: OwnerLabel::new("holder").unwrap(),
-        request: request(1),
+        request_id: request(1),
         ..spec(10_000)
     };
     let held = hold(&world, holder.clone()).await;
     let asked = || world.nodes[0].with(|state| state.sets);
     let refused = async |expected: u64| {
-        let Err(AcquireFailure::Contended { owner, retry_after, .. }) =
+        let Err(AcquireError::Contended { owner, retry_after, .. }) =
             world.acquire(spec(10_000)).await
         else {
             panic!("not contended")
@@ -1084,7 +1071,7 @@ async fn a_request_without_a_wait_is_briefly_refused_from_the_cache() {
     assert_eq!(asked(), before + 1, "the nodes' latest replies apply");
 
     // A retry of the holder's own request bypasses the cache and replaces its first attempt.
-    let retry = AcquireSpec { request: request(2), received: Instant::now(), ..holder };
+    let retry = AcquireRequest { request_id: request(2), received: Instant::now(), ..holder };
     let held_again = hold(&world, retry).await;
     assert_ne!(held.value, held_again.value);
     world.coordinator.release(&held_again).await.unwrap();

@@ -7,16 +7,16 @@ use super::*;
 
 const CEILING: &str = "redlockd:fence:ceiling";
 
-fn bundle_spec(names: &[&str]) -> AcquireSpec {
+fn multi_key_spec(names: &[&str]) -> AcquireRequest {
     let names: Vec<LockName> = names.iter().map(|name| LockName::new(name).unwrap()).collect();
     let keys = multi_key::required_keys(&names, HoldMode::Alone, 1, false);
-    AcquireSpec { name: names[0].clone(), bundle: Some(keys.into()), ..waiting() }
+    AcquireRequest { name: names[0].clone(), keys: Some(keys.into()), ..waiting() }
 }
 
-/// Starts a bundle that holds `a` and waits for `b`. Returns the lease on `b` and the bundle.
-async fn blocked_on_b(world: &TestCluster, bundle: AcquireSpec) -> (LockId, PendingAcquire) {
+/// Starts a request that holds `a` and waits for `b`. Returns the lease on `b` and the request.
+async fn blocked_on_b(world: &TestCluster, request: AcquireRequest) -> (LockId, PendingAcquire) {
     let blocker = hold(world, named("b", spec(300_000))).await;
-    (blocker, world.start(bundle).await)
+    (blocker, world.start(request).await)
 }
 
 /// Moves the counter to a new block, which no node has stored yet.
@@ -29,10 +29,10 @@ fn advance_block(world: &TestCluster) {
 #[tokio::test(start_paused = true)]
 async fn the_handover_limit_applies_to_paths() {
     let world = world(3).await;
-    let mut held = hold(&world, bundle_spec(&["//a/b"])).await;
+    let mut held = hold(&world, multi_key_spec(&["//a/b"])).await;
     let mut plain_releases = Vec::new();
     for turn in 1..=40 {
-        let waiter = world.start(bundle_spec(&["//a/b"])).await;
+        let waiter = world.start(multi_key_spec(&["//a/b"])).await;
         let sets = world.nodes[0].with(|state| state.sets);
         world.coordinator.release(&held).await.unwrap();
         let grant = waiter.await.unwrap().unwrap();
@@ -51,7 +51,7 @@ async fn the_voters_of_every_key_store_a_ceiling_that_covers_the_token() {
     let world = world(3).await;
     world.nodes[2].hold("a");
     world.nodes[0].hold("b");
-    let (blocker, waiter) = blocked_on_b(&world, bundle_spec(&["a", "b"])).await;
+    let (blocker, waiter) = blocked_on_b(&world, multi_key_spec(&["a", "b"])).await;
     advance_block(&world);
     world.coordinator.release(&blocker).await.unwrap();
     let token = waiter.await.unwrap().unwrap().token.clone().unwrap().get();
@@ -68,12 +68,12 @@ async fn a_failed_counter_raise_grants_only_with_best_effort() {
         let world = world(3).await;
         world.nodes[2].hold("a");
         world.nodes[0].hold("b");
-        let bundle = AcquireSpec {
+        let request = AcquireRequest {
             token_required,
             wait: Duration::from_secs(1),
-            ..bundle_spec(&["a", "b"])
+            ..multi_key_spec(&["a", "b"])
         };
-        let (blocker, waiter) = blocked_on_b(&world, bundle).await;
+        let (blocker, waiter) = blocked_on_b(&world, request).await;
         advance_block(&world);
         // A full server still renews `a`, but cannot store the ceiling.
         world.nodes[0].with(|state| state.server.set_full(true));
@@ -81,7 +81,7 @@ async fn a_failed_counter_raise_grants_only_with_best_effort() {
         match waiter.await.unwrap() {
             Ok(grant) => assert!(!token_required && grant.token.is_err(), "{:?}", grant.token),
             Err(failure) => assert!(
-                token_required && matches!(failure, AcquireFailure::NoToken(_)),
+                token_required && matches!(failure, AcquireError::NoToken(_)),
                 "{failure:?}"
             ),
         }
@@ -94,7 +94,10 @@ async fn retained_keys_keep_their_values_and_retaken_keys_get_new_ones() {
     let blocker = hold(&world, named("b", spec(300_000))).await;
     world.set_delays(&[10, 10, 10]);
     let waiter = world
-        .start(AcquireSpec { request: Some((vec![7; 16], 1)), ..bundle_spec(&["a", "b", "c"]) })
+        .start(AcquireRequest {
+            request_id: Some((vec![7; 16], 1)),
+            ..multi_key_spec(&["a", "b", "c"])
+        })
         .await;
     let value = |key| world.nodes[0].stored(key).pop().map(|(value, _)| value);
     while value("lock:c").is_none() {
@@ -114,8 +117,9 @@ async fn retained_keys_keep_their_values_and_retaken_keys_get_new_ones() {
 async fn losing_a_retained_key_releases_the_keys_after_it() {
     let world = world(3).await;
     hold(&world, named("c", spec(300_000))).await;
-    let _waiter =
-        world.start(AcquireSpec { ttl: spec(3_000).ttl, ..bundle_spec(&["a", "b", "c"]) }).await;
+    let _waiter = world
+        .start(AcquireRequest { ttl: spec(3_000).ttl, ..multi_key_spec(&["a", "b", "c"]) })
+        .await;
     assert_eq!(world.nodes[0].stored("lock:b").len(), 1);
     world.nodes.iter().for_each(|node| node.hold("a"));
     sleep(Duration::from_millis(1_100)).await;
@@ -129,27 +133,27 @@ async fn losing_a_retained_key_releases_the_keys_after_it() {
 #[tokio::test(start_paused = true)]
 async fn a_bundle_blocks_new_readers_only_on_the_key_that_it_waits_for() {
     let world = world(3).await;
-    let reader = |name| named(name, AcquireSpec { mode: HoldMode::Shared, ..spec(300_000) });
+    let reader = |name| named(name, AcquireRequest { mode: HoldMode::Shared, ..spec(300_000) });
     hold(&world, reader("a")).await;
     hold(&world, reader("b")).await;
-    let _waiter = world.start(bundle_spec(&["a", "b"])).await;
+    let _waiter = world.start(multi_key_spec(&["a", "b"])).await;
     sleep(Duration::from_millis(400)).await;
-    assert!(matches!(world.acquire(reader("a")).await, Err(AcquireFailure::Contended { .. })));
+    assert!(matches!(world.acquire(reader("a")).await, Err(AcquireError::Contended { .. })));
     assert!(world.acquire(reader("b")).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_retry_replaces_a_bundle_only_if_it_has_the_same_names() {
     let world = world(3).await;
-    let attempt = |names, number| AcquireSpec {
-        request: Some((vec![7; 16], number)),
+    let attempt = |names, number| AcquireRequest {
+        request_id: Some((vec![7; 16], number)),
         wait: Duration::ZERO,
-        ..bundle_spec(names)
+        ..multi_key_spec(names)
     };
     hold(&world, attempt(&["a", "b"], 1)).await;
     assert!(matches!(
         world.acquire(attempt(&["a", "c"], 2)).await,
-        Err(AcquireFailure::Contended { .. })
+        Err(AcquireError::Contended { .. })
     ));
     assert!(world.acquire(attempt(&["b", "a"], 2)).await.is_ok());
 }
@@ -157,8 +161,8 @@ async fn a_retry_replaces_a_bundle_only_if_it_has_the_same_names() {
 #[tokio::test(start_paused = true)]
 async fn a_minimum_hold_on_a_path_retains_only_the_name() {
     let world = world(3).await;
-    let held = hold(&world, bundle_spec(&["//a/b"])).await;
-    let _waiter = world.start(bundle_spec(&["//a/b"])).await;
+    let held = hold(&world, multi_key_spec(&["//a/b"])).await;
+    let _waiter = world.start(multi_key_spec(&["//a/b"])).await;
     world.coordinator.release_and_keep(&held, Duration::from_secs(5)).await.unwrap();
     assert_eq!(world.coordinator.release(&held).await.unwrap(), ReleaseOutcome::NotHeld);
     let ttls: Vec<_> = world.nodes[0].stored("lock:").into_iter().map(|(_, ttl)| ttl).collect();

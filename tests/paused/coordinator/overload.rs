@@ -21,13 +21,13 @@ async fn slow_world() -> TestCluster {
 fn spawn_burst(
     world: &TestCluster,
     wait: Duration,
-) -> Vec<JoinHandle<Result<Grant, AcquireFailure>>> {
+) -> Vec<JoinHandle<Result<Grant, AcquireError>>> {
     let caller = |number| {
         let (coordinator, name) =
             (world.coordinator.clone(), LockName::new(&format!("crowd/{number}")).unwrap());
-        tokio::spawn(
-            async move { coordinator.acquire(AcquireSpec { name, wait, ..spec(1_000) }).await },
-        )
+        tokio::spawn(async move {
+            coordinator.acquire_lock(AcquireRequest { name, wait, ..spec(1_000) }).await
+        })
     };
     (0..BURST_SIZE).map(caller).collect()
 }
@@ -55,7 +55,7 @@ async fn the_backlog_rejects_short_deadlines_and_does_not_delay_renewals() {
     let held = world.acquire(spec(1_000)).await.unwrap();
     let _crowd = spawn_burst(&world, Duration::ZERO);
     sleep(Duration::from_millis(100)).await;
-    let within = |ms| AcquireSpec {
+    let within = |ms| AcquireRequest {
         name: LockName::new("b").unwrap(),
         deadline: Some(Instant::now() + Duration::from_millis(ms)),
         ..spec(1_000)
@@ -94,7 +94,7 @@ async fn attempts_completed_by_one_reply_get_consecutive_tokens_in_one_call() {
     world.fence.set_delay(20);
     let caller = async |number| {
         let name = LockName::new(&format!("few/{number}")).unwrap();
-        let grant = world.acquire(AcquireSpec { name, ..spec(10_000) }).await.unwrap();
+        let grant = world.acquire(AcquireRequest { name, ..spec(10_000) }).await.unwrap();
         (grant.token.clone().unwrap().get(), Instant::now())
     };
     let got = join_all((0..20).map(caller)).await;
@@ -115,7 +115,7 @@ async fn waiters_whose_locks_become_free_together_keep_their_validity() {
     let attempts_before = node.with(|state| state.sets);
 
     // Without the backlog, the last attempts would wait for five calls, and keep at most 800 ms.
-    let check_grant = async |waiter: JoinHandle<Result<Grant, AcquireFailure>>| {
+    let check_grant = async |waiter: JoinHandle<Result<Grant, AcquireError>>| {
         let grant = waiter.await.unwrap().unwrap();
         let validity = validity_ms(&grant);
         assert!(validity > Some(850), "{validity:?}");
@@ -148,7 +148,7 @@ async fn a_writer_refreshes_its_marker_while_it_waits_for_a_permit() {
     const MARKER: &str = "redlockd:first:lock:a";
     let world = world(1).await;
     let node = &world.nodes[0];
-    hold(&world, AcquireSpec { mode: HoldMode::Shared, ..spec(300_000) }).await;
+    hold(&world, AcquireRequest { mode: HoldMode::Shared, ..spec(300_000) }).await;
     let _writer = world.start(waiting()).await;
 
     // The attempts of the burst keep all permits while they wait for their tokens.

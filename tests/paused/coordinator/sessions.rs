@@ -53,7 +53,8 @@ impl Client {
 
     async fn take_named(&mut self, name: &str, ttl_ms: u64) -> LeaseNumber {
         let name = LockName::new(name).unwrap();
-        let seq = self.send(ClientRequest::Acquire(AcquireSpec { name, ..spec(ttl_ms) }, None));
+        let seq =
+            self.send(ClientRequest::Acquire(AcquireRequest { name, ..spec(ttl_ms) }.into(), None));
         match self.next().await.unwrap().what {
             SessionEvent::Granted(lease) if lease.lease == seq => seq,
             what => panic!("{what:?}"),
@@ -131,7 +132,7 @@ async fn waiting_acquires_do_not_block_other_session_messages() {
     let lease = client.take(1_000).await;
     for _ in 0..90 {
         client.send(ClientRequest::Acquire(
-            AcquireSpec { wait: Duration::from_secs(3_000), ..spec(10_000) },
+            AcquireRequest { wait: Duration::from_secs(3_000), ..spec(10_000) }.into(),
             None,
         ));
     }
@@ -159,7 +160,7 @@ async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
     let (mut holder, mut waiter) = (Client::of(&world), Client::of(&world));
     let lease = holder.take(10_000).await;
     let wanted = waiter.send(ClientRequest::Acquire(
-        AcquireSpec { wait: Duration::from_secs(3_000), ..spec(10_000) },
+        AcquireRequest { wait: Duration::from_secs(3_000), ..spec(10_000) }.into(),
         None,
     ));
     let start = Instant::now();

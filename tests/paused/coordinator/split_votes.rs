@@ -19,7 +19,7 @@ async fn a_free_lock_and_a_held_lock_cost_one_attempt() {
     let world = world(3).await;
     world.acquire(named("free", spec(10_000))).await.ok().unwrap().delivered();
     world.nodes[..2].iter().for_each(|node| node.hold("a"));
-    assert!(matches!(world.acquire(spec(10_000)).await, Err(AcquireFailure::Contended { .. })));
+    assert!(matches!(world.acquire(spec(10_000)).await, Err(AcquireError::Contended { .. })));
     sleep(Duration::from_secs(5)).await;
     assert_eq!(sets(&world), [2; 3]);
 }
@@ -39,9 +39,9 @@ async fn a_vote_that_stays_split_is_an_error() {
         let world = world(3).await;
         split(&world);
         let start = Instant::now();
-        let failure = world.acquire(AcquireSpec { wait, ..spec(10_000) }).await.err().unwrap();
+        let failure = world.acquire(AcquireRequest { wait, ..spec(10_000) }).await.err().unwrap();
         assert!(
-            matches!(&failure, AcquireFailure::NoQuorum(error) if error.is_split_vote()),
+            matches!(&failure, AcquireError::NoQuorum(error) if error.is_split_vote()),
             "{failure:?}"
         );
         assert!(ms_since(start) < 1_000);
@@ -54,5 +54,5 @@ async fn a_holder_on_one_node_may_have_a_quorum_with_a_silent_one() {
     let world = world(3).await;
     world.nodes[0].hold("a");
     world.set_delays(&[0, 0, 60_000]);
-    assert!(matches!(world.acquire(spec(1_000)).await, Err(AcquireFailure::Contended { .. })));
+    assert!(matches!(world.acquire(spec(1_000)).await, Err(AcquireError::Contended { .. })));
 }

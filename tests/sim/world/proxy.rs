@@ -9,8 +9,7 @@ use futures::future::{BoxFuture, select};
 use redlockd_api::admission;
 use redlockd_api::api::convert::slot;
 use redlockd_api::session::SessionManager;
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
-use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId};
 use redlockd_cluster::coordinator::node_recovery::NodeRecovery;
@@ -22,7 +21,6 @@ use redlockd_cluster::metrics::{Metrics, Registry};
 use redlockd_cluster::node::link::{LinkConfig, LinkObserver, NodeLink};
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
 use redlockd_cluster::node::time_and_random::Env;
-use redlockd_cluster::trace::Trace;
 use redlockd_engine::keyspace::multi_key::{self, KeyToLock};
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::validity::{DriftFactor, Validity};
@@ -139,27 +137,18 @@ pub fn exclusive(name: &str, client: &str, ttl: Ttl) -> LockRequest {
 
 impl LockRequest {
     /// Converts the request into the coordinator's form, with `received` as its arrival time.
-    pub fn spec(&self, received: Instant) -> AcquireSpec {
-        AcquireSpec {
-            bundle: self.bundle(),
-            about: std::sync::Arc::default(),
-            name: self.name.clone(),
+    pub fn spec(&self, received: Instant) -> AcquireRequest {
+        AcquireRequest {
+            keys: self.keys(),
             slots: self.slots,
             mode: self.mode,
-            ttl: self.ttl,
             wait: self.wait,
-            owner: None,
-            token_required: true,
-            request: self.request.clone(),
-            min_validity_ms: 1,
-            received,
-            deadline: None,
-            trace: Trace::default(),
-            half: Default::default(),
+            request_id: self.request.clone(),
+            ..AcquireRequest::new(self.name.clone(), self.ttl, Arc::default(), received)
         }
     }
 
-    fn bundle(&self) -> Option<Arc<[KeyToLock]>> {
+    fn keys(&self) -> Option<Arc<[KeyToLock]>> {
         let names: Vec<LockName> = std::iter::once(&self.name).chain(&self.more).cloned().collect();
         let keys = multi_key::required_keys(&names, self.mode, self.slots, self.subtree);
         (keys.len() > 1).then(|| keys.into())
@@ -507,17 +496,16 @@ impl Proxy {
         let allowance = want.wait + SPLIT_VOTE_ALLOWANCE + RESPONSE_ALLOWANCE;
         let entered =
             self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), allowance);
-        let spec = want.spec(received);
+        let mut spec = want.spec(received);
+        spec.options.hold_for = want.hold_for;
         // A multi-key request waits in several queues in turn, so its order is not checked.
-        let waits_for_one = !want.wait.is_zero() && spec.bundle.is_none();
+        let waits_for_one = !want.wait.is_zero() && spec.keys.is_none();
         // A retry bypasses the queue to take over the lock of its earlier attempt.
-        let is_retry = spec.request.as_ref().is_some_and(|(_, attempt)| *attempt > 1);
+        let is_retry = spec.request_id.as_ref().is_some_and(|(_, attempt)| *attempt > 1);
         let mut waits = (waits_for_one && !is_retry).then(|| self.record_wait(want));
-        let mut options = AcquireOptions::default();
-        options.hold_for = want.hold_for;
         let outcome = tokio::select! {
             biased;
-            outcome = self.coordinator.acquire_with_options(spec, options) => outcome,
+            outcome = self.coordinator.acquire_lock(spec) => outcome,
             () = cancel.cancelled() => {
                 drop(entered);
                 return None;
@@ -795,16 +783,16 @@ fn is_superseded(landed: &BTreeMap<String, Vec<RunTime>>, value: &str) -> bool {
     same.filter(|other| *other != value).any(|other| superseding(value, other) == value)
 }
 
-pub fn label(failure: &AcquireFailure) -> &'static str {
+pub fn label(failure: &AcquireError) -> &'static str {
     match failure {
-        AcquireFailure::Contended { .. } => "contended",
-        AcquireFailure::LineFull(_) => "line full",
-        AcquireFailure::Overloaded { .. } => "overloaded",
-        AcquireFailure::NoQuorum(_) => "no quorum",
-        AcquireFailure::NoToken(_) => "no token",
-        AcquireFailure::TooLate { .. } => "too late",
-        AcquireFailure::Deadline => "deadline",
-        AcquireFailure::Circle(_) => "circle",
-        AcquireFailure::Draining => "draining",
+        AcquireError::Contended { .. } => "contended",
+        AcquireError::QueueFull(_) => "line full",
+        AcquireError::Overloaded { .. } => "overloaded",
+        AcquireError::NoQuorum(_) => "no quorum",
+        AcquireError::NoToken(_) => "no token",
+        AcquireError::TooLate { .. } => "too late",
+        AcquireError::Deadline => "deadline",
+        AcquireError::Deadlock(_) => "circle",
+        AcquireError::Draining => "draining",
     }
 }

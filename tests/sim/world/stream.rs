@@ -319,7 +319,7 @@ impl ProxyEnd {
                     format!("acquire {} by {}", want.name.as_str(), want.client),
                     want.wait,
                 );
-                ClientRequest::Acquire(want.spec(received), max_hold)
+                ClientRequest::Acquire(want.spec(received).into(), max_hold)
             }
             SessionCommand::Adopt { id, ttl, attempt, max_hold, .. } => {
                 self.open_call(
@@ -573,7 +573,7 @@ impl ProxyEnd {
 
 fn label(failure: &RequestError) -> &'static str {
     match failure {
-        RequestError::Acquire(failure) => super::proxy::label(failure),
+        RequestError::Acquire(failure) => super::proxy::label(&failure.clone().into()),
         RequestError::NoQuorum(_) => "no quorum",
         RequestError::Cancelled => "cancelled",
         RequestError::Invalid(_) => "invalid",

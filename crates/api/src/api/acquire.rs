@@ -3,7 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, Grant};
+use redlockd_cluster::coordinator::acquire::grant::Grant;
+use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::admission::permissions::Permission;
 
@@ -60,23 +61,24 @@ impl Api {
         let caller_info = acquire_options::caller_info(&message, &self.caller_info, authorizer)?;
         let options =
             acquire_options::parse(&message, self.max_hold, authorizer, &self.coordinator)?;
-        let mut spec = convert::acquire(
+        let mut spec = convert::acquire_request(
             message,
             caller_info,
             &self.coordinator.clamp_ttls(authorizer.ttls(&self.ttls)),
             received,
             deadline,
         )?;
+        spec.options = options;
 
         authorizer.may_all(Permission::Lock, spec.names())?;
-        if spec.bundle.is_some() {
+        if spec.keys.is_some() {
             node_groups::check_same_group(&self.coordinator, spec.names())?;
         }
 
         if queueing == Queueing::Forbidden && !spec.wait.is_zero() {
             // A multi-key request has a queue per key, and a takeover waits for the revoked lease.
-            if spec.bundle.is_some()
-                || spec.about.takes_over
+            if spec.keys.is_some()
+                || spec.caller.takes_over
                 || self.coordinator.waiters(&spec.name) > 0
             {
                 return Ok(((proto::AcquireResponse::default(), None), RequestOutcome::Contended));
@@ -85,24 +87,31 @@ impl Api {
         }
 
         spec.trace.clone_from(trace);
-        if let Some((request_id, _)) = &mut spec.request {
+        if let Some((request_id, _)) = &mut spec.request_id {
             authorizer.scope_request_id(request_id);
         }
         let ttl = spec.ttl;
         let requested = if spec.slots == 1 { Some(spec.name.clone()) } else { None };
 
-        let outcome = if spec.about.takes_over {
+        let outcome = if spec.caller.takes_over {
             authorizer.may(Permission::Force, spec.name.as_str())?;
-            Box::pin(self.sessions.take_over_with_options(spec, options, authorizer)).await?
+            Box::pin(self.sessions.take_over_lock(spec, authorizer)).await?
         } else {
-            self.coordinator.acquire_with_options(spec, options).await
+            self.coordinator.acquire_lock(spec).await
         };
 
         let grant = match outcome {
             Ok(grant) => grant.with_observer(authorizer.clone()),
-            Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
+            Err(AcquireError::Contended {
+                owner,
+                retry_after,
+                shared_holders,
+                position,
+                name,
+                ..
+            }) => {
                 let mut contended =
-                    convert::contended(owner, retry_after, sharers, line, name.as_ref());
+                    convert::contended(owner, retry_after, shared_holders, position, name.as_ref());
                 // The blocking name can be an ancestor that the caller may not see.
                 if !options.abandon
                     && let Some(blocking) = name.or(requested)
@@ -127,7 +136,7 @@ impl Api {
         // Recompute the validity as late as possible.
         let Some((validity, served_for)) = grant.answer() else {
             let elapsed = self.coordinator.now() - received;
-            return Err(AcquireFailure::TooLate { elapsed, ttl }.into());
+            return Err(AcquireError::TooLate { elapsed, ttl }.into());
         };
         let mut response = convert::granted(&grant, validity, served_for);
         if let Some(proto::acquire_response::Outcome::Granted(granted)) = &mut response.outcome {

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
-use redlockd_cluster::coordinator::acquire::request::Deadlock;
+use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::coordinator::{NoQuorum, NoQuorumCause, NodeDiagnostic};
 use redlockd_cluster::metrics::RequestOutcome;
 use redlockd_engine::waiting::deadlock::{DeadlockCycle, DeadlockParticipant};
@@ -346,18 +345,18 @@ impl From<LimitExceeded> for ApiError {
 /// Converts a failed acquire to an API error.
 ///
 /// Contention is a regular response and is handled before this conversion.
-impl From<AcquireFailure> for ApiError {
-    fn from(failure: AcquireFailure) -> Self {
+impl From<AcquireError> for ApiError {
+    fn from(failure: AcquireError) -> Self {
         match failure {
-            AcquireFailure::NoQuorum(no_quorum) => no_quorum.into(),
-            AcquireFailure::NoToken(diagnostic) => Self::unavailable(
+            AcquireError::NoQuorum(no_quorum) => no_quorum.into(),
+            AcquireError::NoToken(diagnostic) => Self::unavailable(
                 UnavailableCause::NoFencingToken,
                 "no fencing token: the fencing counter did not respond, so the lock is being \
                  released. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is \
                  acceptable",
                 vec![diagnostic],
             ),
-            AcquireFailure::TooLate { elapsed, ttl } => Self::unavailable(
+            AcquireError::TooLate { elapsed, ttl } => Self::unavailable(
                 UnavailableCause::TooLate,
                 format!(
                     "lock acquired too late: acquiring took {} ms of the {} ms TTL, so the \
@@ -369,11 +368,11 @@ impl From<AcquireFailure> for ApiError {
                 Vec::new(),
             ),
 
-            Deadlock(cycle) => Self::deadlock(&cycle),
-            AcquireFailure::Draining => Self::draining(),
-            AcquireFailure::Deadline => Self::deadline_exceeded(),
+            AcquireError::Deadlock(cycle) => Self::deadlock(&cycle),
+            AcquireError::Draining => Self::draining(),
+            AcquireError::Deadline => Self::deadline_exceeded(),
 
-            AcquireFailure::LineFull(QueueFull { waiters, expected }) => {
+            AcquireError::QueueFull(QueueFull { waiters, expected }) => {
                 let message = format!(
                     "the wait queue for this lock is full: {waiters} callers are waiting on this \
                      proxy (limits.max_waiters_per_name); nothing was done"
@@ -383,7 +382,7 @@ impl From<AcquireFailure> for ApiError {
                     ..Self::exhausted(message)
                 }
             }
-            AcquireFailure::Overloaded { expected } => {
+            AcquireError::Overloaded { expected } => {
                 let message = format!(
                     "this proxy is overloaded: the request would be queued for about {} ms, which \
                      is too long for its deadline; nothing was done. Retry later or use another \
@@ -394,7 +393,7 @@ impl From<AcquireFailure> for ApiError {
             }
 
             // Not reached in practice: callers turn contention into a regular response first.
-            AcquireFailure::Contended { .. } => Self::unavailable(
+            AcquireError::Contended { .. } => Self::unavailable(
                 UnavailableCause::Contended,
                 "the lock is held by another caller",
                 Vec::new(),

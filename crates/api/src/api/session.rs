@@ -31,9 +31,9 @@ use crate::proto::session_request::Message as ClientMessage;
 use crate::proto::session_response::Message as ProxyMessage;
 use crate::proto::{self, proto_duration};
 use crate::session::{
-    ClientInput, ClientRequest, InvalidField, MAX_LEASES, MAX_PENDING_REQUESTS, MAX_REATTACH,
-    Message, RequestError as SessionFailure, Response, SessionEndReason, SessionEvent,
-    SessionLeaseInfo, SessionOptions, SessionOutbox,
+    InvalidField, MAX_LEASES, MAX_PENDING_REQUESTS, MAX_REATTACH, RequestError as SessionFailure,
+    Response, SessionCommand, SessionEndReason, SessionEvent, SessionInput, SessionLeaseInfo,
+    SessionMessage, SessionOptions, SessionOutbox,
 };
 use crate::telemetry::otlp::Tracer;
 
@@ -77,7 +77,7 @@ impl Api {
 
         let mut guard = self.admission.begin_request(Rpc::Session, received);
         // The rate limit does not apply, because a client may need the session to keep its leases.
-        let opened = self.sessions.open_with_options(
+        let opened = self.sessions.spawn_session(
             input.map(move |input| decoder.decode(input)).boxed(),
             self.caller.clone(),
             authorizer,
@@ -113,19 +113,17 @@ struct InputDecoder {
 }
 
 impl InputDecoder {
-    fn decode(&mut self, input: SessionStreamInput) -> (ClientInput, AcquireOptions) {
+    fn decode(&mut self, input: SessionStreamInput) -> SessionInput {
         match input {
             SessionStreamInput::Message(message) => self.decode_message(message),
             // HAProxy reports a failed client connection as a half-closed stream.
-            SessionStreamInput::Ended if self.needs_close_message => {
-                (ClientInput::Broken, AcquireOptions::default())
-            }
-            SessionStreamInput::Ended => (ClientInput::Ended, AcquireOptions::default()),
+            SessionStreamInput::Ended if self.needs_close_message => SessionInput::Broken,
+            SessionStreamInput::Ended => SessionInput::Ended,
             SessionStreamInput::Broken(why) => {
                 if let Some(why) = why {
                     drop(self.stream_error.set(why));
                 }
-                (ClientInput::Broken, AcquireOptions::default())
+                SessionInput::Broken
             }
         }
     }
@@ -133,7 +131,7 @@ impl InputDecoder {
     fn decode_message(
         &mut self,
         proto::SessionRequest { seq, message }: proto::SessionRequest,
-    ) -> (ClientInput, AcquireOptions) {
+    ) -> SessionInput {
         if let Some(ClientMessage::Open(open)) = &message {
             self.needs_close_message |= open.explicit_close;
         }
@@ -154,21 +152,19 @@ impl InputDecoder {
 
         let received = self.coordinator.now();
         let mut request = request(message, &self.authorizer, &self.caller_info, &ttls, received)
-            .unwrap_or_else(ClientRequest::Invalid);
-        let options = match options {
-            Ok(options) => options,
-            Err(invalid) => {
-                request = ClientRequest::Invalid(invalid);
-                AcquireOptions::default()
-            }
-        };
+            .unwrap_or_else(SessionCommand::Invalid);
+        match (options, &mut request) {
+            (Err(invalid), _) => request = SessionCommand::Invalid(invalid),
+            (Ok(options), SessionCommand::Acquire { spec, .. }) => spec.options = options,
+            (Ok(_), _) => {}
+        }
 
         if let Some(tracer) = &self.tracer
-            && let ClientRequest::Acquire(spec, _) = &mut request
+            && let SessionCommand::Acquire { spec, .. } = &mut request
         {
             spec.trace = tracer.trace_session_message(received);
         }
-        (ClientInput::Message(Message { seq, received, request }), options)
+        SessionInput::Message(SessionMessage { seq, received, request })
     }
 }
 
@@ -178,7 +174,7 @@ fn request(
     caller_info: &Arc<CallerInfo>,
     ttls: &TtlBounds,
     received: Instant,
-) -> Result<ClientRequest, InvalidField> {
+) -> Result<SessionCommand, InvalidField> {
     Ok(match message {
         None => {
             return Err(invalid_field(
@@ -186,7 +182,7 @@ fn request(
                 "the session message is empty, or has a type that this proxy does not support",
             ));
         }
-        Some(ClientMessage::Open(open)) => ClientRequest::Open(options(open)?),
+        Some(ClientMessage::Open(open)) => SessionCommand::Open(options(open)?),
         Some(ClientMessage::Acquire(acquire)) => {
             let acquire_request = acquire.request.ok_or_else(|| {
                 invalid_field(
@@ -197,7 +193,8 @@ fn request(
             })?;
             let caller_info =
                 acquire_options::caller_info(&acquire_request, caller_info, authorizer)?;
-            let spec = convert::acquire(acquire_request, caller_info, ttls, received, None)?;
+            let spec =
+                convert::acquire_request(acquire_request, caller_info, ttls, received, None)?;
 
             let max_hold = max_hold(acquire.max_hold)?;
             if let Some(hold) = max_hold
@@ -210,24 +207,25 @@ fn request(
                 );
                 return Err(invalid_field("max_hold", problem));
             }
-            ClientRequest::Acquire(spec, max_hold)
+            SessionCommand::Acquire { spec, max_hold }
         }
-        Some(ClientMessage::Adopt(adopt)) => ClientRequest::Adopt {
+        Some(ClientMessage::Adopt(adopt)) => SessionCommand::Adopt {
             id: convert::lock_id(&adopt.lock_id)?,
             ttl: convert::renewal_ttl(adopt.ttl, ttls)?,
             attempt: convert::attempt(adopt.attempt)?,
             max_hold: max_hold(adopt.max_hold)?,
         },
-        Some(ClientMessage::Release(release)) => {
-            ClientRequest::Release(release.lease, convert::keep_for_any_hold(release.keep_for)?)
-        }
+        Some(ClientMessage::Release(release)) => SessionCommand::Release {
+            lease: release.lease,
+            keep_for: convert::keep_for_any_hold(release.keep_for)?,
+        },
         Some(ClientMessage::Renew(renew)) => {
             let ttl = renew.ttl.map(|ttl| convert::renewal_ttl(Some(ttl), ttls)).transpose()?;
-            ClientRequest::Renew(renew.lease, ttl, renew.downgrade)
+            SessionCommand::Renew { lease: renew.lease, ttl, downgrade: renew.downgrade }
         }
-        Some(ClientMessage::Cancel(cancel)) => ClientRequest::Cancel(cancel.acquire),
-        Some(ClientMessage::KeepAlive(_)) => ClientRequest::KeepAlive,
-        Some(ClientMessage::Close(_)) => ClientRequest::Close,
+        Some(ClientMessage::Cancel(cancel)) => SessionCommand::Cancel(cancel.acquire),
+        Some(ClientMessage::KeepAlive(_)) => SessionCommand::KeepAlive,
+        Some(ClientMessage::Close(_)) => SessionCommand::Close,
     })
 }
 

@@ -33,6 +33,7 @@ pub(crate) mod api {
 
 pub(crate) mod api_convert {
     pub use crate::api::convert::proto_mode as mode_name;
+    pub use crate::compat::acquire::acquire;
 }
 
 pub(crate) mod api_error {
@@ -52,12 +53,14 @@ pub(crate) mod api_watch {
 }
 
 pub(crate) mod session {
+    pub use crate::compat::session_input::{
+        ClientInput, ClientInput as Inbound, ClientRequest, ClientRequest as Request, Message,
+    };
     pub use crate::session::{
-        ClientInput as Inbound, ClientRequest as Request, InvalidField as BadField,
-        KEEP_FOR_UNSUPPORTED as NOT_KEPT, LeaseAtRisk as AtRisk, MAX_LEASES_PER_MESSAGE as LISTED,
-        MAX_PENDING_REQUESTS as UNANSWERED, MAX_REATTACH as LONGEST_REATTACH,
-        RequestError as Failure, Response as Told, SessionEndReason as End, SessionEvent as What,
-        SessionLeaseInfo as LeaseView, SessionManager as Sessions, SessionOptions as Options,
-        SessionOutbox as Outbox,
+        InvalidField as BadField, KEEP_FOR_UNSUPPORTED as NOT_KEPT, LeaseAtRisk as AtRisk,
+        MAX_LEASES_PER_MESSAGE as LISTED, MAX_PENDING_REQUESTS as UNANSWERED,
+        MAX_REATTACH as LONGEST_REATTACH, RequestError as Failure, Response as Told,
+        SessionEndReason as End, SessionEvent as What, SessionLeaseInfo as LeaseView,
+        SessionManager as Sessions, SessionOptions as Options, SessionOutbox as Outbox,
     };
 }

@@ -11,13 +11,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
-use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
+use redlockd_cluster::coordinator::acquire::grant::Grant;
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireFailure};
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
@@ -35,6 +34,7 @@ use crate::admission::{
 };
 
 mod at_risk_leases;
+mod input;
 pub(crate) mod lease_checks;
 mod operation_results;
 mod renewal;
@@ -45,6 +45,7 @@ mod task;
 mod throttle;
 
 use at_risk_leases::AtRiskLeaseTracker;
+pub(crate) use input::{SessionCommand, SessionInput, SessionMessage};
 pub use revoke::Revocation;
 pub(crate) use revoke::RevokeError;
 pub use state::{
@@ -85,49 +86,6 @@ pub type Seq = u64;
 
 /// The ID of a lease within its session: the sequence number of the message that requested it.
 pub type LeaseNumber = Seq;
-
-/// A decoded message from a session's client.
-pub struct Message {
-    /// The client's sequence number.
-    pub seq: Seq,
-    /// The time at which the proxy received the message.
-    pub received: Instant,
-    /// The requested operation.
-    pub request: ClientRequest,
-}
-
-/// An operation that a client requests on a session stream.
-pub enum ClientRequest {
-    /// Configures a new session or resumes an earlier one.
-    Open(SessionOptions),
-    /// Acquires a lock, with an optional maximum hold time.
-    Acquire(AcquireSpec, Option<Duration>),
-    /// Moves an existing lease into this session, for example after its proxy failed.
-    Adopt {
-        /// The lease's current lock ID.
-        id: LockId,
-        /// The TTL to use from now on.
-        ttl: Ttl,
-        /// The client's attempt number, which increases with each retry.
-        attempt: u32,
-        /// Maximum time to hold the lease. `None` means no limit.
-        max_hold: Option<Duration>,
-    },
-    /// Releases a lease. The lock then stays unavailable to others for the given duration.
-    Release(LeaseNumber, Duration),
-    /// Renews a lease now, optionally with a new TTL.
-    ///
-    /// If the `bool` is `true`, this also downgrades the lock from exclusive to shared.
-    Renew(LeaseNumber, Option<Ttl>, bool),
-    /// Cancels the pending acquire with this sequence number.
-    Cancel(Seq),
-    /// Signals that the client is alive, so that renewals continue.
-    KeepAlive,
-    /// Releases all leases and ends the session.
-    Close,
-    /// A message that failed validation.
-    Invalid(InvalidField),
-}
 
 /// Session options that the client sends in its `Open` message.
 #[derive(Clone, Debug, Default)]
@@ -184,21 +142,8 @@ pub enum RequestError {
     Unwritten(AuditWriteError),
 }
 
-/// An input to a session from the client's side of the stream.
-#[expect(clippy::large_enum_variant, reason = "nearly all values are messages, and none is stored")]
-pub enum ClientInput {
-    /// A decoded request message.
-    Message(Message),
-    /// The client half-closed the stream cleanly.
-    Ended,
-    /// The stream was reset or the connection was lost.
-    Broken,
-}
-
 /// The stream of inputs from a session's client.
-///
-/// The `AcquireOptions` are used only if the input is an acquire request.
-type Inbox = BoxStream<'static, (ClientInput, AcquireOptions)>;
+type Inbox = BoxStream<'static, SessionInput>;
 
 /// The registry of a proxy's sessions and the resources that they share.
 pub struct SessionManager {
@@ -246,24 +191,9 @@ impl SessionManager {
 
     /// Spawns a session that reads from `inbox`, and returns its responses. Fails if the session
     /// limit is reached.
-    pub fn open(
-        self: &Arc<Self>,
-        inbox: BoxStream<'static, ClientInput>,
-        caller: CallerResourceUsage,
-        authorizer: CallerAuthorizer,
-    ) -> Result<SessionOutbox, LimitExceeded> {
-        self.open_with_options(
-            inbox.map(|input| (input, AcquireOptions::default())).boxed(),
-            caller,
-            authorizer,
-            Ttl::LONGEST,
-        )
-    }
-
-    /// Spawns a session like [`Self::open`], but `inbox` also carries the options of each acquire.
     ///
     /// `max_ttl` caps the TTL of the leases that the session renews or that are moved into it.
-    pub(crate) fn open_with_options(
+    pub(crate) fn spawn_session(
         self: &Arc<Self>,
         inbox: Inbox,
         caller: CallerResourceUsage,
@@ -409,7 +339,7 @@ struct PendingRequest {
 /// An event that wakes a session's task.
 enum SessionTaskEvent {
     CompletedOperation(CompletedOperation),
-    ClientInput(ClientInput, AcquireOptions),
+    Input(SessionInput),
     Resume(ResumeRequest),
     ReaderChanged,
     Drain,
@@ -451,7 +381,7 @@ struct Session {
     work: FuturesUnordered<BoxFuture<'static, CompletedOperation>>,
     pending_requests: usize,
     /// Result channels of the acquires in flight. Dropping a receiver cancels its acquire.
-    acquires: BTreeMap<Seq, oneshot::Receiver<Result<Grant, AcquireFailure>>>,
+    acquires: BTreeMap<Seq, oneshot::Receiver<Result<Grant, AcquireError>>>,
     /// The session's leases, ordered by the time at which each must next be renewed or checked for
     /// expiry.
     due: BTreeSet<(CompactInstant, LeaseNumber)>,

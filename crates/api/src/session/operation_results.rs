@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, Deadlock};
+use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::metrics::RequestOutcome;
@@ -175,31 +175,13 @@ impl Session {
                 self.shared.push_event(PendingEvent::Granted(seq));
                 RequestOutcome::Granted
             }
-            Some(Ok(Err(AcquireFailure::Contended {
-                owner,
-                retry_after,
-                sharers,
-                line,
-                name,
-                ..
-            }))) => {
-                self.send_event(SessionEvent::Contended {
-                    acquire: seq,
-                    owner,
-                    retry_after,
-                    sharers,
-                    line,
-                    name,
-                });
-                RequestOutcome::Contended
-            }
             Some(Ok(Err(failure))) => {
                 let outcome = outcome_of(&failure);
-                self.fail(seq, RequestError::Acquire(failure));
+                self.send_event(SessionEvent::not_granted(seq, failure));
                 outcome
             }
             Some(Err(_)) => {
-                self.fail(seq, RequestError::Acquire(AcquireFailure::Draining));
+                self.fail(seq, RequestError::acquire(AcquireError::Draining));
                 RequestOutcome::Unavailable
             }
             None => RequestOutcome::Cancelled,
@@ -271,17 +253,17 @@ impl Session {
     }
 }
 
-fn outcome_of(failure: &AcquireFailure) -> RequestOutcome {
+fn outcome_of(failure: &AcquireError) -> RequestOutcome {
     match failure {
-        AcquireFailure::Contended { .. } => RequestOutcome::Contended,
-        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => {
+        AcquireError::Contended { .. } => RequestOutcome::Contended,
+        AcquireError::QueueFull(_) | AcquireError::Overloaded { .. } => {
             RequestOutcome::ResourceExhausted
         }
-        AcquireFailure::Deadline => RequestOutcome::DeadlineExceeded,
-        Deadlock(_) => RequestOutcome::Deadlock,
-        AcquireFailure::NoQuorum(_)
-        | AcquireFailure::NoToken(_)
-        | AcquireFailure::TooLate { .. }
-        | AcquireFailure::Draining => RequestOutcome::Unavailable,
+        AcquireError::Deadline => RequestOutcome::DeadlineExceeded,
+        AcquireError::Deadlock(_) => RequestOutcome::Deadlock,
+        AcquireError::NoQuorum(_)
+        | AcquireError::NoToken(_)
+        | AcquireError::TooLate { .. }
+        | AcquireError::Draining => RequestOutcome::Unavailable,
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::attempt::AcquireFailure;
+use redlockd_cluster::coordinator::acquire::request::AcquireError;
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::LeaseStatus;
 use redlockd_cluster::coordinator::{NodeDiagnostic, ServerHealth};
@@ -245,8 +245,8 @@ impl Session {
         if entry.grant.is_some() {
             // The grant was never delivered. Dropping it releases the lock.
             let elapsed = self.coordinator.now() - started;
-            let failure = AcquireFailure::TooLate { elapsed, ttl };
-            return self.fail(lease, RequestError::Acquire(failure));
+            let failure = AcquireError::TooLate { elapsed, ttl };
+            return self.fail(lease, RequestError::acquire(failure));
         }
 
         // After a host suspension the remaining validity is unknown, so report none.

@@ -5,9 +5,7 @@
 
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::request::{
-    AcquireFailure, AcquireOptions, AcquireSpec,
-};
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::metrics::Rpc;
@@ -33,7 +31,7 @@ impl Session {
     /// requests. Returns `true` if it was rejected.
     pub(super) fn reject_if_unavailable(&self, seq: Seq) -> bool {
         let why = if self.coordinator.is_draining() {
-            RequestError::Acquire(AcquireFailure::Draining)
+            RequestError::acquire(AcquireError::Draining)
         } else if !self.is_below_lease_limit() {
             RequestError::TooManyLeases
         } else if self.pending_requests >= MAX_PENDING_REQUESTS {
@@ -75,12 +73,11 @@ impl Session {
     pub(super) fn acquire(
         &mut self,
         pending: PendingRequest,
-        spec: AcquireSpec,
-        options: AcquireOptions,
+        spec: AcquireRequest,
         max_hold: Option<Duration>,
     ) {
-        let mut spec = AcquireSpec { ttl: cap_ttl(spec.ttl, max_hold), ..spec };
-        if let Some((request_id, _)) = &mut spec.request {
+        let mut spec = AcquireRequest { ttl: cap_ttl(spec.ttl, max_hold), ..spec };
+        if let Some((request_id, _)) = &mut spec.request_id {
             self.authorizer.scope_request_id(request_id);
         }
 
@@ -89,12 +86,12 @@ impl Session {
         {
             return;
         }
-        if spec.about.takes_over
+        if spec.caller.takes_over
             && let Err(denied) = self.authorizer.may(Permission::Force, spec.name.as_str())
         {
             return self.fail(pending.seq, RequestError::Denied(denied));
         }
-        if spec.bundle.is_some()
+        if spec.keys.is_some()
             && let Some((one, other)) = self.coordinator.find_split_names(spec.names())
         {
             let problem = format!(
@@ -119,14 +116,14 @@ impl Session {
 
         let coordinator = self.coordinator.clone();
         let ttl = spec.ttl;
-        if spec.about.takes_over {
+        if spec.caller.takes_over {
             let sessions = self.sessions.clone();
             let authorizer = self.authorizer.clone();
             return self.work.push(Box::pin(async move {
                 tokio::select! {
                     biased;
                     () = sender.closed() => {}
-                    taken = sessions.take_over_with_options(spec, options, &authorizer) => match taken {
+                    taken = sessions.take_over_lock(spec, &authorizer) => match taken {
                         Ok(outcome) => drop(sender.send(outcome)),
                         Err(why) => return CompletedOperation::AuditFailed { pending, guard, why },
                     },
@@ -136,7 +133,7 @@ impl Session {
         }
 
         self.work.push(Box::pin(async move {
-            coordinator.acquire_and_send(spec, options, sender).await;
+            coordinator.acquire_lock_with_reply(spec, sender).await;
             CompletedOperation::Acquired { pending, guard, ttl, max_hold }
         }));
     }

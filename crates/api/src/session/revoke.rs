@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
+use redlockd_cluster::coordinator::acquire::grant::Grant;
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use redlockd_cluster::coordinator::holder_queries::HolderInfo;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome, RevokedLease};
 use redlockd_engine::keyspace::multi_key::is_path;
@@ -20,7 +21,6 @@ use tracing::warn;
 use super::SessionManager;
 use crate::access::AccessDenied;
 use crate::access::authorization::{AuditWriteError, CallerAuthorizer};
-use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 
 /// Maximum number of attempts to revoke a lock. A retry is needed when the lock's
 /// holder changes during an attempt.
@@ -177,24 +177,14 @@ impl SessionManager {
     ///
     /// An ordinary acquire is attempted before revoking, so that a retried request does not revoke
     /// the lease that it already obtained.
-    pub async fn take_over(
+    pub(crate) async fn take_over_lock(
         &self,
-        spec: AcquireSpec,
+        spec: AcquireRequest,
         by: &CallerAuthorizer,
-    ) -> Result<Result<Grant, AcquireFailure>, AuditWriteError> {
-        self.take_over_with_options(spec, AcquireOptions::default(), by).await
-    }
-
-    /// Acquires a lock like [`Self::take_over`], with additional acquire options.
-    pub(crate) async fn take_over_with_options(
-        &self,
-        spec: AcquireSpec,
-        options: AcquireOptions,
-        by: &CallerAuthorizer,
-    ) -> Result<Result<Grant, AcquireFailure>, AuditWriteError> {
-        let without_wait = AcquireSpec { wait: Duration::ZERO, ..spec.clone() };
-        match self.coordinator.acquire_with_options(without_wait, options).await {
-            Err(AcquireFailure::Contended { .. }) => {}
+    ) -> Result<Result<Grant, AcquireError>, AuditWriteError> {
+        let without_wait = AcquireRequest { wait: Duration::ZERO, ..spec.clone() };
+        match self.coordinator.acquire_lock(without_wait).await {
+            Err(AcquireError::Contended { .. }) => {}
             outcome => return Ok(outcome),
         }
 
@@ -209,8 +199,8 @@ impl SessionManager {
             manner: RevokeMode::RunsOut,
         };
         Ok(match self.revoke(&revocation, by).await? {
-            Ok(_) => self.coordinator.acquire_with_options(spec, options).await,
-            Err(no_quorum) => Err(AcquireFailure::NoQuorum(no_quorum)),
+            Ok(_) => self.coordinator.acquire_lock(spec).await,
+            Err(no_quorum) => Err(AcquireError::NoQuorum(no_quorum)),
         })
     }
 

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, Grant};
-use redlockd_cluster::coordinator::acquire::request::QueuePosition;
+use redlockd_cluster::coordinator::acquire::grant::Grant;
+use redlockd_cluster::coordinator::acquire::request::{AcquireError, QueuePosition};
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::renewal_schedule::{CompactInstant, RenewalBlocker, RenewalSchedule};
@@ -479,7 +479,7 @@ fn lease_info(
 fn too_late(grant: Option<Box<Grant>>, ttl: Ttl, now: Instant) -> RequestError {
     let elapsed =
         grant.map_or(ttl.as_duration(), |grant| now.saturating_duration_since(grant.started()));
-    RequestError::Acquire(AcquireFailure::TooLate { elapsed, ttl })
+    RequestError::acquire(AcquireError::TooLate { elapsed, ttl })
 }
 
 /// The queue from which the gRPC layer reads a session's responses. Dropping it makes the session

@@ -5,17 +5,16 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::mutant;
 use tokio::sync::{mpsc, oneshot};
 
 use super::state::{LeaseMap, MAX_UNREAD_EVENTS, PendingEvent, SharedSessionState};
 use super::{
-    ClientInput, ClientRequest, CompletedOperation, InvalidField, Message, PendingRequest,
-    RequestError, ResumableSession, ResumeRequest, ResumedSessionLeases, Seq, Session,
-    SessionEndReason, SessionEvent, SessionManager, SessionOptions, SessionPhase, SessionTaskEvent,
-    WakeupTimer,
+    CompletedOperation, InvalidField, PendingRequest, RequestError, ResumableSession,
+    ResumeRequest, ResumedSessionLeases, Seq, Session, SessionCommand, SessionEndReason,
+    SessionEvent, SessionInput, SessionManager, SessionMessage, SessionOptions, SessionPhase,
+    SessionTaskEvent, WakeupTimer,
 };
 use crate::access::Identity;
 use crate::access::authorization::CallerAuthorizer;
@@ -73,11 +72,9 @@ impl Session {
                     self.on_done(done);
                     self.release_more();
                 }
-                SessionTaskEvent::ClientInput(ClientInput::Message(message), options) => {
-                    self.on_message(message, options)
-                }
-                SessionTaskEvent::ClientInput(ClientInput::Ended, _) => self.close(),
-                SessionTaskEvent::ClientInput(ClientInput::Broken, _) => self.on_broken(),
+                SessionTaskEvent::Input(SessionInput::Message(message)) => self.on_message(message),
+                SessionTaskEvent::Input(SessionInput::Ended) => self.close(),
+                SessionTaskEvent::Input(SessionInput::Broken) => self.on_broken(),
                 SessionTaskEvent::Resume(successor) => self.transfer_leases(successor),
                 SessionTaskEvent::ReaderChanged if self.shared.state().reader_is_gone => {
                     self.on_broken()
@@ -122,9 +119,7 @@ impl Session {
                 SessionTaskEvent::CompletedOperation(done)
             }
             inbound = self.inbox.next(), if is_open && has_capacity => {
-                let (input, options) =
-                    inbound.unwrap_or((ClientInput::Broken, AcquireOptions::default()));
-                SessionTaskEvent::ClientInput(input, options)
+                SessionTaskEvent::Input(inbound.unwrap_or(SessionInput::Broken))
             }
             Some(successor) = self.resume_rx.recv() => SessionTaskEvent::Resume(successor),
             () = self.shared.changed(), if is_open => SessionTaskEvent::ReaderChanged,
@@ -177,11 +172,7 @@ impl Session {
         self.send_event(SessionEvent::Failed(seq, failure));
     }
 
-    pub(super) fn on_message(
-        &mut self,
-        Message { seq, received, request }: Message,
-        options: AcquireOptions,
-    ) {
+    pub(super) fn on_message(&mut self, SessionMessage { seq, received, request }: SessionMessage) {
         if seq <= self.last_seq {
             return self.end_out_of_order(seq, self.last_seq);
         }
@@ -192,30 +183,28 @@ impl Session {
 
         let pending = PendingRequest { seq, received };
         match request {
-            ClientRequest::Open(options) if is_first => self.open(seq, options),
-            ClientRequest::Open(_) => {
+            SessionCommand::Open(options) if is_first => self.open(seq, options),
+            SessionCommand::Open(_) => {
                 let problem =
                     "an `open` message must be the first message of the session stream".to_owned();
                 self.fail(seq, RequestError::Invalid(InvalidField { field: "open", problem }));
             }
-            ClientRequest::Acquire(spec, max_hold) => {
-                self.acquire(pending, spec, options, max_hold)
-            }
-            ClientRequest::Adopt { id, ttl, attempt, max_hold } => {
+            SessionCommand::Acquire { spec, max_hold } => self.acquire(pending, spec, max_hold),
+            SessionCommand::Adopt { id, ttl, attempt, max_hold } => {
                 self.adopt(pending, id, ttl, attempt, max_hold)
             }
-            ClientRequest::Release(lease, keep_for) => self.release(lease, keep_for, pending),
-            ClientRequest::Renew(lease, ttl, downgrade) => {
+            SessionCommand::Release { lease, keep_for } => self.release(lease, keep_for, pending),
+            SessionCommand::Renew { lease, ttl, downgrade } => {
                 self.renew_now(lease, pending, ttl, downgrade)
             }
-            ClientRequest::Cancel(acquire) => {
+            SessionCommand::Cancel(acquire) => {
                 if self.acquires.remove(&acquire).is_some() {
                     self.fail(acquire, RequestError::Cancelled);
                 }
             }
-            ClientRequest::KeepAlive => {}
-            ClientRequest::Close => self.close(),
-            ClientRequest::Invalid(problem) => self.fail(seq, RequestError::Invalid(problem)),
+            SessionCommand::KeepAlive => {}
+            SessionCommand::Close => self.close(),
+            SessionCommand::Invalid(problem) => self.fail(seq, RequestError::Invalid(problem)),
         }
     }
 

@@ -1,6 +1,8 @@
 //! Methods of earlier releases that have been renamed or replaced, and the conversions into released
 //! types that cannot grow. The proxy calls only the conversions.
 
+mod acquire_encoding;
+mod acquire_methods;
 mod address_encoding;
 mod address_methods;
 mod background_scan;

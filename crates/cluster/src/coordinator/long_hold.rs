@@ -21,7 +21,7 @@ use redlockd_engine::voting::round::{LeaseRound, LeaseVerdict};
 use tokio::time::Instant;
 
 use super::acquire::grant::{Grant, GrantedLocks};
-use super::acquire::request::{AcquireFailure, CallerInfo, KeyRequest};
+use super::acquire::request::{AcquireError, AcquireRequest, CallerInfo};
 use super::fanout::{FanOut, ask, post_to_all};
 use super::history::LeaseObserver;
 use super::hold_repair::HoldStore;
@@ -73,7 +73,7 @@ impl GrantedLocks for UndeliveredLongHold {
         self.lease.started()
     }
 
-    fn contention_error(&self) -> AcquireFailure {
+    fn contention_error(&self) -> AcquireError {
         self.lease.contention_error()
     }
 
@@ -105,8 +105,8 @@ pub(crate) async fn extend(
     lease: Grant,
     groups: Vec<Arc<Coordinator>>,
     hold_for: Duration,
-    spec: &KeyRequest,
-) -> Result<Grant, AcquireFailure> {
+    spec: &AcquireRequest,
+) -> Result<Grant, AcquireError> {
     let id = lease.lock_id();
     let token = lease.token.clone();
     let hold = UndeliveredLongHold {
@@ -118,7 +118,7 @@ pub(crate) async fn extend(
     };
 
     for group in hold.groups.iter().take(2) {
-        group.extend_key(&id, ceil_millis(hold_for)).await.map_err(AcquireFailure::NoQuorum)?;
+        group.extend_key(&id, ceil_millis(hold_for)).await.map_err(AcquireError::NoQuorum)?;
         if mutant!("hold-skips-the-destination") {
             break;
         }
@@ -126,7 +126,7 @@ pub(crate) async fn extend(
 
     match hold.answer() {
         Some(_) => Ok(Grant::new(Arc::new(hold), token)),
-        None => Err(AcquireFailure::TooLate {
+        None => Err(AcquireError::TooLate {
             elapsed: hold.groups[0].now() - hold.started(),
             ttl: spec.ttl,
         }),

@@ -58,7 +58,7 @@ pub mod watch;
 
 use acquire::cancel_safe::run_to_completion;
 use acquire::grant::Grant;
-use acquire::request::{AcquireFailure, AcquireSpec, KeyRequest};
+use acquire::request::{AcquireError, AcquireRequest};
 use acquire::wait_queue::LocalWaitQueues;
 use client_activity::ClientActivity;
 use history::LockHistory;
@@ -298,41 +298,28 @@ impl Coordinator {
     }
 
     /// Acquires a lock. Dropping the future cancels the attempt and cleans up on the nodes.
-    pub async fn acquire(self: &Arc<Self>, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
-        self.acquire_key(spec.into()).await
-    }
-
-    pub(crate) async fn acquire_key(
+    ///
+    /// Only the router creates long holds, so this ignores `hold_for`.
+    #[doc(hidden)]
+    pub async fn acquire_lock(
         self: &Arc<Self>,
-        spec: KeyRequest,
-    ) -> Result<Grant, AcquireFailure> {
+        spec: AcquireRequest,
+    ) -> Result<Grant, AcquireError> {
         if self.draining.is_cancelled() {
             if operation_log::is_enabled() {
                 acquire::debug_log::request(&spec, "refused: the proxy is shutting down");
             }
-            return Err(AcquireFailure::Draining);
+            return Err(AcquireError::Draining);
         }
 
         let (answer, answered) = oneshot::channel();
         run_to_completion(&self.tasks, Box::pin(acquire::run(self.clone(), spec, answer))).await;
-        answered.await.unwrap_or(Err(AcquireFailure::Draining))
+        answered.await.unwrap_or(Err(AcquireError::Draining))
     }
 
     /// Returns the number of callers waiting for `name` at this proxy.
     pub fn waiters(&self, name: &LockName) -> usize {
         self.wait_queues.view(name).before
-    }
-
-    /// Acquires a lock and sends the result to `answer`.
-    ///
-    /// Unlike [`Self::acquire`], this future must be polled to completion. To cancel the attempt,
-    /// drop the receiver of `answer`.
-    pub fn acquire_with_reply(
-        self: Arc<Self>,
-        spec: AcquireSpec,
-        answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
-    ) -> impl Future<Output = ()> {
-        acquire::run(self, spec.into(), answer)
     }
 
     /// Returns the tracker of recently active clients.
@@ -541,7 +528,7 @@ impl Coordinator {
         self.shutdown_announced.store(true, Ordering::Relaxed);
     }
 
-    /// Starts draining: new acquires and current waiters fail with `AcquireFailure::Draining`.
+    /// Starts draining: new acquires and current waiters fail with `AcquireError::Draining`.
     pub fn drain(&self) {
         self.draining.cancel();
         self.tasks.close();

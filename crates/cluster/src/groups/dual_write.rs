@@ -12,7 +12,7 @@ use redlockd_engine::lease::validity::Validity;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
-use crate::coordinator::acquire::request::{AcquireFailure, GroupMigrationRole, KeyRequest};
+use crate::coordinator::acquire::request::{AcquireError, AcquireRequest, GroupMigrationRole};
 use crate::coordinator::history::LeaseObserver;
 use crate::coordinator::lease::{KeyNodeGroups, LeaseRequest, RunningLeaseRequest};
 use crate::coordinator::lock_id::LockId;
@@ -58,7 +58,7 @@ impl GrantedLocks for MigratingLease {
         self.source.started()
     }
 
-    fn contention_error(&self) -> AcquireFailure {
+    fn contention_error(&self) -> AcquireError {
         self.source.contention_error()
     }
 
@@ -76,10 +76,10 @@ pub(super) async fn acquire(
     from: &Arc<Coordinator>,
     to: &Arc<Coordinator>,
     phase: MigrationPhase,
-    spec: &KeyRequest,
-) -> Result<Grant, AcquireFailure> {
+    spec: &AcquireRequest,
+) -> Result<Grant, AcquireError> {
     let source = from
-        .acquire_key(KeyRequest { migration_role: GroupMigrationRole::First, ..spec.clone() })
+        .acquire_lock(AcquireRequest { migration_role: GroupMigrationRole::First, ..spec.clone() })
         .await?;
 
     // The node addresses may have been reloaded during the wait.
@@ -94,7 +94,7 @@ pub(super) async fn acquire(
     // The source issues all tokens until the commit, so that an abort needs nothing from the
     // destination. The `DualWrite` phase cannot be aborted, and the destination issues its tokens.
     let token = if phase == MigrationPhase::DualWrite {
-        to.store_migrating_lease(&id, &id, spec.ttl, spec.received)
+        to.copy_migrating_lease(&id, &id, spec.ttl, spec.received)
             .await
             .map_err(map_destination_failure)?
     } else {
@@ -105,14 +105,14 @@ pub(super) async fn acquire(
             ..KeyNodeGroups::only(from)
         };
         let copy = RunningLeaseRequest::start(&id, LeaseRequest::Renew(spec.ttl), |_| groups);
-        copy.is_held(copy.verdict().await).map_err(AcquireFailure::NoQuorum)?;
+        copy.is_held(copy.verdict().await).map_err(AcquireError::NoQuorum)?;
         source_token
     };
 
     if let Err(why) = &token
         && spec.token_required
     {
-        return Err(AcquireFailure::NoToken(NodeDiagnostic::new(
+        return Err(AcquireError::NoToken(NodeDiagnostic::new(
             "fencing counter".into(),
             why.to_string(),
         )));
@@ -120,9 +120,7 @@ pub(super) async fn acquire(
 
     match lease.answer() {
         Some(_) => Ok(Grant::new(Arc::new(lease), token)),
-        None => {
-            Err(AcquireFailure::TooLate { elapsed: from.now() - lease.started(), ttl: spec.ttl })
-        }
+        None => Err(AcquireError::TooLate { elapsed: from.now() - lease.started(), ttl: spec.ttl }),
     }
 }
 
@@ -130,12 +128,12 @@ pub(super) async fn acquire(
 ///
 /// No other client can hold the lock there, so the conflicting value is left over from a failed
 /// attempt.
-fn map_destination_failure(failure: AcquireFailure) -> AcquireFailure {
+fn map_destination_failure(failure: AcquireError) -> AcquireError {
     let message = "the lock is migrating to another group, where a key left by a failed acquire \
         attempt still blocks it";
     match failure {
-        AcquireFailure::Contended { .. } => {
-            AcquireFailure::NoQuorum(super::routing_error(message.to_owned()))
+        AcquireError::Contended { .. } => {
+            AcquireError::NoQuorum(super::routing_error(message.to_owned()))
         }
         failure => failure,
     }

@@ -14,9 +14,7 @@ use tokio::time::Instant;
 
 use super::{NodeGroupRouter, REROUTE_TIMEOUT, dual_write, routing_error};
 use crate::coordinator::acquire::grant::Grant;
-use crate::coordinator::acquire::request::{
-    AcquireFailure, AcquireOptions, AcquireSpec, KeyRequest,
-};
+use crate::coordinator::acquire::request::{AcquireError, AcquireRequest};
 use crate::coordinator::hierarchical_locks::RelatedPathLocks;
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::holder_queries::{HolderInfo, LockStatus};
@@ -44,9 +42,9 @@ impl LockLocation<'_> {
 
     /// Acquires the lock in the node group that serves it, or in both groups during a migration.
     /// Fails while a migration has paused grants.
-    async fn acquire(self, spec: &KeyRequest) -> Result<Grant, AcquireFailure> {
+    async fn acquire(self, spec: &AcquireRequest) -> Result<Grant, AcquireError> {
         match self {
-            Self::In(coordinator) => coordinator.acquire_key(spec.clone()).await,
+            Self::In(coordinator) => coordinator.acquire_lock(spec.clone()).await,
             Self::Moving {
                 from,
                 to,
@@ -105,58 +103,29 @@ impl NodeGroupRouter {
         self.all.len() == 1 && self.routing.changes() == 0
     }
 
-    /// Acquires a lock in the group that serves it. See [`Coordinator::acquire`].
-    pub async fn acquire(&self, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
-        self.acquire_with_options(spec, AcquireOptions::default()).await
-    }
-
-    /// Acquires a lock like [`Self::acquire`], with additional options.
-    ///
-    /// The options can request a long hold, which keeps the lock unavailable after its lease ends.
-    pub async fn acquire_with_options(
-        &self,
-        spec: AcquireSpec,
-        options: AcquireOptions,
-    ) -> Result<Grant, AcquireFailure> {
-        if self.is_single_group() && options.hold_for.is_none() {
-            return self
-                .default_group()
-                .shard_for(&spec.name)
-                .acquire_key(KeyRequest::new(spec, options))
-                .await;
+    /// Acquires a lock in the group that serves it. See [`Coordinator::acquire_lock`].
+    #[doc(hidden)]
+    pub async fn acquire_lock(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
+        if self.is_single_group() && spec.options.hold_for.is_none() {
+            return self.default_group().shard_for(&spec.name).acquire_lock(spec).await;
         }
 
         // Box rarely used paths: they would otherwise enlarge every request's future, which is
         // copied.
-        Box::pin(self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)).await
+        Box::pin(self.acquire_routed(spec)).await
     }
 
     /// Acquires a lock and sends the result to `answer`. The future must be polled to completion.
     /// To cancel the attempt, drop the receiver of `answer`.
-    pub async fn acquire_with_reply(
+    #[doc(hidden)]
+    pub async fn acquire_lock_with_reply(
         &self,
-        spec: AcquireSpec,
-        answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+        spec: AcquireRequest,
+        mut answer: oneshot::Sender<Result<Grant, AcquireError>>,
     ) {
-        self.acquire_and_send(spec, AcquireOptions::default(), answer).await;
-    }
-
-    /// Acquires a lock like [`Self::acquire_with_reply`], with additional options.
-    ///
-    /// The options can request a long hold, which keeps the lock unavailable after its lease ends.
-    pub async fn acquire_and_send(
-        &self,
-        spec: AcquireSpec,
-        options: AcquireOptions,
-        mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
-    ) {
-        if self.is_single_group() && options.hold_for.is_none() {
-            return acquire::run(
-                self.default_group().shard_for(&spec.name).clone(),
-                KeyRequest::new(spec, options),
-                answer,
-            )
-            .await;
+        if self.is_single_group() && spec.options.hold_for.is_none() {
+            return acquire::run(self.default_group().shard_for(&spec.name).clone(), spec, answer)
+                .await;
         }
 
         tokio::select! {
@@ -164,28 +133,22 @@ impl NodeGroupRouter {
             () = answer.closed() => {}
             // The acquire future cleans up when dropped. If the caller is gone, `send` returns the
             // grant, and dropping it releases the lock.
-            outcome = Box::pin(
-                self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)
-            ) => drop(answer.send(outcome)),
+            outcome = Box::pin(self.acquire_routed(spec)) => drop(answer.send(outcome)),
         }
     }
 
     /// Acquires a lock in the groups that the routing table assigns it to.
     ///
-    /// Retries if the table changes meanwhile. `hold_for` is how long the lock must stay
-    /// unavailable, even after its lease has ended.
-    async fn acquire_routed(
-        &self,
-        spec: KeyRequest,
-        hold_for: Option<Duration>,
-    ) -> Result<Grant, AcquireFailure> {
+    /// Retries if the table changes meanwhile.
+    async fn acquire_routed(&self, spec: AcquireRequest) -> Result<Grant, AcquireError> {
         if let Some(why) = spec
             .names()
             .find_map(|name| self.routing_mismatch(self.configured.entry(name.as_str())?))
         {
-            return Err(AcquireFailure::NoQuorum(routing_error(why)));
+            return Err(AcquireError::NoQuorum(routing_error(why)));
         }
 
+        let hold_for = spec.options.hold_for;
         let wait_ends = spec.wait_ends(self.drift());
         let until = (self.now() + REROUTE_TIMEOUT).max(wait_ends);
         let mut failures = 0;
@@ -194,7 +157,7 @@ impl NodeGroupRouter {
             let disturbances = self.routing.disturbances();
             let place = self.placement(&spec.name);
             if spec.keys.is_some() && self.find_split_names(spec.names()).is_some() {
-                return Err(AcquireFailure::NoQuorum(routing_error(
+                return Err(AcquireError::NoQuorum(routing_error(
                     "the requested names span more than one group because some of them are \
                      migrating"
                         .to_owned(),
@@ -208,7 +171,7 @@ impl NodeGroupRouter {
             );
             let mut outcome = match location.clone() {
                 Ok(location) => location.acquire(&spec).await,
-                Err(unknown) => Err(AcquireFailure::NoQuorum(unknown)),
+                Err(unknown) => Err(AcquireError::NoQuorum(unknown)),
             };
             let is_extending = outcome.is_ok() && hold_for.is_some();
             if let Some(hold_for) = hold_for
@@ -239,14 +202,14 @@ impl NodeGroupRouter {
             };
 
             let retry_until = match failure {
-                AcquireFailure::NoQuorum(_)
+                AcquireError::NoQuorum(_)
                     if is_migrating || self.routing.disturbances() != disturbances =>
                 {
                     until
                 }
                 _ if is_extending => wait_ends,
                 // The source group has already waited, but the copy can fail too.
-                AcquireFailure::TooLate { .. } | AcquireFailure::NoToken(_) if is_migrating => {
+                AcquireError::TooLate { .. } | AcquireError::NoToken(_) if is_migrating => {
                     wait_ends
                 }
                 _ => return Err(failure),
@@ -260,7 +223,7 @@ impl NodeGroupRouter {
             let retry_at = self.now() + RETRY.delay(failures, self.env().random());
             self.wait_for_routing_change(changes, retry_until.min(retry_at)).await;
             if spec.deadline.is_some_and(|deadline| self.now() >= deadline) {
-                return Err(AcquireFailure::Deadline);
+                return Err(AcquireError::Deadline);
             }
         }
     }
@@ -350,8 +313,8 @@ impl NodeGroupRouter {
 /// Returns the error for the brief pause in grants while locks move to another group of nodes.
 ///
 /// The destination group's fencing counter is raised during this pause.
-fn migration_in_progress() -> AcquireFailure {
+fn migration_in_progress() -> AcquireError {
     let message = "this lock's prefix is migrating to another group and grants are briefly paused; \
         retry shortly";
-    AcquireFailure::NoQuorum(routing_error(message.to_owned()))
+    AcquireError::NoQuorum(routing_error(message.to_owned()))
 }

@@ -292,7 +292,7 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Starts draining: new acquires and current waiters fail with `AcquireFailure::Draining`.
+    /// Starts draining: new acquires and current waiters fail with `AcquireError::Draining`.
     pub fn drain(&self) {
         for coordinator in self.coordinators() {
             coordinator.drain();

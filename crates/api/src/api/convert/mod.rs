@@ -6,10 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Duration as ProtoDuration;
-use redlockd_cluster::coordinator::acquire::attempt::AcquireSpec;
-use redlockd_cluster::coordinator::acquire::request::CallerInfo;
+use redlockd_cluster::coordinator::acquire::request::{AcquireRequest, CallerInfo};
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::trace::Trace;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::inspection::lock_summary::owner_without_pid;
 use redlockd_engine::lease::{
@@ -37,16 +35,16 @@ const DEFAULT_PAGE_SIZE: usize = 100;
 /// Maximum number of locks per `List` page. Larger requested sizes are capped.
 const MAX_PAGE_SIZE: usize = 1_000;
 
-/// Validates an `Acquire` request and converts it to an [`AcquireSpec`].
-pub fn acquire(
+/// Validates an `Acquire` request and converts it to an [`AcquireRequest`].
+pub(crate) fn acquire_request(
     message: proto::AcquireRequest,
     caller_info: Arc<CallerInfo>,
     bounds: &TtlBounds,
     received: Instant,
     deadline: Option<Instant>,
-) -> Result<AcquireSpec, InvalidField> {
+) -> Result<AcquireRequest, InvalidField> {
     let ttl = ttl(message.ttl, bounds)?;
-    let request = request(&message)?;
+    let request_id = request(&message)?;
     let mode = mode(message.mode)?;
     let name = name(&message.name)?;
     let slots = slots(message.slots, &name)?;
@@ -60,22 +58,17 @@ pub fn acquire(
         ));
     }
 
-    Ok(AcquireSpec {
-        bundle: super::multi_key::keys(&message, &name, mode, slots)?,
+    Ok(AcquireRequest {
+        keys: super::multi_key::keys(&message, &name, mode, slots)?,
         slots,
         mode,
-        name,
-        ttl,
         wait: wait(message.wait)?,
         owner: owner(&message.owner)?,
         token_required: token_required(message.token)?,
-        request,
+        request_id,
         min_validity_ms: min_validity(message.min_validity, ttl)?,
-        about: caller_info,
-        received,
         deadline,
-        trace: Trace::default(),
-        half: Default::default(),
+        ..AcquireRequest::new(name, ttl, caller_info, received)
     })
 }
 

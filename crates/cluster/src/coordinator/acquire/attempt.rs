@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 
 use super::debug_log;
 pub use super::grant::Grant;
+use super::request::{AcquireError, AcquireRequest};
 pub use super::request::{AcquireFailure, AcquireSpec, QueuePosition};
-use super::request::{Deadlock, KeyRequest};
 use super::vote_collector::{VoteCollector, VoteResult, prepare};
 use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic, operation_log};
 use crate::metrics::AttemptOutcome;
@@ -44,13 +44,13 @@ pub(crate) enum AttemptResult {
     /// The lock was granted.
     Granted(Grant),
     /// The attempt failed for the given reason.
-    Failed(AcquireFailure),
+    Failed(AcquireError),
     /// The caller cancelled the request.
     Abandoned,
 }
 
 impl AttemptResult {
-    pub(crate) fn outcome(self) -> Option<Result<Grant, AcquireFailure>> {
+    pub(crate) fn outcome(self) -> Option<Result<Grant, AcquireError>> {
         match self {
             Self::Granted(grant) => Some(Ok(grant)),
             Self::Failed(failure) => Some(Err(failure)),
@@ -58,7 +58,7 @@ impl AttemptResult {
         }
     }
 
-    fn as_outcome(&self) -> Option<Result<&Grant, &AcquireFailure>> {
+    fn as_outcome(&self) -> Option<Result<&Grant, &AcquireError>> {
         match self {
             Self::Granted(grant) => Some(Ok(grant)),
             Self::Failed(failure) => Some(Err(failure)),
@@ -70,18 +70,18 @@ impl AttemptResult {
     fn label(&self) -> AttemptOutcome {
         match self {
             Self::Granted(_) => AttemptOutcome::Granted,
-            Self::Failed(AcquireFailure::Contended { .. }) => AttemptOutcome::Contended,
-            Self::Failed(AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_)) => {
+            Self::Failed(AcquireError::Contended { .. }) => AttemptOutcome::Contended,
+            Self::Failed(AcquireError::NoQuorum(_) | AcquireError::NoToken(_)) => {
                 AttemptOutcome::NoQuorum
             }
-            Self::Failed(AcquireFailure::TooLate { .. }) => AttemptOutcome::TooLate,
+            Self::Failed(AcquireError::TooLate { .. }) => AttemptOutcome::TooLate,
             // A full queue, overload or deadlock fails a request outside of any attempt.
             Self::Failed(
-                AcquireFailure::Deadline
-                | AcquireFailure::Draining
-                | AcquireFailure::LineFull(_)
-                | AcquireFailure::Overloaded { .. }
-                | Deadlock(_),
+                AcquireError::Deadline
+                | AcquireError::Draining
+                | AcquireError::QueueFull(_)
+                | AcquireError::Overloaded { .. }
+                | AcquireError::Deadlock(_),
             )
             | Self::Abandoned => AttemptOutcome::Abandoned,
         }
@@ -92,9 +92,9 @@ impl AttemptResult {
 /// granted, deletes the attempt's keys from the nodes.
 pub(crate) async fn finish(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     collector: Arc<VoteCollector>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> AttemptResult {
     let result = await_result(coordinator, spec, &collector, answer).await;
     collector.end(result.label());
@@ -123,13 +123,13 @@ pub(crate) async fn finish(
 /// Waits for the result of an acquire attempt. A failed attempt's keys are left on the nodes.
 pub(super) async fn await_result(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     collector: &Arc<VoteCollector>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> AttemptResult {
     let result = match await_votes(coordinator, spec, collector, answer).await {
         VoteWaitResult::Decided(result) => evaluate_votes(coordinator, spec, collector, result),
-        VoteWaitResult::Deadline => AttemptResult::Failed(AcquireFailure::Deadline),
+        VoteWaitResult::Deadline => AttemptResult::Failed(AcquireError::Deadline),
         VoteWaitResult::Abandoned => AttemptResult::Abandoned,
     };
 
@@ -145,7 +145,7 @@ pub(super) async fn await_result(
 /// attempt's start time is recorded before anything is sent.
 pub(crate) fn start_attempt(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     slot: LockName,
     order: FanOutOrder,
 ) -> Arc<VoteCollector> {
@@ -174,9 +174,9 @@ enum VoteWaitResult {
 
 async fn await_votes(
     coordinator: &Coordinator,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     collector: &VoteCollector,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> VoteWaitResult {
     let mut votes_end = collector.started + vote_timeout(spec.ttl);
     let mut votes_timer = coordinator.env.sleep_until(votes_end);
@@ -245,7 +245,7 @@ enum VoteStage {
 
 fn evaluate_votes(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     collector: &Arc<VoteCollector>,
     result: VoteResult,
 ) -> AttemptResult {
@@ -254,7 +254,7 @@ fn evaluate_votes(
             return AttemptResult::Failed(failure_from_loss(coordinator, collector, loss));
         }
         VoteResult::Quorum(Err(why)) if spec.token_required => {
-            return AttemptResult::Failed(AcquireFailure::NoToken(NodeDiagnostic::new(
+            return AttemptResult::Failed(AcquireError::NoToken(NodeDiagnostic::new(
                 coordinator.counter.display_name(),
                 why.to_string(),
             )));
@@ -270,7 +270,7 @@ fn evaluate_votes(
     let now = coordinator.env.now();
     let Some(left) = collector.validity(now) else {
         let elapsed = now - collector.started;
-        return AttemptResult::Failed(AcquireFailure::TooLate { elapsed, ttl: spec.ttl });
+        return AttemptResult::Failed(AcquireError::TooLate { elapsed, ttl: spec.ttl });
     };
 
     coordinator.metrics.granted(left.as_duration(), spec.ttl.as_duration());
@@ -281,24 +281,24 @@ fn evaluate_votes(
 /// acquired in this group.
 pub(super) fn routing_failure(
     coordinator: &Coordinator,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     name: &LockName,
-) -> Option<AcquireFailure> {
+) -> Option<AcquireError> {
     if coordinator.serves_name(name, spec.is_migrating()) {
         return None;
     }
-    Some(AcquireFailure::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string())))
+    Some(AcquireError::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string())))
 }
 
 fn failure_from_loss(
     coordinator: &Coordinator,
     collector: &VoteCollector,
     loss: QuorumFailure,
-) -> AcquireFailure {
+) -> AcquireError {
     let state = collector.lock();
     match loss {
         QuorumFailure::NoQuorum => {
-            AcquireFailure::NoQuorum(coordinator.no_quorum(state.round.report()))
+            AcquireError::NoQuorum(coordinator.no_quorum(state.round.report()))
         }
         QuorumFailure::Contended => {
             // Keys without an expiry, or a split vote, give no retry time. Fall back to a backoff.
@@ -314,12 +314,12 @@ fn failure_from_loss(
                 coordinator.hold_hints.insert(&collector.name);
             }
 
-            AcquireFailure::Contended {
+            AcquireError::Contended {
                 owner: state.round.holder(),
                 retry_after,
                 settled: state.round.is_settled(),
-                sharers: state.round.sharers(),
-                line: QueuePosition::default(),
+                shared_holders: state.round.sharers(),
+                position: QueuePosition::default(),
                 name: None,
             }
         }

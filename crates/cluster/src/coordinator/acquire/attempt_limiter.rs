@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::grant::Grant;
-use super::request::{AcquireFailure, KeyRequest};
+use super::request::{AcquireError, AcquireRequest};
 use crate::coordinator::Coordinator;
 
 /// A limit on the number of concurrent acquire attempts, with a queue for the callers that exceed
@@ -48,9 +48,9 @@ impl Drop for AttemptQueueGuard<'_> {
 /// cancelled.
 pub(super) async fn acquire_permit<'a>(
     coordinator: &'a Coordinator,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<SemaphorePermit<'a>, AcquireFailure>> {
+    spec: &AcquireRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<SemaphorePermit<'a>, AcquireError>> {
     let weight = weight(spec.ttl);
     if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight) {
         return Some(Ok(permit));
@@ -67,9 +67,9 @@ pub(super) async fn acquire_permit<'a>(
 /// queue.
 pub(super) async fn acquire_retry_permit<'a>(
     coordinator: &'a Coordinator,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<SemaphorePermit<'a>, AcquireFailure>> {
+    spec: &AcquireRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<SemaphorePermit<'a>, AcquireError>> {
     if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight(spec.ttl)) {
         return Some(Ok(permit));
     }
@@ -77,7 +77,7 @@ pub(super) async fn acquire_retry_permit<'a>(
     tokio::select! {
         biased;
         () = answer.closed() => None,
-        () = coordinator.waits_end() => Some(Err(AcquireFailure::Draining)),
+        () = coordinator.waits_end() => Some(Err(AcquireError::Draining)),
         permit = Box::pin(wait_for_permit(coordinator, spec, None)) => Some(permit),
     }
 }
@@ -85,9 +85,9 @@ pub(super) async fn acquire_retry_permit<'a>(
 /// Waits in the backlog. Fails at once if the attempt is unlikely to finish before `needed_by`.
 async fn wait_for_permit<'a>(
     coordinator: &'a Coordinator,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     needed_by: Option<Instant>,
-) -> Result<SemaphorePermit<'a>, AcquireFailure> {
+) -> Result<SemaphorePermit<'a>, AcquireError> {
     let attempts = &coordinator.attempts;
     let weight = weight(spec.ttl);
     let began = coordinator.now();
@@ -96,12 +96,12 @@ async fn wait_for_permit<'a>(
     let before = attempts
         .backlog()
         .join(weight, left)
-        .map_err(|expected| AcquireFailure::Overloaded { expected })?;
+        .map_err(|expected| AcquireError::Overloaded { expected })?;
     let _guard = AttemptQueueGuard { attempts, weight };
 
     tokio::select! {
         biased;
-        () = coordinator.deadline(spec.deadline) => Err(AcquireFailure::Deadline),
+        () = coordinator.deadline(spec.deadline) => Err(AcquireError::Deadline),
         // The semaphore is never closed.
         Ok(permit) = attempts.permits.acquire_many(weight) => {
             attempts.backlog().served(before, coordinator.now() - began);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use redlockd_engine::operations::semaphore::SlotAvailability;
 
 use super::multi_key::request_of_keys;
-use super::request::{AcquireFailure, KeyRequest};
+use super::request::{AcquireError, AcquireRequest};
 use super::semaphore::query_slots;
 use crate::coordinator::Coordinator;
 
@@ -17,7 +17,7 @@ use crate::coordinator::Coordinator;
 ///
 /// Returns whether one of its earlier attempts might hold the lock. If so, the request continues as
 /// an ordinary retry, which takes over that lease.
-pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
+pub(super) async fn run(coordinator: &Coordinator, spec: &AcquireRequest) -> bool {
     let keys = spec.keys.as_deref().unwrap_or_default();
     let request =
         if keys.is_empty() { spec.request_id.clone() } else { request_of_keys(spec, keys) };
@@ -30,7 +30,7 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
         coordinator.wait_queues.abandon(&key.name, &request);
     }
 
-    let key = KeyRequest { request_id: Some(request), ..spec.clone() };
+    let key = AcquireRequest { request_id: Some(request), ..spec.clone() };
     matches!(
         query_slots(coordinator, &key).await,
         SlotAvailability::Ours(_) | SlotAvailability::Unknown
@@ -38,6 +38,6 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
 }
 
 /// Returns the failure to report when no earlier attempt of the cancelled request holds the lock.
-pub(super) fn not_granted() -> AcquireFailure {
-    AcquireFailure::contended_without_holder(Duration::ZERO)
+pub(super) fn not_granted() -> AcquireError {
+    AcquireError::contended_without_holder(Duration::ZERO)
 }

@@ -6,7 +6,7 @@ use redlock_types::text::format_duration;
 use redlockd_engine::lease::OwnerLabel;
 
 use super::grant::Grant;
-use super::request::{AcquireFailure, Deadlock, KeyRequest};
+use super::request::{AcquireError, AcquireRequest};
 use super::vote_collector::VoteCollector;
 use crate::coordinator::operation_log::{self, Votes, describe_nodes};
 use crate::coordinator::{Coordinator, NoQuorumCause};
@@ -18,7 +18,7 @@ const CANCELLED: &str = "cancelled by the caller";
 pub(super) fn attempt(
     coordinator: &Coordinator,
     collector: &VoteCollector,
-    result: Option<Result<&Grant, &AcquireFailure>>,
+    result: Option<Result<&Grant, &AcquireError>>,
 ) {
     let state = collector.lock();
     let quorum = state.round.quorum();
@@ -42,7 +42,7 @@ pub(super) fn attempt(
             Err(why) => format!("granted without a fencing token: {why}"),
         },
         // The votes do not explain the refusal if the lock has migrated or they arrived too late.
-        Some(Err(AcquireFailure::NoQuorum(error))) if quorum.reached(counted.count()) => {
+        Some(Err(AcquireError::NoQuorum(error))) if quorum.reached(counted.count()) => {
             format!("refused: {}", describe_nodes(error))
         }
         Some(Err(failure)) => format!("refused: {}", describe_failure(failure)),
@@ -62,7 +62,7 @@ pub(super) fn attempt(
 
 /// Logs why a request has ended without the lock. `outcome` is `None` if the caller cancelled.
 #[cold]
-pub(super) fn request_end(spec: &KeyRequest, outcome: Option<&Result<Grant, AcquireFailure>>) {
+pub(super) fn request_end(spec: &AcquireRequest, outcome: Option<&Result<Grant, AcquireError>>) {
     let failure = match outcome {
         // The successful attempt has already been logged.
         Some(Ok(_)) => return,
@@ -71,13 +71,13 @@ pub(super) fn request_end(spec: &KeyRequest, outcome: Option<&Result<Grant, Acqu
     };
 
     let detail = match failure {
-        AcquireFailure::Contended { name: Some(name), .. } => {
+        AcquireError::Contended { name: Some(name), .. } => {
             format!("; the unavailable lock is {}", name.as_str())
         }
-        AcquireFailure::Contended { line, .. } if line.before > 0 => {
-            format!("; waiters ahead at this proxy: {}", line.before)
+        AcquireError::Contended { position, .. } if position.before > 0 => {
+            format!("; waiters ahead at this proxy: {}", position.before)
         }
-        AcquireFailure::NoQuorum(error) => format!("; {}", describe_nodes(error)),
+        AcquireError::NoQuorum(error) => format!("; {}", describe_nodes(error)),
         _ => String::new(),
     };
     request(spec, &format!("refused: {}{detail}", describe_failure(failure)));
@@ -85,57 +85,57 @@ pub(super) fn request_end(spec: &KeyRequest, outcome: Option<&Result<Grant, Acqu
 
 /// Logs that a request has joined the wait queue behind `ahead` waiters.
 #[cold]
-pub(super) fn queued(spec: &KeyRequest, ahead: usize) {
+pub(super) fn queued(spec: &AcquireRequest, ahead: usize) {
     let wait = format_duration(spec.wait);
     request(spec, &format!("queued for up to {wait}; waiters ahead at this proxy: {ahead}"));
 }
 
 /// Logs a decision that this proxy has made about a request.
 #[cold]
-pub(in crate::coordinator) fn request(spec: &KeyRequest, outcome: &str) {
+pub(in crate::coordinator) fn request(spec: &AcquireRequest, outcome: &str) {
     let operation = if spec.is_part { "acquire of one of several keys" } else { "acquire" };
     let owner = spec.owner.as_ref().map(OwnerLabel::as_str);
     operation_log::log_request(operation, spec.name.as_str(), owner, outcome);
 }
 
-fn describe_failure(failure: &AcquireFailure) -> String {
+fn describe_failure(failure: &AcquireError) -> String {
     match failure {
-        AcquireFailure::Contended { sharers: sharers @ 1.., .. } => {
-            format!("the lock has shared holders ({sharers})")
+        AcquireError::Contended { shared_holders: count @ 1.., .. } => {
+            format!("the lock has shared holders ({count})")
         }
-        AcquireFailure::Contended { settled: true, owner: Some(owner), .. } => {
+        AcquireError::Contended { settled: true, owner: Some(owner), .. } => {
             format!("the lock is held by {}", owner.as_str())
         }
-        AcquireFailure::Contended { settled: true, .. } => {
+        AcquireError::Contended { settled: true, .. } => {
             "the lock is held or reserved by another caller".to_owned()
         }
-        AcquireFailure::Contended { .. } => {
+        AcquireError::Contended { .. } => {
             "the lock is contended, but no quorum has confirmed one holder".to_owned()
         }
-        AcquireFailure::LineFull(full) => {
+        AcquireError::QueueFull(full) => {
             format!("the wait queue is full (limit: {})", full.waiters)
         }
-        AcquireFailure::Overloaded { expected } => {
+        AcquireError::Overloaded { expected } => {
             let expected = format_duration(*expected);
             format!("the proxy is overloaded, and an attempt could start only in {expected}")
         }
-        AcquireFailure::NoQuorum(error) if error.cause() == NoQuorumCause::SplitVote => {
+        AcquireError::NoQuorum(error) if error.cause() == NoQuorumCause::SplitVote => {
             "competing callers kept splitting the votes".to_owned()
         }
-        AcquireFailure::NoQuorum(_) => "too few nodes voted to reach a quorum".to_owned(),
-        AcquireFailure::NoToken(counter) => {
+        AcquireError::NoQuorum(_) => "too few nodes voted to reach a quorum".to_owned(),
+        AcquireError::NoToken(counter) => {
             format!("no fencing token from {}: {}", counter.node, counter.message())
         }
-        AcquireFailure::TooLate { elapsed, ttl } => {
+        AcquireError::TooLate { elapsed, ttl } => {
             let elapsed = format_duration(*elapsed);
             let ttl = format_duration(ttl.as_duration());
             format!("the attempt took {elapsed}, and too little is left of the TTL of {ttl}")
         }
-        Deadlock(_) => "the request was aborted to break a deadlock".to_owned(),
-        AcquireFailure::Deadline => {
+        AcquireError::Deadlock(_) => "the request was aborted to break a deadlock".to_owned(),
+        AcquireError::Deadline => {
             "the request's deadline has passed, or its client has cancelled it".to_owned()
         }
-        AcquireFailure::Draining => {
+        AcquireError::Draining => {
             "the proxy is shutting down or reloading its node addresses".to_owned()
         }
     }

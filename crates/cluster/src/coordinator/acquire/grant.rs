@@ -9,7 +9,7 @@ use redlockd_engine::lease::validity::Validity;
 use redlockd_engine::voting::reply::NodeErrorKind;
 use tokio::time::Instant;
 
-use super::request::AcquireFailure;
+use super::request::AcquireError;
 use crate::coordinator::history::LeaseObserver;
 use crate::coordinator::lock_id::LockId;
 
@@ -37,7 +37,7 @@ pub(crate) trait GrantedLocks: Send + Sync {
     fn started(&self) -> Instant;
 
     /// Returns the failure that other callers get while this lease is held.
-    fn contention_error(&self) -> AcquireFailure;
+    fn contention_error(&self) -> AcquireError;
 
     /// Marks the lease as received by the client, so that it is no longer released on drop.
     ///
@@ -79,7 +79,7 @@ impl Grant {
     }
 
     /// Returns the failure that other callers get while this lease is held.
-    pub(crate) fn contention_error(&self) -> AcquireFailure {
+    pub(crate) fn contention_error(&self) -> AcquireError {
         self.locks.contention_error()
     }
 

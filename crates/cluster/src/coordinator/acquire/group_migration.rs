@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::attempt::{AttemptResult, await_result};
-use super::request::{AcquireFailure, AcquireSpec, CallerInfo, GroupMigrationRole, KeyRequest};
+use super::request::{AcquireError, AcquireRequest, GroupMigrationRole};
 use super::vote_collector::prepare;
 use crate::coordinator::fanout::{FanOut, ask, latest_time};
 use crate::coordinator::lock_id::LockId;
@@ -35,13 +35,13 @@ impl Coordinator {
     /// Returns a fencing token above all tokens that this group granted earlier. The copy replaces
     /// the lease's previous value, `before`. A failed write is not cleaned up, because the holder
     /// might still rely on an earlier copy.
-    pub async fn store_migrating_lease(
+    pub(crate) async fn copy_migrating_lease(
         self: &Arc<Self>,
         id: &LockId,
         before: &LockId,
         ttl: Ttl,
         received: Instant,
-    ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
+    ) -> Result<Result<Token, NodeErrorKind>, AcquireError> {
         let parts = id.parts().unwrap_or_else(|| vec![id.clone()]);
         let previous_parts = before.parts().unwrap_or_else(|| vec![before.clone()]);
         let writes = parts
@@ -75,24 +75,13 @@ impl Coordinator {
         before: &LockId,
         ttl: Ttl,
         received: Instant,
-    ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
-        let spec = KeyRequest::from(AcquireSpec {
-            name: id.name.clone(),
+    ) -> Result<Result<Token, NodeErrorKind>, AcquireError> {
+        let spec = AcquireRequest {
             mode: id.mode,
-            slots: 1,
-            ttl,
-            wait: Default::default(),
-            owner: None,
             token_required: false,
-            request: None,
-            min_validity_ms: 1,
-            received,
-            deadline: None,
-            bundle: None,
-            about: Arc::new(CallerInfo::default()),
-            trace: Default::default(),
-            half: GroupMigrationRole::Second(id.value.clone()),
-        });
+            migration_role: GroupMigrationRole::Second(id.value.clone()),
+            ..AcquireRequest::new(id.name.clone(), ttl, Arc::default(), received)
+        };
 
         let collector = prepare(self, &spec, id.name.clone(), AcquireRound::new(self.quorum()), 0);
         collector.post_migration_copy(&before.value);
@@ -106,7 +95,7 @@ impl Coordinator {
                 Ok(token)
             }
             AttemptResult::Failed(failure) => Err(failure),
-            AttemptResult::Abandoned => Err(AcquireFailure::Draining),
+            AttemptResult::Abandoned => Err(AcquireError::Draining),
         }
     }
 

@@ -8,7 +8,7 @@ use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::voting::reply::Reply;
 use redlockd_engine::voting::round::AcquireRound;
 
-use super::request::KeyRequest;
+use super::request::AcquireRequest;
 use super::vote_collector::{VoteCollector, prepare};
 use crate::coordinator::Coordinator;
 use crate::node::operation_queue::ReplyHandler;
@@ -47,7 +47,7 @@ impl ReplyHandler for HandoverReplyHandler {
 /// this one. The replies also go to `release`.
 pub(crate) fn hand_over(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     (name, old): (&LockName, &LockValue),
     handovers: u32,
     release: &Arc<impl ReplyHandler + 'static>,

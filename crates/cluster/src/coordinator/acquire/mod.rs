@@ -8,7 +8,7 @@ use redlockd_engine::lease::LockValue;
 use redlockd_engine::lease::validity::{self, RequestTimeSpent};
 use redlockd_engine::mutant;
 use redlockd_engine::waiting::backoff::RETRY;
-use request::{AcquireFailure, KeyRequest, QueuePosition, request_hash};
+use request::{AcquireError, AcquireRequest, QueuePosition, request_hash};
 use tokio::sync::oneshot;
 
 use crate::coordinator::{Coordinator, operation_log};
@@ -38,10 +38,10 @@ mod writer_intent;
 /// the result to `answer`.
 pub(crate) async fn run(
     mut coordinator: Arc<Coordinator>,
-    mut spec: KeyRequest,
-    mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+    mut spec: AcquireRequest,
+    mut answer: oneshot::Sender<Result<Grant, AcquireError>>,
 ) {
-    if spec.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
+    if spec.options.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
         if operation_log::is_enabled() {
             debug_log::request(&spec, "cancelled by the client; no earlier attempt holds the lock");
         }
@@ -66,8 +66,8 @@ pub(crate) async fn run(
                 Some(held) => Some(Err(held)),
                 None => no_wait::acquire(&coordinator, &spec, &mut answer).await,
             };
-            if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
-                *line = coordinator.wait_queues.view(&spec.name);
+            if let Some(Err(AcquireError::Contended { position, .. })) = &mut outcome {
+                *position = coordinator.wait_queues.view(&spec.name);
             }
             outcome
         } else {
@@ -75,7 +75,7 @@ pub(crate) async fn run(
             Box::pin(retry_loop::wait(&coordinator, &spec, &mut answer)).await
         };
 
-        let was_interrupted = matches!(outcome, Some(Err(AcquireFailure::Draining)));
+        let was_interrupted = matches!(outcome, Some(Err(AcquireError::Draining)));
         // A multi-key request moves as a whole, so its keys do not move one by one.
         if !(was_interrupted && coordinator.is_replaced()) || spec.is_part {
             break outcome;
@@ -99,8 +99,8 @@ pub(crate) async fn run(
 /// already a shared holder. Returns `None` if the request must queue.
 async fn skip_queue(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    spec: &AcquireRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> Option<Grant> {
     if spec.is_retry() && reclaims_before_queueing(coordinator, spec) && !spec.passes_writers() {
         return semaphore::reclaim_previous_slot(coordinator, spec, answer).await;
@@ -123,7 +123,7 @@ async fn skip_queue(
 }
 
 /// Returns whether a retry must first search for a lease of one of its earlier attempts.
-fn reclaims_before_queueing(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
+fn reclaims_before_queueing(coordinator: &Coordinator, spec: &AcquireRequest) -> bool {
     // A semaphore's retry must not take a second slot.
     if spec.is_semaphore() {
         return true;
@@ -134,7 +134,7 @@ fn reclaims_before_queueing(coordinator: &Coordinator, spec: &KeyRequest) -> boo
     would_queue(coordinator, spec)
 }
 
-fn would_queue(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
+fn would_queue(coordinator: &Coordinator, spec: &AcquireRequest) -> bool {
     !spec.wait.is_zero() && coordinator.wait_queues.has_waiters(&spec.name)
 }
 
@@ -142,7 +142,7 @@ fn would_queue(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
 ///
 /// The failure is returned only if the nodes confirmed another holder moments ago. Used only for
 /// requests that do not wait.
-fn cached_refusal(coordinator: &Coordinator, spec: &KeyRequest) -> Option<AcquireFailure> {
+fn cached_refusal(coordinator: &Coordinator, spec: &AcquireRequest) -> Option<AcquireError> {
     // A cache entry covers only one slot of a semaphore.
     if spec.is_semaphore() {
         return None;
@@ -170,12 +170,12 @@ fn cached_refusal(coordinator: &Coordinator, spec: &KeyRequest) -> Option<Acquir
     }
 
     let owner = LockValue::public_label(value.as_str().as_bytes());
-    Some(AcquireFailure::Contended {
+    Some(AcquireError::Contended {
         owner,
         retry_after: ends - now,
         settled: true,
-        sharers: 0,
-        line: QueuePosition::default(),
+        shared_holders: 0,
+        position: QueuePosition::default(),
         name: None,
     })
 }

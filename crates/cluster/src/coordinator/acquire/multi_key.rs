@@ -27,7 +27,9 @@ use tokio::time::Instant;
 
 use super::attempt;
 use super::grant::{Grant, GrantedLocks};
-use super::request::{AcquireFailure, CallerInfo, KeyRequest, LeaseRequestContext, digest};
+use super::request::{
+    AcquireError, AcquireOptions, AcquireRequest, CallerInfo, LeaseRequestContext, digest,
+};
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NodeDiagnostic};
@@ -48,7 +50,7 @@ struct MultiKeyRetryBudget {
 /// The keys of a granted multi-key lease. Dropping it before delivery releases all of them.
 struct MultiKeyGrant {
     coordinator: Arc<Coordinator>,
-    spec: KeyRequest,
+    spec: AcquireRequest,
     parts: Vec<AcquiredKey>,
     /// The start time of the attempt that acquired or renewed all keys.
     started: Instant,
@@ -120,7 +122,7 @@ impl GrantedLocks for MultiKeyGrant {
         self.started
     }
 
-    fn contention_error(&self) -> AcquireFailure {
+    fn contention_error(&self) -> AcquireError {
         contended_on(&self.spec.name)
     }
 
@@ -176,7 +178,7 @@ impl MultiKeyGrant {
 /// whose `mode` differs from the request's is such an ancestor. Other callers might be allowed to
 /// see the ancestor but not the requested name. Without a reason, a shared key stores no caller
 /// address either.
-fn caller_info_for_key(spec: &KeyRequest, mode: HoldMode) -> Arc<CallerInfo> {
+fn caller_info_for_key(spec: &AcquireRequest, mode: HoldMode) -> Arc<CallerInfo> {
     if mode == spec.mode || spec.caller.reason.is_empty() {
         return spec.caller.clone();
     }
@@ -191,7 +193,7 @@ fn is_slot_of(name: &LockName, semaphore: &LockName) -> bool {
 /// Returns the request ID and attempt number to use when acquiring each of `keys`.
 ///
 /// All names are hashed into the ID, because the same ID with other names is a different request.
-pub(super) fn request_of_keys(spec: &KeyRequest, keys: &[KeyToLock]) -> Option<(Vec<u8>, u32)> {
+pub(super) fn request_of_keys(spec: &AcquireRequest, keys: &[KeyToLock]) -> Option<(Vec<u8>, u32)> {
     let (id, attempt) = spec.request_id.as_ref()?;
     let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
     Some((digest([names.join("\n").as_bytes(), id]).to_be_bytes().to_vec(), *attempt))
@@ -201,10 +203,10 @@ pub(super) fn request_of_keys(spec: &KeyRequest, keys: &[KeyToLock]) -> Option<(
 /// Returns `None` if the caller cancelled.
 pub(super) async fn run(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     keys: &[KeyToLock],
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Grant, AcquireFailure>> {
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<Grant, AcquireError>> {
     let request = request_of_keys(spec, keys);
     let wait_ends = spec.wait_ends(coordinator.settings.drift);
     let lease_keys = Mutex::new(new_lease_keys(coordinator, spec, keys));
@@ -214,7 +216,7 @@ pub(super) async fn run(
     tokio::select! {
         biased;
         () = answer.closed() => None,
-        () = coordinator.deadline(spec.deadline) => Some(Err(AcquireFailure::Deadline)),
+        () = coordinator.deadline(spec.deadline) => Some(Err(AcquireError::Deadline)),
         outcome = acquisition.acquire_all() => Some(outcome),
     }
 }
@@ -222,7 +224,7 @@ pub(super) async fn run(
 /// Generates a value for [`MultiKeyAcquisition::lease_keys`].
 fn new_lease_keys(
     coordinator: &Coordinator,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     keys: &[KeyToLock],
 ) -> Vec<Option<LeaseSecret>> {
     let requested: Vec<&LockName> = spec.names().collect();
@@ -233,7 +235,7 @@ fn new_lease_keys(
 
 struct MultiKeyAcquisition<'a> {
     coordinator: &'a Arc<Coordinator>,
-    spec: &'a KeyRequest,
+    spec: &'a AcquireRequest,
     /// The keys in acquisition order.
     keys: &'a [KeyToLock],
     /// The lease secret to store in each of `keys`.
@@ -248,7 +250,7 @@ struct MultiKeyAcquisition<'a> {
 }
 
 impl MultiKeyAcquisition<'_> {
-    async fn acquire_all(&self) -> Result<Grant, AcquireFailure> {
+    async fn acquire_all(&self) -> Result<Grant, AcquireError> {
         let mut kept = Vec::new();
         let mut failures = 0;
         let mut retries = MultiKeyRetryBudget {
@@ -271,7 +273,7 @@ impl MultiKeyAcquisition<'_> {
 
             // A caller that has waited in a queue does not compete with simultaneous ones.
             retries.all = 0;
-            if matches!(failure, AcquireFailure::Contended { .. }) {
+            if matches!(failure, AcquireError::Contended { .. }) {
                 self.wait_for_next_key(&mut kept).await?;
             } else {
                 failures += 1;
@@ -287,7 +289,7 @@ impl MultiKeyAcquisition<'_> {
         &self,
         kept: &mut Vec<AcquiredKey>,
         started: Instant,
-    ) -> Result<Grant, AcquireFailure> {
+    ) -> Result<Grant, AcquireError> {
         let suspend_count = self.coordinator.suspend_count();
         self.try_all(kept).await?;
         let token = self.common_token(kept).await?;
@@ -306,7 +308,7 @@ impl MultiKeyAcquisition<'_> {
 
         // The next attempt renews the keys, and may be fast enough.
         *kept = grant.parts;
-        Err(AcquireFailure::TooLate { elapsed: now - started, ttl: self.spec.ttl })
+        Err(AcquireError::TooLate { elapsed: now - started, ttl: self.spec.ttl })
     }
 
     /// Returns whether the wait has ended, or the lock has migrated to another group.
@@ -323,12 +325,12 @@ impl MultiKeyAcquisition<'_> {
     /// `Err`.
     async fn prepare_retry(
         &self,
-        mut failure: AcquireFailure,
+        mut failure: AcquireError,
         kept: &mut Vec<AcquiredKey>,
         retries: &mut MultiKeyRetryBudget,
         round_trip: Duration,
-    ) -> Result<(), AcquireFailure> {
-        if matches!(failure, AcquireFailure::Contended { settled: false, .. }) && retries.keys > 0 {
+    ) -> Result<(), AcquireError> {
+        if matches!(failure, AcquireError::Contended { settled: false, .. }) && retries.keys > 0 {
             retries.keys -= 1;
             match acquire(self.coordinator, self.key_request(kept.len(), Duration::ZERO)).await {
                 Ok(grant) => {
@@ -341,7 +343,7 @@ impl MultiKeyAcquisition<'_> {
 
         // The competitor may have been refused by a kept key. Only the one with the earlier key
         // retries.
-        let may_be_split = matches!(failure, AcquireFailure::Contended { .. })
+        let may_be_split = matches!(failure, AcquireError::Contended { .. })
             && kept.iter().any(|key| key.may_block_competitor(self.spec.mode));
         if !may_be_split || retries.all == 0 {
             return Err(failure);
@@ -360,9 +362,9 @@ impl MultiKeyAcquisition<'_> {
 
     /// Builds the request for the key at `index`. `wait` counts from the arrival of the whole
     /// request.
-    fn key_request(&self, index: usize, wait: Duration) -> KeyRequest {
+    fn key_request(&self, index: usize, wait: Duration) -> AcquireRequest {
         let key = &self.keys[index];
-        KeyRequest {
+        AcquireRequest {
             name: key.name.clone(),
             mode: key.mode,
             slots: key.slots,
@@ -371,7 +373,7 @@ impl MultiKeyAcquisition<'_> {
             min_validity_ms: 1,
             keys: None,
             caller: caller_info_for_key(self.spec, key.mode),
-            abandon: false,
+            options: AcquireOptions { abandon: false, ..self.spec.options },
             lease_key: self.lease_keys.lock()[index],
             retries_split_vote: true,
             ..self.spec.clone()
@@ -382,7 +384,7 @@ impl MultiKeyAcquisition<'_> {
     ///
     /// On failure, `kept` retains the keys before the first missing one. Every key must succeed in
     /// this one attempt, because a key from an earlier attempt might have expired.
-    async fn try_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
+    async fn try_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireError> {
         let missing = &self.keys[kept.len()..];
         // A key that is yielded to other proxies must be acquired through its wait queue.
         let yielded = missing.iter().position(|key| self.must_yield(&key.name));
@@ -421,7 +423,7 @@ impl MultiKeyAcquisition<'_> {
     ///
     /// If a key was lost, releases all later keys, because keys must be acquired in a fixed order.
     /// A request for a path releases all keys, and starts again with new lease secrets.
-    async fn renew(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
+    async fn renew(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireError> {
         if mutant!("multi-key-skips-renewal") {
             return Ok(());
         }
@@ -444,7 +446,7 @@ impl MultiKeyAcquisition<'_> {
 
         // A key whose renewal had no quorum may still be held, so keep it.
         match renewals.into_iter().find_map(Result::err) {
-            Some(no_quorum) => Err(AcquireFailure::NoQuorum(no_quorum)),
+            Some(no_quorum) => Err(AcquireError::NoQuorum(no_quorum)),
             None => Ok(()),
         }
     }
@@ -466,7 +468,7 @@ impl MultiKeyAcquisition<'_> {
 
     /// Waits for the first key that is not acquired yet. Meanwhile, renews the acquired keys every
     /// third of the TTL.
-    async fn wait_for_next_key(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
+    async fn wait_for_next_key(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireError> {
         let Some(key) = self.keys.get(kept.len()) else { return Ok(()) };
         let mut request = self.key_request(kept.len(), self.wait_ends - self.spec.received);
         if !kept.is_empty() {
@@ -491,7 +493,7 @@ impl MultiKeyAcquisition<'_> {
                 () = self.coordinator.deadline(renewal) => {
                     // Ignore quorum failures: the next renewal or attempt determines the keys'
                     // state.
-                    if let Err(AcquireFailure::Contended { .. }) = self.renew(kept).await {
+                    if let Err(AcquireError::Contended { .. }) = self.renew(kept).await {
                         return Ok(());
                     }
                 }
@@ -507,7 +509,7 @@ impl MultiKeyAcquisition<'_> {
     async fn common_token(
         &self,
         kept: &[AcquiredKey],
-    ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
+    ) -> Result<Result<Token, NodeErrorKind>, AcquireError> {
         let tokens: Result<Vec<Token>, NodeErrorKind> =
             kept.iter().map(|part| part.token.clone()).collect();
         let highest = match tokens {
@@ -531,30 +533,32 @@ impl MultiKeyAcquisition<'_> {
             return Ok(Err(NodeErrorKind::ServerError(reason.into())));
         }
         let node = self.coordinator.counter.display_name();
-        Err(AcquireFailure::NoToken(NodeDiagnostic::new(node, reason.to_owned())))
+        Err(AcquireError::NoToken(NodeDiagnostic::new(node, reason.to_owned())))
     }
 }
 
 /// Records in `failure` that `key` is the lock held by another caller.
 ///
 /// An internal key that represents a subtree is reported under the name of the subtree's root.
-fn with_contended_name(mut failure: AcquireFailure, key: &LockName) -> AcquireFailure {
-    if let AcquireFailure::Contended { name, .. } = &mut failure {
+fn with_contended_name(mut failure: AcquireError, key: &LockName) -> AcquireError {
+    if let AcquireError::Contended { name, .. } = &mut failure {
         *name = LockName::new(key.subtree_root().unwrap_or(key.as_str())).ok();
     }
     failure
 }
 
-fn contended_on(key: &LockName) -> AcquireFailure {
-    with_contended_name(AcquireFailure::contended_without_holder(Duration::from_millis(1)), key)
+fn contended_on(key: &LockName) -> AcquireError {
+    with_contended_name(AcquireError::contended_without_holder(Duration::from_millis(1)), key)
 }
 
 /// Acquires one key like an ordinary request. Boxed because single-key and multi-key acquisition
 /// are mutually recursive.
 fn acquire(
     coordinator: &Arc<Coordinator>,
-    spec: KeyRequest,
-) -> BoxFuture<'static, Result<Grant, AcquireFailure>> {
+    spec: AcquireRequest,
+) -> BoxFuture<'static, Result<Grant, AcquireError>> {
     let coordinator = coordinator.clone();
-    Box::pin(async move { coordinator.acquire_key(KeyRequest { is_part: true, ..spec }).await })
+    Box::pin(
+        async move { coordinator.acquire_lock(AcquireRequest { is_part: true, ..spec }).await },
+    )
 }

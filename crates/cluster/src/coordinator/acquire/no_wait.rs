@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};
 use super::grant::Grant;
-use super::request::{AcquireFailure, KeyRequest};
+use super::request::{AcquireError, AcquireRequest};
 use super::vote_collector::VoteCollector;
 use super::{attempt_limiter, semaphore};
 use crate::coordinator::Coordinator;
@@ -16,9 +16,9 @@ use crate::coordinator::Coordinator;
 /// Acquires the key without joining its wait queue. Returns `None` if the caller cancelled.
 pub(super) async fn acquire(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Grant, AcquireFailure>> {
+    spec: &AcquireRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<Grant, AcquireError>> {
     let permit = match attempt_limiter::acquire_permit(coordinator, spec, answer).await? {
         Ok(permit) => permit,
         Err(failure) => return Some(Err(failure)),
@@ -43,7 +43,7 @@ pub(super) async fn acquire(
         return result.outcome();
     }
     if !spec.retries_split_vote
-        && let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result
+        && let AttemptResult::Failed(AcquireError::Contended { settled, .. }) = &mut result
     {
         *settled = false;
         return result.outcome();
@@ -60,7 +60,7 @@ pub(super) async fn acquire(
 /// A semaphore can appear full while the votes for its slots are split, so the votes in `collector`
 /// for the attempted slot are checked too.
 fn is_unsettled(result: &AttemptResult, collector: &VoteCollector) -> bool {
-    let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = result else {
+    let AttemptResult::Failed(AcquireError::Contended { settled, .. }) = result else {
         return false;
     };
     !settled || !collector.lock().round.is_settled()
@@ -70,10 +70,10 @@ fn is_unsettled(result: &AttemptResult, collector: &VoteCollector) -> bool {
 /// `collector` and `result` belong to the failed attempt.
 async fn retry(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     mut collector: Arc<VoteCollector>,
     mut result: AttemptResult,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> AttemptResult {
     let mut retries = SplitVoteRetries::default();
     let refused_at = coordinator.now();
@@ -84,9 +84,9 @@ async fn retry(
         tokio::select! {
             biased;
             () = answer.closed() => return AttemptResult::Abandoned,
-            () = coordinator.waits_end() => return AttemptResult::Failed(AcquireFailure::Draining),
+            () = coordinator.waits_end() => return AttemptResult::Failed(AcquireError::Draining),
             () = coordinator.deadline(spec.deadline) => {
-                return AttemptResult::Failed(AcquireFailure::Deadline);
+                return AttemptResult::Failed(AcquireError::Deadline);
             }
             () = coordinator.env.sleep_until(coordinator.now() + delay) => {}
         }
@@ -102,7 +102,7 @@ async fn retry(
             SplitVoteAction::Unsettled => {
                 let error =
                     coordinator.no_quorum(collector.lock().round.report()).into_split_vote();
-                return AttemptResult::Failed(AcquireFailure::NoQuorum(error));
+                return AttemptResult::Failed(AcquireError::NoQuorum(error));
             }
             SplitVoteAction::RetryOneFirst => FanOutOrder::OneFirst,
             SplitVoteAction::RetryAll => FanOutOrder::AllAtOnce,

@@ -11,7 +11,7 @@ use redlockd_engine::waiting::wait_queue;
 use redlockd_engine::waiting::wait_report::{self, MAX_REPORTED_WAITERS};
 use tokio::time::Instant;
 
-use super::request::KeyRequest;
+use super::request::AcquireRequest;
 use super::vote_collector::whole_millis;
 use super::wait_queue::{LocalWaitQueues, Waiter};
 
@@ -136,7 +136,7 @@ fn build_report(
 }
 
 fn report_waiter(waiter: &Waiter, now: Instant, wall_ms: u64) -> wait_report::ReportedWaiter {
-    let KeyRequest { owner, received, wait, mode, slots, caller, .. } = &waiter.spec;
+    let AcquireRequest { owner, received, wait, mode, slots, caller, .. } = &waiter.spec;
     let waited = waiter.spec.total_wait(now);
     let wait_left = wait.saturating_sub(now.saturating_duration_since(*received));
 
@@ -144,7 +144,7 @@ fn report_waiter(waiter: &Waiter, now: Instant, wall_ms: u64) -> wait_report::Re
         owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
         since_ms: wall_ms.saturating_sub(whole_millis(waited)),
         waited_ms: whole_millis(waited),
-        more_ms: whole_millis(wait_left + waiter.spec.further_wait),
+        more_ms: whole_millis(wait_left + waiter.spec.options.further_wait),
         mode: *mode,
         any_slot: *slots > 1,
         refuses: caller.refuses,

@@ -17,40 +17,9 @@ use crate::coordinator::{NoQuorum, NodeDiagnostic};
 use crate::hash::sha256_of_parts;
 use crate::trace::Trace;
 
-/// The validated parameters of an acquire request.
-#[derive(Clone, Debug)]
-pub struct AcquireSpec {
-    /// The name of the lock.
-    pub name: LockName,
-    /// Whether to lock exclusively or shared.
-    pub mode: HoldMode,
-    /// The number of semaphore slots, any one of which satisfies the request. 1 for a plain lock.
-    pub slots: u32,
-    /// The requested lifetime of the lease.
-    pub ttl: Ttl,
-    /// The maximum time to wait for the lock. Zero means that the caller does not queue.
-    pub wait: Duration,
-    /// The caller's self-chosen owner label, which other clients can see.
-    pub owner: Option<OwnerLabel>,
-    /// Whether to fail instead of granting the lock without a fencing token.
-    pub token_required: bool,
-    /// The client's request ID and attempt number, which make retries idempotent.
-    pub request: Option<(Vec<u8>, u32)>,
-    /// The minimum validity that the caller accepts, in milliseconds.
-    pub min_validity_ms: u64,
-    /// The time at which the proxy received the request.
-    pub received: Instant,
-    /// The client's deadline, if it set one.
-    pub deadline: Option<Instant>,
-    /// All keys to lock for a multi-key lease, or `None` for a single key.
-    pub bundle: Option<Arc<[KeyToLock]>>,
-    /// The caller's address and reason, and the leases that it already holds.
-    pub about: Arc<CallerInfo>,
-    /// The trace context of the request.
-    pub trace: Trace,
-    /// Whether this request targets the old or the new node group, if the lock is migrating.
-    pub half: GroupMigrationRole,
-}
+mod released;
+
+pub use released::{AcquireFailure, AcquireSpec};
 
 /// Which node group an acquire targets while its lock is migrating between two groups.
 ///
@@ -84,8 +53,7 @@ impl From<Instant> for LeaseRequestContext {
     }
 }
 
-/// Additional parameters of an acquire request. They are separate from [`AcquireSpec`] because
-/// adding fields to that struct would break the public API.
+/// The parameters of an acquire request that the released [`AcquireSpec`] lacks.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct AcquireOptions {
@@ -103,34 +71,42 @@ pub struct AcquireOptions {
     pub further_wait: Duration,
 }
 
-/// An acquire request inside the coordinator: a whole request, or one key of a multi-key request.
-///
-/// The public entry points build it from [`AcquireSpec`] and [`AcquireOptions`], which describe the
-/// fields that have no comment here.
+/// A validated acquire request: a whole request, or one key of a multi-key request. Not offered to
+/// users.
+#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub(crate) struct KeyRequest {
+pub struct AcquireRequest {
+    /// The name of the lock.
     pub name: LockName,
+    /// Whether to lock exclusively or shared.
     pub mode: HoldMode,
+    /// The number of semaphore slots, any one of which satisfies the request. 1 for a plain lock.
     pub slots: u32,
+    /// The requested lifetime of the lease.
     pub ttl: Ttl,
+    /// The maximum time to wait for the lock. Zero means that the caller does not queue.
     pub wait: Duration,
+    /// The caller's self-chosen owner label, which other clients can see.
     pub owner: Option<OwnerLabel>,
+    /// Whether to fail instead of granting the lock without a fencing token.
     pub token_required: bool,
     /// The client's request ID and attempt number, which make retries idempotent.
     pub request_id: Option<(Vec<u8>, u32)>,
+    /// The minimum validity that the caller accepts, in milliseconds.
     pub min_validity_ms: u64,
+    /// The time at which the proxy received the request.
     pub received: Instant,
+    /// The client's deadline, if it set one.
     pub deadline: Option<Instant>,
     /// All keys to lock for a multi-key lease, or `None` for a single key.
     pub keys: Option<Arc<[KeyToLock]>>,
     /// The caller's address and reason, and the leases that it already holds.
     pub caller: Arc<CallerInfo>,
+    /// The trace context of the request.
     pub trace: Trace,
     /// Whether this request targets the old or the new node group, if the lock is migrating.
     pub migration_role: GroupMigrationRole,
-    pub waited: Duration,
-    pub abandon: bool,
-    pub further_wait: Duration,
+    pub options: AcquireOptions,
     /// Whether this is the request for one key of a multi-key request.
     pub is_part: bool,
     /// Whether the request has already waited at a coordinator that has since been replaced.
@@ -144,27 +120,27 @@ pub(crate) struct KeyRequest {
     pub retries_split_vote: bool,
 }
 
-impl KeyRequest {
-    pub(crate) fn new(spec: AcquireSpec, options: AcquireOptions) -> Self {
+impl AcquireRequest {
+    /// Creates a request for one exclusive lock with a fencing token, which does not wait.
+    #[inline]
+    pub fn new(name: LockName, ttl: Ttl, caller: Arc<CallerInfo>, received: Instant) -> Self {
         Self {
-            name: spec.name,
-            mode: spec.mode,
-            slots: spec.slots,
-            ttl: spec.ttl,
-            wait: spec.wait,
-            owner: spec.owner,
-            token_required: spec.token_required,
-            request_id: spec.request,
-            min_validity_ms: spec.min_validity_ms,
-            received: spec.received,
-            deadline: spec.deadline,
-            keys: spec.bundle,
-            caller: spec.about,
-            trace: spec.trace,
-            migration_role: spec.half,
-            waited: options.waited,
-            abandon: options.abandon,
-            further_wait: options.further_wait,
+            name,
+            mode: HoldMode::Exclusive,
+            slots: 1,
+            ttl,
+            wait: Duration::ZERO,
+            owner: None,
+            token_required: true,
+            request_id: None,
+            min_validity_ms: 1,
+            received,
+            deadline: None,
+            keys: None,
+            caller,
+            trace: Trace::default(),
+            migration_role: GroupMigrationRole::Whole,
+            options: AcquireOptions::default(),
             is_part: false,
             is_requeued: false,
             lease_key: None,
@@ -184,7 +160,7 @@ impl KeyRequest {
 
     /// Returns the time that the caller has waited at `now`, including its earlier attempts.
     pub(crate) fn total_wait(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.received) + self.waited
+        now.saturating_duration_since(self.received) + self.options.waited
     }
 
     /// Returns the time at which the request stops waiting. It applies to all keys of the request.
@@ -212,28 +188,15 @@ impl KeyRequest {
     }
 
     /// Returns the lock names that the caller requested.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &LockName> {
-        requested_names(&self.name, self.keys.as_deref(), self.mode)
-    }
-}
-
-impl From<AcquireSpec> for KeyRequest {
-    fn from(spec: AcquireSpec) -> Self {
-        Self::new(spec, AcquireOptions::default())
-    }
-}
-
-impl AcquireSpec {
-    /// Returns the lock names that the caller requested.
     pub fn names(&self) -> impl Iterator<Item = &LockName> {
-        requested_names(&self.name, self.bundle.as_deref(), self.mode)
+        requested_names(&self.name, self.keys.as_deref(), self.mode)
     }
 }
 
 /// Returns the lock names that the caller requested: `name`, or the names of `keys` if given.
 ///
 /// Omits the ancestor and subtree keys that the proxy adds for a hierarchical name.
-fn requested_names<'a>(
+pub(crate) fn requested_names<'a>(
     name: &'a LockName,
     keys: Option<&'a [KeyToLock]>,
     mode: HoldMode,
@@ -244,9 +207,11 @@ fn requested_names<'a>(
     single.into_iter().chain(requested.map(|key| &key.name))
 }
 
-/// The reason why an acquire failed. Any values that the attempt wrote are cleaned up.
+/// The reason why an acquire failed. Any values that the attempt wrote are cleaned up. Not offered
+/// to users.
+#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AcquireFailure {
+pub enum AcquireError {
     /// Another caller holds the lock.
     Contended {
         /// The holder's owner label.
@@ -257,15 +222,15 @@ pub enum AcquireFailure {
         /// released or expires.
         settled: bool,
         /// The number of shared holders, or 0 for an exclusive lock.
-        sharers: u32,
+        shared_holders: u32,
         /// The caller's position in this proxy's wait queue.
-        line: QueuePosition,
+        position: QueuePosition,
         /// The name of the lock that is held by another caller, if the request was for several
         /// locks.
         name: Option<LockName>,
     },
     /// The lock's wait queue is full.
-    LineFull(QueueFull),
+    QueueFull(QueueFull),
     /// The proxy has too many queued requests to serve this one before its deadline.
     Overloaded {
         /// The estimated time that the request would have waited to be served.
@@ -283,33 +248,29 @@ pub enum AcquireFailure {
         ttl: Ttl,
     },
     /// The request was aborted to break the given deadlock.
-    Circle(Arc<DeadlockCycle>),
+    Deadlock(Arc<DeadlockCycle>),
     /// The client's deadline passed.
     Deadline,
     /// The proxy is shutting down.
     Draining,
 }
 
-// The standard term for a released variant, which cannot be renamed.
-#[doc(hidden)]
-pub use AcquireFailure::Circle as Deadlock;
-
-impl AcquireFailure {
+impl AcquireError {
     /// Returns the failure for a lock that is unavailable although no holder is known.
     pub(super) fn contended_without_holder(retry_after: Duration) -> Self {
         Self::Contended {
             owner: None,
             retry_after,
             settled: false,
-            sharers: 0,
-            line: QueuePosition::default(),
+            shared_holders: 0,
+            position: QueuePosition::default(),
             name: None,
         }
     }
 
     /// Returns whether the request must end even if its wait is not over.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Self::Deadline | Self::Draining | Deadlock(_) | Self::LineFull(_))
+        matches!(self, Self::Deadline | Self::Draining | Self::Deadlock(_) | Self::QueueFull(_))
     }
 
     /// Returns whether a quorum has reported a holder of the lock.
@@ -329,7 +290,7 @@ pub struct QueuePosition {
 }
 
 /// Hashes the lock name and the request ID. Returns `None` if the request has no ID.
-pub(crate) fn request_hash(spec: &KeyRequest) -> Option<u128> {
+pub(crate) fn request_hash(spec: &AcquireRequest) -> Option<u128> {
     let (request_id, _) = spec.request_id.as_ref()?;
     Some(digest([spec.name.as_str().as_bytes(), request_id]))
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::attempt::{self, AttemptResult, FanOutOrder};
 use super::attempt_limiter;
 use super::grant::Grant;
-use super::request::{AcquireFailure, Deadlock, KeyRequest};
+use super::request::{AcquireError, AcquireRequest};
 use super::turn_request::TurnRequest;
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
@@ -45,12 +45,12 @@ const MAX_ONE_FIRST_ATTEMPTS: u32 = 2;
 /// Joins the wait queue and waits for the lock. Returns `None` if the caller cancelled.
 pub(crate) async fn wait(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Grant, AcquireFailure>> {
+    spec: &AcquireRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<Grant, AcquireError>> {
     let queue = match WaitQueueGuard::join(coordinator, spec) {
         Ok(queue) => queue,
-        Err(full) => return Some(Err(AcquireFailure::LineFull(full))),
+        Err(full) => return Some(Err(AcquireError::QueueFull(full))),
     };
     coordinator.metrics.wait_begins();
     if operation_log::is_enabled() {
@@ -60,15 +60,15 @@ pub(crate) async fn wait(
     let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
     let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;
 
-    if matches!(outcome, Some(Err(AcquireFailure::Contended { .. }))) {
+    if matches!(outcome, Some(Err(AcquireError::Contended { .. }))) {
         let position = queue.view();
         if schedule.has_attempted && !schedule.has_seen_holder {
             // The wait was too short to settle a split vote.
             drop(queue);
             outcome = no_wait::acquire(coordinator, spec, answer).await;
         }
-        if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
-            *line = position;
+        if let Some(Err(AcquireError::Contended { position: reported, .. })) = &mut outcome {
+            *reported = position;
         }
     }
 
@@ -79,16 +79,16 @@ pub(crate) async fn wait(
 /// Records a finished wait in the metrics, the trace and the lock history.
 fn record_wait(
     coordinator: &Coordinator,
-    spec: &KeyRequest,
-    outcome: &Option<Result<Grant, AcquireFailure>>,
+    spec: &AcquireRequest,
+    outcome: &Option<Result<Grant, AcquireError>>,
 ) {
     let now = coordinator.env.now();
     let waited = spec.total_wait(now);
 
     // A wait that continues in another request or at another coordinator is reported at its end.
     let continues = match outcome {
-        Some(Err(AcquireFailure::Contended { .. })) => !spec.further_wait.is_zero(),
-        Some(Err(AcquireFailure::Draining)) => coordinator.is_replaced(),
+        Some(Err(AcquireError::Contended { .. })) => !spec.options.further_wait.is_zero(),
+        Some(Err(AcquireError::Draining)) => coordinator.is_replaced(),
         _ => false,
     };
     if continues {
@@ -110,10 +110,8 @@ fn record_wait(
         Some(Err(failure)) => failure_summary(failure),
         None => "the caller cancelled the wait".to_owned(),
     };
-    if matches!(
-        outcome,
-        None | Some(Err(AcquireFailure::Contended { .. } | AcquireFailure::Deadline))
-    ) {
+    if matches!(outcome, None | Some(Err(AcquireError::Contended { .. } | AcquireError::Deadline)))
+    {
         coordinator.metrics.wait_given_up();
     }
 
@@ -124,22 +122,22 @@ fn record_wait(
 }
 
 /// Summarizes why a caller did not get the lock. The text is recorded in the lock history.
-fn failure_summary(failure: &AcquireFailure) -> String {
+fn failure_summary(failure: &AcquireError) -> String {
     match failure {
-        AcquireFailure::Contended { owner: Some(owner), .. } => {
+        AcquireError::Contended { owner: Some(owner), .. } => {
             return format!("the lock was held by {}", owner.as_str());
         }
-        AcquireFailure::Contended { .. } => "the lock was held by another caller",
-        AcquireFailure::LineFull(_) => "the wait queue was full",
-        AcquireFailure::Overloaded { .. } => "the proxy was overloaded",
-        AcquireFailure::NoQuorum(_) => "too few nodes replied to reach a quorum",
-        AcquireFailure::NoToken(_) => "no fencing token was available",
-        AcquireFailure::TooLate { .. } => {
+        AcquireError::Contended { .. } => "the lock was held by another caller",
+        AcquireError::QueueFull(_) => "the wait queue was full",
+        AcquireError::Overloaded { .. } => "the proxy was overloaded",
+        AcquireError::NoQuorum(_) => "too few nodes replied to reach a quorum",
+        AcquireError::NoToken(_) => "no fencing token was available",
+        AcquireError::TooLate { .. } => {
             "the nodes replied so late that too little of the lease's TTL remained"
         }
-        AcquireFailure::Deadline => "the request deadline expired",
-        Deadlock(_) => "the request was aborted to break a deadlock",
-        AcquireFailure::Draining => "the proxy shut down",
+        AcquireError::Deadline => "the request deadline expired",
+        AcquireError::Deadlock(_) => "the request was aborted to break a deadlock",
+        AcquireError::Draining => "the proxy shut down",
     }
     .to_owned()
 }
@@ -150,11 +148,11 @@ fn failure_summary(failure: &AcquireFailure) -> String {
 /// a later permit, it rejects the request if the proxy is overloaded.
 async fn admit_and_wait(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Grant, AcquireFailure>> {
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<Grant, AcquireError>> {
     let permit = match queue.has_turn() {
         true => tokio::select! {
             biased;
@@ -175,12 +173,12 @@ async fn admit_and_wait(
 /// free.
 async fn wait_in_queue<'a>(
     coordinator: &'a Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
     mut permit: Option<SemaphorePermit<'a>>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Grant, AcquireFailure>> {
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<Grant, AcquireError>> {
     let mut writer_intent = WaitingWriterMarker::new(coordinator, spec);
     let mut turn_request = TurnRequest::new(coordinator, spec);
 
@@ -191,7 +189,7 @@ async fn wait_in_queue<'a>(
             return None;
         }
         if queue.is_abandoned() {
-            return Some(Err(AcquireFailure::Deadline));
+            return Some(Err(AcquireError::Deadline));
         }
         if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
             return Some(Err(failure));
@@ -215,7 +213,7 @@ async fn wait_in_queue<'a>(
                 tokio::select! {
                     biased;
                     () = coordinator.deadline(spec.deadline) => {
-                        return Some(Err(AcquireFailure::Deadline));
+                        return Some(Err(AcquireError::Deadline));
                     }
                     () = coordinator.deadline(Some(schedule.wait_ends)) => {}
                     // Boxed so that other waiters do not pay for the size of this future.
@@ -281,8 +279,8 @@ async fn wait_in_queue<'a>(
         tokio::select! {
             biased;
             () = answer.closed() => return None,
-            () = coordinator.waits_end() => return Some(Err(AcquireFailure::Draining)),
-            () = coordinator.deadline(deadline) => return Some(Err(AcquireFailure::Deadline)),
+            () = coordinator.waits_end() => return Some(Err(AcquireError::Draining)),
+            () = coordinator.deadline(deadline) => return Some(Err(AcquireError::Deadline)),
             () = queue.woken() => {}
             () = coordinator.deadline(until) => {}
             () = coordinator.deadline(writer_intent.due()), if writer_intent.due().is_some() => {
@@ -295,12 +293,12 @@ async fn wait_in_queue<'a>(
 /// Starts an attempt once `permit` is filled. Returns `None` if the caller cancelled.
 async fn start<'a>(
     coordinator: &'a Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     source: AttemptSource,
     permit: &mut Option<SemaphorePermit<'a>>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Arc<VoteCollector>, AcquireFailure>> {
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
+) -> Option<Result<Arc<VoteCollector>, AcquireError>> {
     let (slot, order) = match source {
         AttemptSource::Handover(collector) => return Some(Ok(collector)),
         AttemptSource::Waiter { slot, order } => (slot, order),
@@ -308,7 +306,7 @@ async fn start<'a>(
 
     if permit.is_none() {
         match attempt_limiter::acquire_retry_permit(coordinator, spec, answer).await? {
-            Ok(_) if queue.is_abandoned() => return Some(Err(AcquireFailure::Deadline)),
+            Ok(_) if queue.is_abandoned() => return Some(Err(AcquireError::Deadline)),
             Ok(acquired) => *permit = Some(acquired),
             Err(failure) => return Some(Err(failure)),
         }
@@ -366,13 +364,13 @@ impl RetrySchedule {
     /// Records what a failed attempt has shown about the lock.
     fn record_attempt(
         &mut self,
-        failure: &AcquireFailure,
+        failure: &AcquireError,
         is_handover: bool,
         coordinator: &Coordinator,
-        spec: &KeyRequest,
+        spec: &AcquireRequest,
     ) {
-        let is_contended = matches!(failure, AcquireFailure::Contended { .. });
-        let is_retry = self.has_attempted || !spec.waited.is_zero();
+        let is_contended = matches!(failure, AcquireError::Contended { .. });
+        let is_retry = self.has_attempted || !spec.options.waited.is_zero();
         if is_contended && is_retry {
             coordinator.metrics.wait_retry();
         }
@@ -393,9 +391,9 @@ impl RetrySchedule {
     /// Schedules the next attempt after a failure.
     fn on_failure(
         &mut self,
-        failure: &AcquireFailure,
+        failure: &AcquireError,
         coordinator: &Coordinator,
-        spec: &KeyRequest,
+        spec: &AcquireRequest,
     ) {
         self.failures += 1;
         let failures = if self.one_first == 0 { self.failures } else { self.one_first };
@@ -407,7 +405,7 @@ impl RetrySchedule {
         self.not_before = None;
         self.retry_in(delay, coordinator);
 
-        if !matches!(failure, AcquireFailure::Contended { .. }) {
+        if !matches!(failure, AcquireError::Contended { .. }) {
             self.not_before = self.next_attempt;
         }
     }
@@ -444,9 +442,9 @@ impl RetrySchedule {
 ///
 /// `pollers` is the number of waiters that share the polling budget, or `None` if no release
 /// notification can be expected.
-fn pause(failure: &AcquireFailure, failures: u32, pollers: Option<usize>, random: u64) -> Duration {
+fn pause(failure: &AcquireError, failures: u32, pollers: Option<usize>, random: u64) -> Duration {
     match failure {
-        AcquireFailure::Contended { retry_after, settled, .. } => {
+        AcquireError::Contended { retry_after, settled, .. } => {
             // Poll slowly only if a quorum reported the holder. One node's refusal shows little
             // about the others, and a split vote publishes no release.
             let backoff = match pollers {
@@ -469,7 +467,7 @@ enum WaiterAction {
     /// Let the waiters at other proxies go first.
     Yield(YieldStep),
     /// Stop waiting and return the failure.
-    Fail(AcquireFailure),
+    Fail(AcquireError),
 }
 
 /// The origin of a waiter's attempt.
@@ -483,7 +481,7 @@ enum AttemptSource {
 /// Chooses a waiter's next step.
 fn next(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) -> WaiterAction {
@@ -491,7 +489,7 @@ fn next(
         return WaiterAction::Attempt(AttemptSource::Handover(collector));
     }
     if let Some(cycle) = queue.take_deadlock() {
-        return WaiterAction::Fail(Deadlock(cycle));
+        return WaiterAction::Fail(AcquireError::Deadlock(cycle));
     }
 
     if spec.is_semaphore()
@@ -557,7 +555,7 @@ fn next(
 /// if the cause requires a specific one.
 fn apply_wake_reason(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) -> (Option<WakeCause>, Option<FanOutOrder>) {
@@ -602,7 +600,7 @@ fn apply_wake_reason(
 /// queue's last failure.
 fn reuse_last_refusal(
     coordinator: &Coordinator,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) {
@@ -619,12 +617,12 @@ fn reuse_last_refusal(
 /// Returns the failure for a waiter that timed out before reaching the head of the queue.
 ///
 /// This is the queue's last refusal, or a generic contention error.
-fn queue_timeout_failure(coordinator: &Coordinator, queue: &WaitQueueGuard) -> AcquireFailure {
+fn queue_timeout_failure(coordinator: &Coordinator, queue: &WaitQueueGuard) -> AcquireError {
     match queue.last_refusal() {
         Some(refusal) => refusal.aged(coordinator.env.now()),
         None => {
             let retry_after = RETRY.delay(1, coordinator.env.random());
-            AcquireFailure::contended_without_holder(retry_after)
+            AcquireError::contended_without_holder(retry_after)
         }
     }
 }
@@ -634,13 +632,13 @@ mod tests {
     use super::*;
     use crate::coordinator::acquire::request::QueuePosition;
 
-    fn contended(settled: bool, retry_after: Duration) -> AcquireFailure {
-        AcquireFailure::Contended {
+    fn contended(settled: bool, retry_after: Duration) -> AcquireError {
+        AcquireError::Contended {
             owner: None,
             retry_after,
             settled,
-            sharers: 0,
-            line: QueuePosition::default(),
+            shared_holders: 0,
+            position: QueuePosition::default(),
             name: None,
         }
     }
@@ -660,7 +658,7 @@ mod tests {
                 ms(4),
                 "the pause is capped at the lease's expiry"
             );
-            assert!(pause(&AcquireFailure::Draining, 9, Some(1), random) <= ms(250));
+            assert!(pause(&AcquireError::Draining, 9, Some(1), random) <= ms(250));
         }
     }
 }

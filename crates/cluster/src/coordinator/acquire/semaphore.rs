@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};
 use super::grant::Grant;
-use super::request::{AcquireFailure, KeyRequest, request_hash};
+use super::request::{AcquireError, AcquireRequest, request_hash};
 use super::vote_collector::VoteCollector;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::FanOut;
@@ -30,7 +30,7 @@ const MAX_SLOT_ATTEMPTS: u32 = 4;
 /// slot.
 pub(super) fn first_slot(
     coordinator: &Coordinator,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     freed: Option<u32>,
 ) -> LockName {
     let known = freed
@@ -52,8 +52,8 @@ pub(super) fn first_slot(
 /// a retry from taking a second slot.
 pub(super) async fn reclaim_previous_slot(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    spec: &AcquireRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> Option<Grant> {
     let SlotAvailability::Ours(slot) = query_slots(coordinator, spec).await else { return None };
     let collector =
@@ -69,9 +69,9 @@ pub(super) async fn reclaim_previous_slot(
 /// Updates `collector` to that of the last attempt.
 pub(super) async fn finish(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     collector: &mut Arc<VoteCollector>,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> AttemptResult {
     let result = attempt::finish(coordinator, spec, collector.clone(), answer).await;
     try_other_slots(coordinator, spec, collector, result, answer).await
@@ -79,7 +79,7 @@ pub(super) async fn finish(
 
 /// Marks a "lock is held" failure as inconclusive, because other semaphore slots might be free.
 pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
-    if let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result {
+    if let AttemptResult::Failed(AcquireError::Contended { settled, .. }) = &mut result {
         *settled = false;
     }
     result
@@ -91,14 +91,14 @@ pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
 /// taken.
 pub(super) async fn try_other_slots(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     collector: &mut Arc<VoteCollector>,
     result: AttemptResult,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireError>>,
 ) -> AttemptResult {
     let mut result = as_one_slot(result);
     for _ in 0..MAX_SLOT_ATTEMPTS {
-        let AttemptResult::Failed(AcquireFailure::Contended { settled, retry_after, .. }) =
+        let AttemptResult::Failed(AcquireError::Contended { settled, retry_after, .. }) =
             &mut result
         else {
             return result;
@@ -123,13 +123,16 @@ pub(super) async fn try_other_slots(
     result
 }
 
-pub(super) async fn query_slots(coordinator: &Coordinator, spec: &KeyRequest) -> SlotAvailability {
+pub(super) async fn query_slots(
+    coordinator: &Coordinator,
+    spec: &AcquireRequest,
+) -> SlotAvailability {
     let fan_out = Arc::new(FanOut::new(SemaphoreSlotQuery::new(coordinator.quorum(), spec.slots)));
     let request = request_hash(spec).map(|hash| format!("{hash:032x}.")).unwrap_or_default().into();
     let key = coordinator.key(&spec.name);
 
     // A waiter needs the first expiry, and a retry needs the slot of its earlier attempt.
-    let op = if spec.wait.is_zero() && !spec.is_retry() && !spec.abandon {
+    let op = if spec.wait.is_zero() && !spec.is_retry() && !spec.options.abandon {
         Operation::EstimateSlots { key, slots: spec.slots, request }
     } else {
         Operation::Slots { key, slots: spec.slots, request }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::request::KeyRequest;
+use super::request::AcquireRequest;
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::coordinator::fanout::post_to_all;
@@ -24,13 +24,13 @@ const REQUEST_TTL: Duration = Duration::from_secs(4);
 /// The turn request of the first waiter in a queue. Dropping it withdraws the request.
 pub(super) struct TurnRequest<'a> {
     coordinator: &'a Coordinator,
-    spec: &'a KeyRequest,
+    spec: &'a AcquireRequest,
     /// The request's random ID and the time of its last write, or `None` if it is not stored.
     stored: Option<(u64, Instant)>,
 }
 
 impl<'a> TurnRequest<'a> {
-    pub(super) fn new(coordinator: &'a Coordinator, spec: &'a KeyRequest) -> Self {
+    pub(super) fn new(coordinator: &'a Coordinator, spec: &'a AcquireRequest) -> Self {
         Self { coordinator, spec, stored: None }
     }
 

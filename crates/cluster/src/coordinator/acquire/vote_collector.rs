@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::grant::GrantedLocks;
 use super::request::{
-    AcquireFailure, CallerInfo, GroupMigrationRole, KeyRequest, QueuePosition, request_hash,
+    AcquireError, AcquireRequest, CallerInfo, GroupMigrationRole, QueuePosition, request_hash,
 };
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
@@ -400,15 +400,15 @@ impl GrantedLocks for VoteCollector {
         self.started
     }
 
-    fn contention_error(&self) -> AcquireFailure {
+    fn contention_error(&self) -> AcquireError {
         let ends = self.started + self.ttl.as_duration();
         let retry_after = ends.saturating_duration_since(self.coordinator.env.now());
-        AcquireFailure::Contended {
+        AcquireError::Contended {
             owner: self.owner.clone(),
             retry_after,
             settled: true,
-            sharers: 0,
-            line: QueuePosition::default(),
+            shared_holders: 0,
+            position: QueuePosition::default(),
             name: None,
         }
     }
@@ -558,7 +558,7 @@ impl ReplyHandler for RollbackReplyHandler {
 /// slot.
 pub(crate) fn prepare(
     coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
+    spec: &AcquireRequest,
     slot: LockName,
     round: AcquireRound,
     handovers: u32,
@@ -583,7 +583,7 @@ pub(crate) fn prepare(
         ttl: spec.ttl,
         min_validity_ms: spec.min_validity_ms,
         received: spec.received,
-        waited: spec.waited,
+        waited: spec.options.waited,
         // Read before the operation enters any node's queue, so that queueing time counts against
         // the lease.
         started: coordinator.env.now(),
@@ -611,7 +611,7 @@ pub(super) fn whole_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn nonce(coordinator: &Coordinator, spec: &KeyRequest) -> u128 {
+fn nonce(coordinator: &Coordinator, spec: &AcquireRequest) -> u128 {
     match spec.lease_key {
         // Later attempts get later versions, so that a resync never prefers a failed attempt.
         Some(lease_key) => {
@@ -621,7 +621,7 @@ fn nonce(coordinator: &Coordinator, spec: &KeyRequest) -> u128 {
     }
 }
 
-fn request_key(coordinator: &Coordinator, spec: &KeyRequest) -> Option<AcquireAttemptId> {
+fn request_key(coordinator: &Coordinator, spec: &AcquireRequest) -> Option<AcquireAttemptId> {
     let request = request_hash(spec)?;
     let (_, attempt) = *spec.request_id.as_ref()?;
     let try_number = coordinator.next_try_number.fetch_add(1, Ordering::Relaxed);

@@ -19,16 +19,16 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::grant::{Grant, GrantedLocks};
-use super::request::{AcquireFailure, KeyRequest, QueuePosition};
+use super::request::{AcquireError, AcquireRequest, QueuePosition};
 use super::vote_collector::VoteCollector;
 use crate::coordinator::Coordinator;
 
 /// The latest acquire failure of the first waiter in a queue. Later waiters reuse it instead of
 /// making an attempt that would also fail.
 #[derive(Clone, Debug)]
-pub(crate) struct LastAcquireFailure {
+pub(crate) struct LastAcquireError {
     /// The last attempt's failure, which predicts the result of the next attempt.
-    pub failure: AcquireFailure,
+    pub failure: AcquireError,
     /// The number of semaphore slots in the refused request. A request with more slots might still
     /// succeed.
     pub slots: u32,
@@ -39,15 +39,15 @@ pub(crate) struct LastAcquireFailure {
     pub at: Instant,
 }
 
-impl LastAcquireFailure {
+impl LastAcquireError {
     /// Returns whether this cached refusal also applies to the request `spec`.
-    pub(crate) fn applies_to(&self, spec: &KeyRequest) -> bool {
+    pub(crate) fn applies_to(&self, spec: &AcquireRequest) -> bool {
         spec.slots <= self.slots && spec.mode == self.mode
     }
 
     /// Returns the failure with its retry delay reduced by the time elapsed since the refusal.
-    pub(crate) fn aged(mut self, now: Instant) -> AcquireFailure {
-        if let AcquireFailure::Contended { retry_after, .. } = &mut self.failure {
+    pub(crate) fn aged(mut self, now: Instant) -> AcquireError {
+        if let AcquireError::Contended { retry_after, .. } = &mut self.failure {
             *retry_after = retry_after.saturating_sub(now - self.at);
         }
         self.failure
@@ -57,7 +57,7 @@ impl LastAcquireFailure {
 /// A queued caller, with the state through which other tasks wake it.
 pub(crate) struct Waiter {
     /// The caller's acquire request.
-    pub spec: KeyRequest,
+    pub spec: AcquireRequest,
     woken: Notify,
     wake_state: Mutex<WaiterNotifications>,
 }
@@ -154,7 +154,7 @@ impl Waiter {
 
 /// The wait queues of one coordinator, one per lock name.
 pub(crate) struct LocalWaitQueues {
-    queues: Mutex<WaitQueues<Arc<Waiter>, LastAcquireFailure>>,
+    queues: Mutex<WaitQueues<Arc<Waiter>, LastAcquireError>>,
     epoch: Instant,
     /// The number of waiters that claim to hold other locks, and so could be deadlocked.
     pub(super) holding: AtomicUsize,
@@ -172,7 +172,7 @@ impl LocalWaitQueues {
         }
     }
 
-    pub(super) fn queues(&self) -> MutexGuard<'_, WaitQueues<Arc<Waiter>, LastAcquireFailure>> {
+    pub(super) fn queues(&self) -> MutexGuard<'_, WaitQueues<Arc<Waiter>, LastAcquireError>> {
         self.queues.lock()
     }
 
@@ -306,7 +306,7 @@ impl LocalWaitQueues {
 ///
 /// Returns `None` without parsing if the wait queues are idle.
 fn semaphore_of(
-    queues: &WaitQueues<Arc<Waiter>, LastAcquireFailure>,
+    queues: &WaitQueues<Arc<Waiter>, LastAcquireError>,
     name: &LockName,
 ) -> Option<(LockName, u32)> {
     if queues.is_idle() {
@@ -347,7 +347,7 @@ impl WaitQueueGuard {
     /// the queue is full.
     pub(crate) fn join(
         coordinator: &Arc<Coordinator>,
-        spec: &KeyRequest,
+        spec: &AcquireRequest,
     ) -> Result<Self, QueueFull> {
         let waiter = Arc::new(Waiter {
             spec: spec.clone(),
@@ -357,7 +357,7 @@ impl WaitQueueGuard {
 
         let mut queues = coordinator.wait_queues.queues();
         let now = coordinator.now();
-        let waited = if spec.is_requeued { spec.total_wait(now) } else { spec.waited };
+        let waited = if spec.is_requeued { spec.total_wait(now) } else { spec.options.waited };
         let since_epoch = now.saturating_duration_since(coordinator.wait_queues.epoch);
         let since_us = signed_micros(since_epoch) - signed_micros(waited);
 
@@ -375,7 +375,7 @@ impl WaitQueueGuard {
         Ok(Self { coordinator: coordinator.clone(), ticket, waiter })
     }
 
-    fn queues(&self) -> MutexGuard<'_, WaitQueues<Arc<Waiter>, LastAcquireFailure>> {
+    fn queues(&self) -> MutexGuard<'_, WaitQueues<Arc<Waiter>, LastAcquireError>> {
         self.coordinator.wait_queues.queues()
     }
 
@@ -439,7 +439,7 @@ impl WaitQueueGuard {
 
     /// Returns the latest acquire failure of a waiter in this queue, unless the lock has been freed
     /// since.
-    pub(crate) fn last_refusal(&self) -> Option<LastAcquireFailure> {
+    pub(crate) fn last_refusal(&self) -> Option<LastAcquireError> {
         self.queues().last_refusal(self.name())
     }
 
@@ -455,12 +455,12 @@ impl WaitQueueGuard {
     ///
     /// Contention and quorum failures are stored for later waiters. Other failures are specific to
     /// this request.
-    pub(crate) fn failed(&self, failure: &AcquireFailure) {
-        let KeyRequest { slots, mode, .. } = self.waiter.spec;
+    pub(crate) fn failed(&self, failure: &AcquireError) {
+        let AcquireRequest { slots, mode, .. } = self.waiter.spec;
         let refusal = match failure {
-            AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_) => {
+            AcquireError::Contended { .. } | AcquireError::NoQuorum(_) => {
                 let at = self.coordinator.now();
-                Some(LastAcquireFailure { failure: failure.clone(), slots, mode, at })
+                Some(LastAcquireError { failure: failure.clone(), slots, mode, at })
             }
             _ => None,
         };
@@ -473,10 +473,10 @@ impl WaitQueueGuard {
     /// an attempt that would fail. Semaphores and shared locks might still admit others.
     pub(crate) fn granted(&self, grant: &Grant) {
         let at = self.coordinator.now();
-        let KeyRequest { slots, mode, .. } = self.waiter.spec;
+        let AcquireRequest { slots, mode, .. } = self.waiter.spec;
         let keeps_others_out = slots == 1 && mode == HoldMode::Exclusive;
         let refusal = if keeps_others_out {
-            Some(LastAcquireFailure { failure: grant.contention_error(), slots, mode, at })
+            Some(LastAcquireError { failure: grant.contention_error(), slots, mode, at })
         } else {
             None
         };

@@ -11,7 +11,7 @@ use redlockd_engine::lease::HoldMode;
 use redlockd_engine::mutant;
 use tokio::time::Instant;
 
-use super::request::{AcquireFailure, KeyRequest};
+use super::request::{AcquireError, AcquireRequest};
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::node::Operation;
@@ -30,14 +30,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(300);
 /// removes the marker.
 pub(super) struct WaitingWriterMarker<'a> {
     coordinator: &'a Arc<Coordinator>,
-    spec: &'a KeyRequest,
+    spec: &'a AcquireRequest,
     /// The marker's random ID and next refresh time, or `None` while readers are not blocked.
     marker: Option<(Arc<str>, Instant)>,
 }
 
 impl<'a> WaitingWriterMarker<'a> {
     /// Creates the state for one waiter. New readers are not blocked yet.
-    pub(super) fn new(coordinator: &'a Arc<Coordinator>, spec: &'a KeyRequest) -> Self {
+    pub(super) fn new(coordinator: &'a Arc<Coordinator>, spec: &'a AcquireRequest) -> Self {
         Self { coordinator, spec, marker: None }
     }
 
@@ -45,18 +45,18 @@ impl<'a> WaitingWriterMarker<'a> {
     ///
     /// Blocking starts when shared holders cause an exclusive request to fail. It stops once the
     /// lock has no shared holders.
-    pub(super) fn on_refusal(&mut self, failure: &AcquireFailure) {
-        let AcquireFailure::Contended { sharers, .. } = failure else { return };
+    pub(super) fn on_refusal(&mut self, failure: &AcquireError) {
+        let AcquireError::Contended { shared_holders, .. } = failure else { return };
         let is_exclusive = self.spec.mode == HoldMode::Exclusive && self.spec.slots == 1;
 
         match &self.marker {
             None if mutant!("no-writer-intent") => {}
-            None if *sharers > 0 && is_exclusive => {
+            None if *shared_holders > 0 && is_exclusive => {
                 let waiter_id = format!("{:016x}", self.coordinator.env.random());
                 self.marker = Some((waiter_id.into(), self.coordinator.now()));
                 self.refresh();
             }
-            Some(_) if *sharers == 0 => self.clear(),
+            Some(_) if *shared_holders == 0 => self.clear(),
             _ => {}
         }
     }
