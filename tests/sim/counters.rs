@@ -2,7 +2,7 @@
 //!
 //! The nodes are servers 0, 1 and 2, and the designated counter is server 3.
 
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_cluster::node::lua_scripts::BLOCK_KEY;
 use redlockd_engine::membership::FencingCounterKind;
 
@@ -141,7 +141,7 @@ async fn block_superseded(stage: ScenarioDriver) {
     stage.wait(100).await;
     stage.world.shared.state().sites[2].server.delete(BLOCK_KEY);
     stage.delay_requests(0, &[1], 3_000);
-    stage.stall_requests(0, &[2], Some(|op| matches!(op, Op::RaiseBlock { .. })));
+    stage.stall_requests(0, &[2], Some(|op| matches!(op, Operation::RaiseBlock { .. })));
     let alice = stage.spawn_acquire("alice", 0, LONG_TTL_MS);
     stage.wait(50).await;
     stage.world.shared.state().sites[COUNTER].server.delete(KEY);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 
 use crate::faults::Fault;
@@ -238,8 +238,10 @@ async fn hold_replaces_a_cancelled_one(stage: ScenarioDriver) {
 /// copies.
 async fn move_and_cancel(stage: &ScenarioDriver, stale: &[usize]) {
     stage.wait_for_voters(0, stage.world.size.nodes).await;
-    let drops_moved_hold =
-        |op: &Op| matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:moved"));
+    let drops_moved_hold = |op: &Operation| {
+        let Operation::WriteHold { action, .. } = op else { return false };
+        action.starts_with("moved")
+    };
     (0..2).for_each(|proxy| stage.drop_requests(proxy, stale, Some(drops_moved_hold)));
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
     stage.migrate(EU).await;
@@ -268,8 +270,7 @@ async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
     let nodes = stage.world.size.nodes;
     let stale = Vec::from_iter(0..=nodes / 2);
     move_and_cancel(&stage, &stale).await;
-    let reads_holds =
-        |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
+    let reads_holds = |op: &Operation| matches!(op, Operation::ReadHoldIndex { .. });
     (0..2).for_each(|proxy| {
         stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds))
     });
@@ -286,13 +287,12 @@ async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
 async fn hold_after_the_last_copy(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
     // Proxy 1 cannot read the hold index, so only proxy 0 advances the migration.
-    let reads_holds =
-        |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
+    let reads_holds = |op: &Operation| matches!(op, Operation::ReadHoldIndex { .. });
     stage.drop_requests(1, &BOTH_GROUPS, Some(reads_holds));
     stage.stall_requests(
         0,
         &BOTH_GROUPS,
-        Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains('^'))),
+        Some(|op| matches!(op, Operation::Record { change, .. } if change.new.contains('^'))),
     );
     stage.require("the migration", stage.start_migration(0, PREFIX, EU).await);
     stage.wait(TTL_MS + 1_000).await;

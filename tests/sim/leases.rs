@@ -9,7 +9,7 @@ use redlockd_cluster::coordinator::acquire::request::{AcquireError, AcquireReque
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::waiting::wait_report::HeldLease;
@@ -187,7 +187,7 @@ async fn adoption_by_an_older_proxy(stage: ScenarioDriver) {
 async fn renewal_after_a_partial_revocation(stage: ScenarioDriver) {
     let request = stage.request("ann", "orders/42", LONG_TTL_MS);
     let Some(id) = stage.without(0, &[2], stage.hold(0, &request)).await else { return };
-    stage.drop_requests(1, &[1], Some(|op| matches!(op, Op::Revoke { .. })));
+    stage.drop_requests(1, &[1], Some(|op| matches!(op, Operation::Revoke { .. })));
     let _ = stage.world.proxy(1).coordinator.revoke(&id.name, None, RevokeMode::RunsOut).await;
     stage.require(
         "no renewal",
@@ -234,7 +234,7 @@ async fn tombstone_overflow(stage: ScenarioDriver) {
 async fn delayed_repair(stage: ScenarioDriver) {
     let Some((_ann, held)) = stage.acquire_on_bare_quorum("ann", LONG_TTL_MS).await else { return };
     let id = held.granted.id;
-    stage.stall_requests(1, &[2], Some(|op| matches!(op, Op::Repair { .. })));
+    stage.stall_requests(1, &[2], Some(|op| matches!(op, Operation::Repair { .. })));
     stage.require(
         "the renewal",
         stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held),
@@ -251,7 +251,11 @@ async fn delayed_repair(stage: ScenarioDriver) {
 /// Delays the acquire on node 2 until another proxy has repaired and released the lease there. Node
 /// 0 misses the release, so a quorum stores the ended lease.
 async fn late_acquire(stage: ScenarioDriver, mode: HoldMode) {
-    stage.stall_requests(0, &[2], Some(|op| matches!(op, Op::Acquire { .. } | Op::Join { .. })));
+    stage.stall_requests(
+        0,
+        &[2],
+        Some(|op| matches!(op, Operation::Acquire { .. } | Operation::AcquireShared { .. })),
+    );
     let request = LockRequest { mode, ..stage.request("ann", "orders/42", LONG_TTL_MS) };
     let Some(id) = stage.hold(0, &request).await else { return };
     let renewed = stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await;

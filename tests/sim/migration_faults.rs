@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::keyspace::routing_table::{DEFAULT_GROUP, MigrationPhase, RoutingTable};
 use redlockd_engine::lease::NamePrefix;
 use redlockd_engine::membership::FencingCounterKind;
 
-use crate::partial::{name, ttl};
+use crate::partial::{is_bookkeeping_query, name, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::proxy::Proxy;
 use crate::world::{EU, WorldConfig};
@@ -105,7 +105,7 @@ async fn delayed_copy(stage: ScenarioDriver, is_released_after_commit: bool) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 1_000).await;
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
-    stage.stall_requests(1, &DESTINATION, Some(|op| matches!(op, Op::Half { .. })));
+    stage.stall_requests(1, &DESTINATION, Some(|op| matches!(op, Operation::CopyLease { .. })));
     let (proxy, renewed) = (stage.world.proxy(1), id.clone());
     tokio::spawn(async move {
         proxy.coordinator.renew(&renewed, ttl(MAX_TTL_MS), proxy.coordinator.now()).await
@@ -165,11 +165,11 @@ async fn lease_after_an_unseen_commit(stage: ScenarioDriver, releases: bool) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 500).await;
     stage.stall_requests(1, &DESTINATION, Some(|_| true));
-    stage.drop_requests(1, &SOURCE, Some(|op| matches!(op, Op::ReadNotes { .. })));
+    stage.drop_requests(1, &SOURCE, Some(is_bookkeeping_query));
     stage.drop_requests(
         0,
         &SOURCE,
-        Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains(">eu "))),
+        Some(|op| matches!(op, Operation::Record { change, .. } if change.new.contains(">eu "))),
     );
     stage.require_group(0, EU, 2_000).await;
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
@@ -213,11 +213,13 @@ async fn dead_destination_counter(stage: ScenarioDriver) {
 async fn token_after_the_freeze(stage: ScenarioDriver) {
     stage.acquire_and_release_within(MAX_TTL_MS, "the first", 0).await;
     stage.begin().await;
-    let is_commit = |op: &Op| matches!(op, Op::ReadNotes { keys, .. } if keys.starts_with("merge") && keys.ends_with(" 1 0 -"));
+    let is_commit = |op: &Operation| {
+        let Operation::Ballot { request, .. } = op else { return false };
+        request.starts_with("merge") && request.ends_with(" 1 0 -")
+    };
     stage.stall_requests(0, &SOURCE, Some(is_commit));
     stage.wait(MAX_TTL_MS - 500).await;
-    let is_ballot = |op: &Op| matches!(op, Op::ReadNotes { .. });
-    stage.drop_requests(1, &SOURCE, Some(is_ballot));
+    stage.drop_requests(1, &SOURCE, Some(is_bookkeeping_query));
     stage
         .wait_until(2_000, || {
             stage.world.proxy(0).coordinator.routes().phase(PREFIX) == Some(MigrationPhase::Frozen)
@@ -243,7 +245,7 @@ async fn abort_after_the_commit(stage: ScenarioDriver) {
     stage.drop_requests(
         0,
         &SOURCE,
-        Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains(">eu "))),
+        Some(|op| matches!(op, Operation::Record { change, .. } if change.new.contains(">eu "))),
     );
     stage.require_group(0, EU, 2_000).await;
     stage.stall_requests(1, &SOURCE, None);

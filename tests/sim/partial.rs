@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::lease::{LockName, Ttl};
 
 use crate::scripted::ScenarioDriver;
@@ -13,14 +13,28 @@ use crate::world::net::OpFilter;
 use crate::world::proxy::LockRequest;
 
 /// Selects the operations on locks and tombstones, but not membership traffic or resync reads.
-pub fn is_lease_traffic(op: &Op) -> bool {
-    let is_hold = matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:"));
-    let is_write = is_hold
-        || !matches!(
-            op,
-            Op::Scan { .. } | Op::Look { .. } | Op::Teach { .. } | Op::ReadNotes { .. }
-        );
+pub fn is_lease_traffic(op: &Operation) -> bool {
+    let is_resync = matches!(
+        op,
+        Operation::Scan { .. }
+            | Operation::ScanHolders { .. }
+            | Operation::ReadLocks { .. }
+            | Operation::Resync { .. }
+    );
+    let is_write = !is_resync && !is_bookkeeping_query(op);
     is_write && (op.key().starts_with("lock:") || &**op.key() == "redlockd:ended")
+}
+
+/// Selects migration ballots, identity checks, and reads of notes, tombstones and the hold index.
+pub fn is_bookkeeping_query(op: &Operation) -> bool {
+    matches!(
+        op,
+        Operation::Ballot { .. }
+            | Operation::Identity { .. }
+            | Operation::ReadNotes { .. }
+            | Operation::ReadTombstones { .. }
+            | Operation::ReadHoldIndex { .. }
+    )
 }
 
 pub fn ttl(ms: u64) -> Ttl {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::membership::{FencingCounterKind, StoredSettings};
 use tokio::task::JoinHandle;
 
@@ -263,7 +263,10 @@ async fn vote_of_a_removed_node(stage: ScenarioDriver) {
 /// Later, the proxy whose half lacks the first node also reaches a node of the other half.
 async fn competing_removals(stage: ScenarioDriver) {
     (0..2).for_each(|proxy| stage.world.proxy(proxy).kill());
-    let changes_list = |op: &Op| matches!(op, Op::Record { change, .. } if !change.new.ends_with(" nodes=n0,n1,n2,n3"));
+    let changes_list = |op: &Operation| {
+        let Operation::Record { change, .. } = op else { return false };
+        !change.new.ends_with(" nodes=n0,n1,n2,n3")
+    };
     let [first, second] = [([0, 2, 3], [1, 2]), ([1, 2, 3], [0, 3])].map(|(sites, other_half)| {
         let proxy =
             stage.world.add_proxy(&sites, NetworkRoute::usual(stage.world.size.latency)).number;

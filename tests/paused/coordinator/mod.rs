@@ -3,6 +3,7 @@
 //! `docs/design/protocol/wait-queues.md`).
 //!
 //! They cover validity, the order of requests, cleanup, wait queues and handovers.
+mod foreign_connection;
 mod late_replies;
 mod limits;
 mod listing;
@@ -34,7 +35,7 @@ use redlockd_cluster::node::membership::SharedMembershipState;
 use redlockd_cluster::node::pipeline::PipelinePlanner;
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Operation,
     PubSubChannel, PubSubConnection, ServerInfo, channel_number,
 };
 use redlockd_engine::lease::validity::{DriftFactor, Validity};
@@ -46,6 +47,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::fake_redis::Server;
+use crate::fake_redis::connection::forward_to_execute;
 
 /// A simulated node that executes each operation immediately and replies after a delay.
 #[derive(Clone)]
@@ -173,20 +175,27 @@ impl Connection for FakeConnection {
         Box::pin(async { Ok(probe) })
     }
 
-    fn call<'a>(
+    forward_to_execute!();
+
+    fn execute<'a>(
         &'a self,
-        batch: &'a [&'a Op],
+        batch: &'a [&'a Operation],
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
-        let (outcome, delay) = self.node.with(|state| {
-            if batch.iter().any(|op| matches!(op, Op::Tokens { .. })) {
-                state.asked_for_tokens_at.push(Instant::now());
-            }
-            state.scans += batch.iter().filter(|op| matches!(op, Op::Scan { .. })).count();
-            state.sets += batch.iter().filter(|op| matches!(op, Op::Acquire { .. })).count();
-            (state.server.call(NODES_NOW, &self.planner, batch, course), state.delay)
-        });
         Box::pin(async move {
+            let (outcome, delay) = self.node.with(|state| {
+                if batch.iter().any(|op| matches!(op, Operation::Tokens { .. })) {
+                    state.asked_for_tokens_at.push(Instant::now());
+                }
+                let is_scan = |op: &Operation| {
+                    matches!(op, Operation::Scan { .. } | Operation::ScanHolders { .. })
+                };
+                state.scans += batch.iter().filter(|op| is_scan(op)).count();
+                state.sets +=
+                    batch.iter().filter(|op| matches!(op, Operation::Acquire { .. })).count();
+                (state.server.call(NODES_NOW, &self.planner, batch, course), state.delay)
+            });
+
             sleep(delay).await;
             outcome
         })

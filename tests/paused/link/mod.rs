@@ -15,7 +15,7 @@ use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
 use redlockd_cluster::node::operation_queue::{OperationQueue, Reachability, ReplyHandler};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Operation,
     PubSubConnection, ReleaseNotification, ReplyMetadata, ServerInfo, ServerSettings,
 };
 use redlockd_engine::lease::validity::DriftFactor;
@@ -25,6 +25,8 @@ use redlockd_engine::quorum::Quorum;
 use redlockd_engine::voting::reply::{NodeError, NodeErrorKind, Reply};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, advance, sleep};
+
+use crate::fake_redis::connection::forward_to_execute;
 
 const CALL_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -36,7 +38,7 @@ fn timing() -> LinkConfig {
 struct PendingCall {
     /// The number of the connection that carried the call, starting at 1.
     connection: usize,
-    ops: Vec<Op>,
+    ops: Vec<Operation>,
     course: BatchRoundTripLimit,
     answer: oneshot::Sender<Result<BatchReplies, ConnectionError>>,
 }
@@ -169,19 +171,22 @@ impl Connection for FakeConnection {
         Box::pin(async move { Ok(probe.unwrap()) })
     }
 
-    fn call<'a>(
+    forward_to_execute!();
+
+    fn execute<'a>(
         &'a self,
-        batch: &'a [&'a Op],
+        batch: &'a [&'a Operation],
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
-        let (answer, answered) = oneshot::channel();
-        let ops = batch.iter().map(|op| (*op).clone()).collect();
-        self.server
-            .0
-            .calls
-            .send(PendingCall { connection: self.number, ops, course, answer })
-            .unwrap();
         Box::pin(async move {
+            let (answer, answered) = oneshot::channel();
+            let ops = batch.iter().map(|op| (*op).clone()).collect();
+            self.server
+                .0
+                .calls
+                .send(PendingCall { connection: self.number, ops, course, answer })
+                .unwrap();
+
             match answered.await {
                 Ok(outcome) => outcome,
                 Err(_) => std::future::pending().await,
@@ -249,13 +254,18 @@ fn value(number: u128) -> LockValue {
     LockValue::new(number, None, None)
 }
 
-fn set(number: u128) -> Op {
+fn set(number: u128) -> Operation {
     let ttl = Ttl::from_millis(10_000, Ttl::LONGEST).unwrap();
-    Op::Acquire { key: format!("lock:{number}").into(), value: value(number), ttl, bucket: None }
+    Operation::Acquire {
+        key: format!("lock:{number}").into(),
+        value: value(number),
+        ttl,
+        bucket: None,
+    }
 }
 
-fn release(number: u128) -> Op {
-    Op::Release { key: format!("lock:{number}").into(), value: value(number), wake: None }
+fn release(number: u128) -> Operation {
+    Operation::Release { key: format!("lock:{number}").into(), value: value(number), wake: None }
 }
 
 /// Lets all ready tasks run without advancing the clock.
@@ -307,9 +317,9 @@ impl LinkFixture {
         fixture
     }
 
-    fn post(&self, op: Op) -> Arc<ReplyRecorder> {
+    fn post(&self, op: Operation) -> Arc<ReplyRecorder> {
         let caller = ReplyRecorder::new();
-        self.link.post(op, caller.clone(), Instant::now());
+        self.link.submit(op, caller.clone(), Instant::now());
         caller
     }
 
@@ -504,9 +514,12 @@ async fn a_call_uses_several_round_trips_only_if_there_is_time() {
     let mut fixture = LinkFixture::up().await;
     let ms = Duration::from_millis;
     let short = |number| match set(number) {
-        Op::Acquire { key, value, bucket, .. } => {
-            Op::Acquire { key, value, bucket, ttl: Ttl::from_millis(50, Ttl::LONGEST).unwrap() }
-        }
+        Operation::Acquire { key, value, bucket, .. } => Operation::Acquire {
+            key,
+            value,
+            bucket,
+            ttl: Ttl::from_millis(50, Ttl::LONGEST).unwrap(),
+        },
         _ => unreachable!(),
     };
     // Each entry has an operation, its latency and the expected round-trip limit.
@@ -776,13 +789,19 @@ async fn renewals_count_only_on_voting_nodes() {
         look.all_absent(&record);
         settle().await;
         let ttl = Ttl::from_millis(300_000, Ttl::LONGEST).unwrap();
-        let renewal = fixture.post(Op::Renew { key: "lock:1".into(), value: value(1), ttl });
-        let adoption =
-            fixture.post(Op::Adopt { key: "lock:2".into(), old: value(2), new: value(3), ttl });
+        let renewal = fixture.post(Operation::Renew { key: "lock:1".into(), value: value(1), ttl });
+        let adoption = fixture.post(Operation::Adopt {
+            key: "lock:2".into(),
+            old: value(2),
+            new: value(3),
+            ttl,
+        });
         loop {
             let call = fixture.call().await;
-            let answer = |op: &Op| match op {
-                Op::Renew { .. } | Op::Adopt { .. } => Reply::Held { left_ms: 300_000 },
+            let answer = |op: &Operation| match op {
+                Operation::Renew { .. } | Operation::Adopt { .. } => {
+                    Reply::Held { left_ms: 300_000 }
+                }
                 // Refuse all updates of the membership record.
                 _ => Reply::Absent,
             };
@@ -876,7 +895,7 @@ fn a_mailbox_regains_all_reserved_capacity() {
     mailbox.set_reach(Reachability::Up, now);
     let caller = ReplyRecorder::new();
     let places: Vec<_> =
-        (0..10).map(|number| mailbox.post_acquire(set(number), caller.clone(), now)).collect();
+        (0..10).map(|number| mailbox.submit_acquire(set(number), caller.clone(), now)).collect();
     assert_eq!(places.iter().flatten().count(), 4, "two places each");
     let full =
         Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
@@ -884,7 +903,7 @@ fn a_mailbox_regains_all_reserved_capacity() {
     for (number, place) in
         places.into_iter().enumerate().filter_map(|(number, place)| Some((number, place?)))
     {
-        mailbox.post_reserved(place, release(number as u128), caller.clone(), now);
+        mailbox.submit_reserved(place, release(number as u128), caller.clone(), now);
     }
     assert_eq!(mailbox.len(), 8);
     mailbox.set_reach(Reachability::Down("gone".into()), now + Duration::from_secs(301));
@@ -912,10 +931,10 @@ impl ReplyHandler for HandoverRecorder {
     }
 }
 
-fn hand_over(old: u128, new: u128) -> Op {
+fn hand_over(old: u128, new: u128) -> Operation {
     let ttl = Ttl::from_millis(10_000, Ttl::LONGEST).unwrap();
     let wake = ReleaseNotification { sender: "me".into() };
-    Op::HandOver {
+    Operation::HandOver {
         key: format!("lock:{old}").into(),
         old: value(old),
         new: value(new),
@@ -935,9 +954,9 @@ async fn an_unsent_handover_becomes_a_release() {
     // One waits behind a call that becomes overdue, one is posted after that, one to a connection
     // that breaks.
     let handovers: Vec<Arc<HandoverRecorder>> = (0..3).map(|_| Arc::default()).collect();
-    fixture.link.post_acquire(hand_over(2, 12), handovers[0].clone(), Instant::now());
+    fixture.link.submit_acquire(hand_over(2, 12), handovers[0].clone(), Instant::now());
     sleep(CALL_TIMEOUT + Duration::from_millis(1)).await;
-    fixture.link.post_acquire(hand_over(3, 13), handovers[1].clone(), Instant::now());
+    fixture.link.submit_acquire(hand_over(3, 13), handovers[1].clone(), Instant::now());
     for handover in &handovers[..2] {
         assert_eq!(
             handover.waiter.only_unknown(),
@@ -955,7 +974,7 @@ async fn an_unsent_handover_becomes_a_release() {
         assert_eq!(handover.waiter.replies().len(), 1);
     }
     let connection = fixture.server.connects();
-    fixture.link.post_acquire(hand_over(4, 14), handovers[2].clone(), Instant::now());
+    fixture.link.submit_acquire(hand_over(4, 14), handovers[2].clone(), Instant::now());
     assert_eq!(fixture.call().await.ops, [hand_over(4, 14)]);
     fixture.server.break_connection();
     let call = fixture.call().await;
@@ -978,7 +997,7 @@ async fn a_withdrawn_handover_becomes_a_release() {
     let plug = fixture.post(set(1));
     let call = fixture.call().await;
     let handover: Arc<HandoverRecorder> = Arc::default();
-    fixture.link.post_acquire(hand_over(2, 12), handover.clone(), Instant::now());
+    fixture.link.submit_acquire(hand_over(2, 12), handover.clone(), Instant::now());
     handover.waiter.withdrawn.store(true, Ordering::Relaxed);
     call.all_yes();
     let call = fixture.call().await;
@@ -1058,7 +1077,7 @@ async fn a_handover_on_a_recovering_node_is_not_a_vote() {
         fixture.call().await.all_absent(&record);
         settle().await;
         let handover: Arc<HandoverRecorder> = Arc::default();
-        fixture.link.post_acquire(hand_over(1, 2), handover.clone(), Instant::now());
+        fixture.link.submit_acquire(hand_over(1, 2), handover.clone(), Instant::now());
         // Skip any earlier calls that update the membership record.
         let (call, at) = loop {
             let call = fixture.call().await;

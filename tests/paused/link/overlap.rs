@@ -30,7 +30,7 @@ async fn distant() -> LinkFixture {
 
 impl LinkFixture {
     /// Posts an operation, and asserts that it is sent at once in a call of its own.
-    async fn send_now(&mut self, op: Op) -> (Arc<ReplyRecorder>, PendingCall) {
+    async fn send_now(&mut self, op: Operation) -> (Arc<ReplyRecorder>, PendingCall) {
         let caller = self.post(op.clone());
         settle().await;
         let call = self.calls.try_recv().expect("a call at once");
@@ -86,23 +86,23 @@ async fn a_batch_waits_for_the_call_that_uses_one_of_its_keys() {
 #[tokio::test(start_paused = true)]
 async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
     let mut fixture = distant().await;
-    let tombstone = Op::Note {
+    let tombstone = Operation::AddTombstones {
         key: "redlockd:ended".into(),
-        text: "r1".into(),
+        members: "r1".into(),
         ms: 1_000,
-        list: "6:lock:1".into(),
+        packed_keys: "6:lock:1".into(),
     };
     let ((_, acquire), (_, tombstone)) =
         (fixture.send_now(set(1)).await, fixture.send_now(tombstone).await);
     acquire.all_yes();
-    fixture.post(Op::Repair {
+    fixture.post(Operation::Repair {
         key: "lock:1".into(),
         value: value(1),
         ends_at: NodeTimestamp { micros: 1 },
     });
     fixture.no_call().await;
     tombstone.all_yes();
-    assert!(matches!(fixture.call().await.ops[..], [Op::Repair { .. }]));
+    assert!(matches!(fixture.call().await.ops[..], [Operation::Repair { .. }]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,7 +110,7 @@ async fn a_membership_change_overlaps_with_nothing() {
     let mut fixture = distant().await;
     let (_, first) = fixture.send_now(set(1)).await;
     let change = MembershipRecordChange { expected: "old".into(), new: "new".into(), lift: None };
-    fixture.post(Op::Record { key: RECORD_KEY.into(), change });
+    fixture.post(Operation::Record { key: RECORD_KEY.into(), change });
     fixture.no_call().await;
     first.all_yes();
     let change = fixture.call().await;

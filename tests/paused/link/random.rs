@@ -66,15 +66,15 @@ struct ServerModel {
 }
 
 impl ServerModel {
-    fn run(&mut self, ops: &[Op]) -> Vec<Reply> {
+    fn run(&mut self, ops: &[Operation]) -> Vec<Reply> {
         ops.iter()
             .map(|op| match op {
-                Op::Acquire { value, .. } => {
+                Operation::Acquire { value, .. } => {
                     assert!(!self.releases_run.contains(value), "a release overtook its SET");
                     self.stored.insert(value.clone());
                     Reply::Yes
                 }
-                Op::Release { value, .. } => {
+                Operation::Release { value, .. } => {
                     self.releases_run.insert(value.clone());
                     if self.stored.remove(value) { Reply::Yes } else { Reply::Absent }
                 }
@@ -87,7 +87,7 @@ impl ServerModel {
     fn take_call(&mut self, fixture: &mut LinkFixture) {
         while let Ok(call) = fixture.calls.try_recv() {
             for op in &call.ops {
-                if let Op::Acquire { value, .. } = op {
+                if let Operation::Acquire { value, .. } = op {
                     assert!(self.sets_sent.insert(value.clone()), "a SET was sent twice");
                     let attempt =
                         self.attempts.values().find(|attempt| attempt.value == *value).unwrap();
@@ -113,7 +113,7 @@ impl ServerModel {
             && !attempt.caller.refused.load(Ordering::Relaxed);
         let place = attempt.place.take();
         if needed {
-            fixture.link.post_reserved(
+            fixture.link.submit_reserved(
                 place.expect("reserved with the SET"),
                 release(number),
                 ReplyRecorder::new(),
@@ -129,7 +129,7 @@ impl ServerModel {
         let attempt = self.attempts.get_mut(&number).unwrap();
         attempt.given_up = true;
         attempt.place = None;
-        fixture.link.post(release(number), ReplyRecorder::new(), Instant::now());
+        fixture.link.submit(release(number), ReplyRecorder::new(), Instant::now());
     }
 }
 
@@ -177,7 +177,8 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
         match rng.random_range(0..10) {
             0..=3 => {
                 let caller = Arc::new(AttemptTracker::default());
-                let place = fixture.link.post_acquire(set(number), caller.clone(), Instant::now());
+                let place =
+                    fixture.link.submit_acquire(set(number), caller.clone(), Instant::now());
                 world.attempts.insert(
                     number,
                     Attempt {

@@ -1,6 +1,5 @@
 //! Tests that a batch reads a large lock once, and still sees its own changes.
 
-use redlockd_cluster::node::Operation;
 use redlockd_cluster::node::lua_scripts::RespValue;
 
 use super::shared_locks::{join, leave, prolong, swap};
@@ -8,21 +7,21 @@ use super::*;
 
 const KEY: &str = "lock:a";
 
-fn query(slots: u32, request: u128) -> Op {
-    Op::Slots { key: KEY.into(), slots, request: format!("{request:032x}.").into() }
+fn query(slots: u32, request: u128) -> Operation {
+    Operation::Slots { key: KEY.into(), slots, request: format!("{request:032x}.").into() }
 }
 
-fn take_slot(slot: u32, request: u128) -> Op {
+fn take_slot(slot: u32, request: u128) -> Operation {
     let key = if slot == 0 { KEY.to_owned() } else { format!("{KEY}#{slot}") };
     acquire(&key, &request_value(request, 1, 1), LONG)
 }
 
-fn join_as(request: u128, attempt: u32) -> Op {
+fn join_as(request: u128, attempt: u32) -> Operation {
     join(KEY, &request_value(request, attempt, 1), LONG, 0)
 }
 
 /// Runs `batch` in one script call, and returns the replies to its slot queries.
-async fn slot_states(node: &mut NodeUnderTest, batch: &[Op]) -> Vec<String> {
+async fn slot_states(node: &mut NodeUnderTest, batch: &[Operation]) -> Vec<String> {
     let replies = node.call(batch).await.replies;
     let states = replies.iter().filter_map(|reply| match reply {
         Reply::Slots { taken, .. } => Some(String::from_utf8_lossy(taken).into_owned()),
@@ -167,8 +166,7 @@ async fn a_batch_of_renewals_continues_after_a_lost_lease() {
 
 #[tokio::test]
 async fn an_estimate_reads_few_ttls_and_finds_every_free_slot() {
-    let estimate =
-        |slots| Op::from(&Operation::EstimateSlots { key: KEY.into(), slots, request: "".into() });
+    let estimate = |slots| Operation::EstimateSlots { key: KEY.into(), slots, request: "".into() };
 
     for server in real_servers::servers() {
         let node = &mut NodeUnderTest::real(&server).await;

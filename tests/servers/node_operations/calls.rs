@@ -13,7 +13,7 @@ use super::*;
 use crate::support::TEST_TIMEOUT;
 
 /// Returns one of six kinds of operation for the given number, with its expected reply.
-fn one_of_each(number: usize) -> (Op, Reply) {
+fn one_of_each(number: usize) -> (Operation, Reply) {
     let key = format!("{:03}", number);
     match number % 6 {
         0 => (acquire(&key, &value(1), LONG), Reply::Yes),
@@ -29,7 +29,7 @@ fn one_of_each(number: usize) -> (Op, Reply) {
 async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
     on_every_node(async |node| {
         for size in [0, 1, 2, 100, MAX_BATCH - 1, MAX_BATCH] {
-            let mut work: Vec<(Op, Reply)> = (0..size).map(one_of_each).collect();
+            let mut work: Vec<(Operation, Reply)> = (0..size).map(one_of_each).collect();
             for order in 0..3 {
                 node.control.put("counter", &node.counter_state(0, 1_000), None);
                 match order {
@@ -39,7 +39,7 @@ async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
                     1 => work.sort_by_key(|(op, _)| format!("{op:?}").chars().next()),
                     _ => work.shuffle(&mut StdRng::seed_from_u64(1)),
                 }
-                let batch: Vec<Op> = work.iter().map(|(op, _)| op.clone()).collect();
+                let batch: Vec<Operation> = work.iter().map(|(op, _)| op.clone()).collect();
                 let replies = node.call(&batch).await.replies;
                 assert_eq!(replies.len(), size);
                 let mut last = 0;
@@ -55,7 +55,7 @@ async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
                         reply => assert_eq!(reply, expected, "{op:?}"),
                     }
                 }
-                let cleanup: Vec<Op> =
+                let cleanup: Vec<Operation> =
                     batch.iter().map(|op| release(op.key(), &value(1))).collect();
                 let freed = node
                     .call(&cleanup)
@@ -99,13 +99,13 @@ async fn the_operations_of_a_batch_run_in_their_order() {
 async fn calls_on_one_connection_take_effect_in_the_order_in_which_they_were_made() {
     on_every_node(async |node| {
         node.call(&[]).await;
-        let batches: Vec<[Op; 1]> = (1..=200)
+        let batches: Vec<[Operation; 1]> = (1..=200)
             .flat_map(|n| [[acquire("a", &value(n), LONG)], [release("a", &value(n))]])
             .collect();
-        let batches: Vec<[&Op; 1]> = batches.iter().map(|[op]| [op]).collect();
+        let batches: Vec<[&Operation; 1]> = batches.iter().map(|[op]| [op]).collect();
         let calls = batches
             .iter()
-            .map(|batch| node.connection.call(batch, BatchRoundTripLimit::RoundTrips));
+            .map(|batch| node.connection.execute(batch, BatchRoundTripLimit::RoundTrips));
         for (number, answer) in join_all(calls).await.into_iter().enumerate() {
             assert_eq!(answer.unwrap().replies, [Reply::Yes], "call {number}");
         }
@@ -119,16 +119,16 @@ async fn overlapping_calls_receive_their_own_replies() {
     on_every_node(async |node| {
         node.control.put("taken", b"other", None);
         node.call(&[]).await;
-        let batch = |call: usize| -> Vec<Op> {
+        let batch = |call: usize| -> Vec<Operation> {
             let own = (0..call * 32)
                 .map(|number| acquire(&format!("{call}/{number:0>900}"), &value(1), LONG));
             own.chain(call.is_multiple_of(2).then(|| acquire("taken", &value(1), LONG))).collect()
         };
-        let batches: Vec<Vec<Op>> = (0..16).map(batch).collect();
-        let batches: Vec<Vec<&Op>> = batches.iter().map(Vec::from_iter).collect();
-        let calls = batches
-            .iter()
-            .map(|batch| node.connection.call_overlapping(batch, BatchRoundTripLimit::RoundTrips));
+        let batches: Vec<Vec<Operation>> = (0..16).map(batch).collect();
+        let batches: Vec<Vec<&Operation>> = batches.iter().map(Vec::from_iter).collect();
+        let calls = batches.iter().map(|batch| {
+            node.connection.execute_overlapping(batch, BatchRoundTripLimit::RoundTrips)
+        });
         for (call, answer) in join_all(calls).await.into_iter().enumerate() {
             let replies = answer.unwrap().replies;
             let (own, taken) = replies.split_at(call * 32);
@@ -237,7 +237,7 @@ async fn scripts_are_resent_after_a_script_flush() {
     on_every_node(async |node| {
         let (ours, others) = (value(1), value(2));
         node.one(acquire("held", &others, LONG)).await;
-        let kinds: [&[Op]; 4] = [
+        let kinds: [&[Operation]; 4] = [
             &[release("a", &ours), release("b", &others)],
             &[acquire("a", &ours, LONG), acquire("b", &others, LONG)],
             &[acquire("held", &ours, LONG)],
@@ -314,7 +314,7 @@ async fn a_refused_acquire_returns_the_holder_and_a_retry_replaces_its_earlier_a
 #[tokio::test]
 async fn every_call_returns_the_membership_record_from_before_its_changes() {
     on_every_node(async |node| {
-        let set_record = |expected: &str, new: &str| Op::Record {
+        let set_record = |expected: &str, new: &str| Operation::Record {
             key: RECORD_KEY.into(),
             change: MembershipRecordChange {
                 expected: expected.into(),
@@ -322,7 +322,7 @@ async fn every_call_returns_the_membership_record_from_before_its_changes() {
                 lift: None,
             },
         };
-        let calls: [(&[Op], &str); 8] = [
+        let calls: [(&[Operation], &str); 8] = [
             (&[acquire("a", &value(1), LONG)], ""),
             (&[set_record("", "one"), acquire("b", &value(1), LONG)], ""),
             (&[release("a", &value(1))], "one"),

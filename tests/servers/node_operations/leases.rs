@@ -14,20 +14,31 @@ fn adopted(value: &LockValue, attempt: u32) -> LockValue {
     value.adopted(AcquireAttemptId { request: 99, attempt, try_number: 1 })
 }
 
-fn join(value: &LockValue) -> Op {
-    Op::Join { key: KEY.into(), value: value.clone(), ttl: LONG, waited_ms: 0, bucket: None }
+fn join(value: &LockValue) -> Operation {
+    Operation::AcquireShared {
+        key: KEY.into(),
+        value: value.clone(),
+        ttl: LONG,
+        waited_ms: 0,
+        bucket: None,
+    }
 }
 
-fn store(mode: HoldMode, value: &LockValue) -> Op {
+fn store(mode: HoldMode, value: &LockValue) -> Operation {
     if mode == HoldMode::Alone { acquire(KEY, value, LONG) } else { join(value) }
 }
 
-fn add_tombstones(members: &str) -> Op {
-    Op::Note { key: TOMBSTONES.into(), text: members.into(), ms: LONG_MS, list: "".into() }
+fn add_tombstones(members: &str) -> Operation {
+    Operation::AddTombstones {
+        key: TOMBSTONES.into(),
+        members: members.into(),
+        ms: LONG_MS,
+        packed_keys: "".into(),
+    }
 }
 
-fn copy(mode: HoldMode, value: &LockValue) -> Op {
-    Op::Half {
+fn copy(mode: HoldMode, value: &LockValue) -> Operation {
+    Operation::CopyLease {
         key: KEY.into(),
         value: value.clone(),
         before: value.clone(),
@@ -73,7 +84,7 @@ async fn exclusive_requests_accept_a_downgraded_lease_and_report_its_mode() {
         let lease = request_value(1, 1, 1);
         node.call(&[
             acquire(KEY, &lease, LONG),
-            Op::renew(HoldMode::Shared, KEY.into(), lease.clone(), LONG),
+            Operation::renew(HoldMode::Shared, KEY.into(), lease.clone(), LONG),
         ])
         .await;
         assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
@@ -103,7 +114,8 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
             let time =
                 node.call(&[add_tombstones(&kind.member(KEY, &adopted(&lease, 1)))]).await.time;
             for mode in [HoldMode::Alone, HoldMode::Shared] {
-                let repair = Op::repair(mode, KEY.into(), lease.clone(), time.plus_millis(LONG_MS));
+                let repair =
+                    Operation::repair(mode, KEY.into(), lease.clone(), time.plus_millis(LONG_MS));
                 assert_eq!(
                     node.call(&[copy(mode, &lease), repair]).await.replies,
                     [Reply::Absent, Reply::Absent],
@@ -135,8 +147,9 @@ async fn a_tombstone_stops_renewals_adoptions_and_checks_of_a_stored_copy() {
             assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
             node.one(add_tombstones(&kind.member(KEY, &lease))).await;
             let extend = |mode| {
-                let adopt = Op::adopt(mode, KEY.into(), lease.clone(), adopted(&lease, 1), LONG);
-                [Op::renew(mode, KEY.into(), lease.clone(), LONG), adopt]
+                let adopt =
+                    Operation::adopt(mode, KEY.into(), lease.clone(), adopted(&lease, 1), LONG);
+                [Operation::renew(mode, KEY.into(), lease.clone(), LONG), adopt]
             };
             for op in extend(Alone).into_iter().chain(extend(Shared)).chain([check(KEY, &lease)]) {
                 match node.one(op).await {
@@ -158,8 +171,9 @@ async fn repairs_and_copies_add_no_second_version_of_a_shared_lease() {
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=2;a>default~eu nodes=a", None);
         let (old, other) = (request_value(1, 1, 1), request_value(2, 1, 1));
         let (new, ends_at) = (adopted(&old, 1), node.control.now().plus_millis(LONG_MS));
-        let repair =
-            |value: &LockValue| Op::repair(HoldMode::Shared, KEY.into(), value.clone(), ends_at);
+        let repair = |value: &LockValue| {
+            Operation::repair(HoldMode::Shared, KEY.into(), value.clone(), ends_at)
+        };
         node.one(join(&new)).await;
         assert_eq!(node.one(repair(&old)).await, Reply::Absent);
         assert_copy(node.one(copy(HoldMode::Shared, &old)).await, &new);
@@ -176,11 +190,11 @@ async fn repairs_and_copies_add_no_second_version_of_a_shared_lease() {
 #[tokio::test]
 async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member() {
     on_every_node(async |node| {
-        let add = |text: &str, ms| Op::Note {
+        let add = |text: &str, ms| Operation::AddTombstones {
             key: TOMBSTONES.into(),
-            text: text.into(),
+            members: text.into(),
             ms,
-            list: "".into(),
+            packed_keys: "".into(),
         };
         let many = Vec::from_iter((0..600).map(|number| format!("many{number}"))).join(" ");
         let batch = [
@@ -224,8 +238,13 @@ async fn only_the_long_hold_among_merged_tombstones_gets_one_in_the_hold_index()
         let store = "return redis.call('ZADD', 'redlockd:holds', ARGV[1], ARGV[2])";
         node.control.eval(store, &[ends.as_bytes(), entry.as_bytes()]).unwrap();
         let add = |(key, member): (&str, &String)| {
-            let list = format!("{}:{key}", key.len()).into();
-            Op::Note { key: TOMBSTONES.into(), text: member.as_str().into(), ms: LONG_MS, list }
+            let packed_keys = format!("{}:{key}", key.len()).into();
+            Operation::AddTombstones {
+                key: TOMBSTONES.into(),
+                members: member.as_str().into(),
+                ms: LONG_MS,
+                packed_keys,
+            }
         };
         let batch = Vec::from_iter(keys.into_iter().zip(&members).map(add));
         assert_eq!(node.call(&batch).await.replies, [Reply::Yes, Reply::Yes, Reply::Yes]);

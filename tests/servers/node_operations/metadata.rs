@@ -2,17 +2,22 @@
 
 use std::sync::Arc;
 
-use redlockd_cluster::node::{Op, lua_scripts};
+use redlockd_cluster::node::{Operation, lua_scripts};
 use redlockd_engine::voting::reply::Reply;
 
 use super::*;
 
-fn write_report(key: &str, text: &str) -> Op {
-    Op::Note { key: key.into(), text: text.into(), ms: HALF, list: "redlockd:waits".into() }
+fn write_report(key: &str, text: &str) -> Operation {
+    Operation::WriteNote {
+        key: key.into(),
+        text: text.into(),
+        ms: HALF,
+        list: "redlockd:waits".into(),
+    }
 }
 
-fn write_metadata(line: &str, before: Option<&str>) -> Op {
-    Op::Describe {
+fn write_metadata(line: &str, before: Option<&str>) -> Operation {
+    Operation::WriteMetadata {
         key: format!("about:{}", &line[..1]).into(),
         line: line.into(),
         ms: HALF,
@@ -22,8 +27,9 @@ fn write_metadata(line: &str, before: Option<&str>) -> Op {
 
 async fn read(node: &mut NodeUnderTest, keys: &[&str]) -> Vec<String> {
     let keys: Vec<Arc<str>> = keys.iter().map(|key| Arc::from(*key)).collect();
-    let reply =
-        node.one(Op::ReadNotes { key: keys[0].clone(), keys: lua_scripts::pack(&keys) }).await;
+    let reply = node
+        .one(Operation::ReadNotes { key: keys[0].clone(), keys: lua_scripts::pack(&keys) })
+        .await;
     let Reply::Notes(notes) = reply else { panic!("{reply:?}") };
     notes
         .iter()
@@ -42,10 +48,15 @@ async fn queue_reports_are_listed_until_they_expire() {
         }
         assert_eq!(read(node, &list).await, ["w:2\nw:1"]);
         assert_eq!(read(node, &["w:1", "w:0", "w:2"]).await, ["again\n", "", "x"]);
-        let brief = Op::Note { key: "w:2".into(), text: "z".into(), ms: 1, list: list[0].into() };
+        let brief = Operation::WriteNote {
+            key: "w:2".into(),
+            text: "z".into(),
+            ms: 1,
+            list: list[0].into(),
+        };
         node.one(brief).await;
         let key: Arc<str> = "w:2".into();
-        let look = Op::ReadNotes { keys: lua_scripts::pack([&key]), key };
+        let look = Operation::ReadNotes { keys: lua_scripts::pack([&key]), key };
         node.until(look, &Reply::Notes(vec![("".into(), 0)])).await;
         node.one(write_report("w:3", "y")).await;
         assert_eq!(read(node, &list).await, ["w:1\nw:3"], "the others are over");

@@ -21,7 +21,7 @@ mod wakeups;
 mod watching;
 
 use node_under_test::NodeUnderTest;
-use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Op, ReleaseNotification};
+use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Operation, ReleaseNotification};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, OwnerLabel, Ttl};
 use redlockd_engine::voting::reply::{Reply, StoredLock};
 
@@ -61,49 +61,56 @@ fn request_value(request: u128, attempt: u32, try_number: u64) -> LockValue {
     )
 }
 
-fn acquire(key: &str, value: &LockValue, ttl: Ttl) -> Op {
-    Op::Acquire { key: key.into(), value: value.clone(), ttl, bucket: None }
+fn acquire(key: &str, value: &LockValue, ttl: Ttl) -> Operation {
+    Operation::Acquire { key: key.into(), value: value.clone(), ttl, bucket: None }
 }
 
-fn release(key: &str, value: &LockValue) -> Op {
-    Op::Release { key: key.into(), value: value.clone(), wake: None }
+fn release(key: &str, value: &LockValue) -> Operation {
+    Operation::Release { key: key.into(), value: value.clone(), wake: None }
 }
 
-fn handover(key: &str, old: &LockValue, new: &LockValue, ttl: Ttl) -> Op {
+fn handover(key: &str, old: &LockValue, new: &LockValue, ttl: Ttl) -> Operation {
     let wake = ReleaseNotification { sender: "me".into() };
-    Op::HandOver { key: key.into(), old: old.clone(), new: new.clone(), ttl, bucket: None, wake }
+    Operation::HandOver {
+        key: key.into(),
+        old: old.clone(),
+        new: new.clone(),
+        ttl,
+        bucket: None,
+        wake,
+    }
 }
 
-fn renew(key: &str, value: &LockValue, ttl: Ttl) -> Op {
-    Op::Renew { key: key.into(), value: value.clone(), ttl }
+fn renew(key: &str, value: &LockValue, ttl: Ttl) -> Operation {
+    Operation::Renew { key: key.into(), value: value.clone(), ttl }
 }
 
-fn adopt(key: &str, old: &LockValue, new: &LockValue, ttl: Ttl) -> Op {
-    Op::Adopt { key: key.into(), old: old.clone(), new: new.clone(), ttl }
+fn adopt(key: &str, old: &LockValue, new: &LockValue, ttl: Ttl) -> Operation {
+    Operation::Adopt { key: key.into(), old: old.clone(), new: new.clone(), ttl }
 }
 
-fn revoke(key: &str, old: &LockValue, new: &LockValue) -> Op {
-    Op::Revoke { key: key.into(), old: old.clone(), new: new.clone() }
+fn revoke(key: &str, old: &LockValue, new: &LockValue) -> Operation {
+    Operation::Revoke { key: key.into(), old: old.clone(), new: new.clone() }
 }
 
-fn keep(key: &str, value: &LockValue, keeper: &LockValue, ms: u64) -> Op {
-    Op::Keep { key: key.into(), value: value.clone(), keeper: keeper.clone(), ms }
+fn keep(key: &str, value: &LockValue, keeper: &LockValue, ms: u64) -> Operation {
+    Operation::EndLease { key: key.into(), value: value.clone(), keeper: keeper.clone(), ms }
 }
 
-fn repair(key: &str, value: &LockValue, ends_at: NodeTimestamp) -> Op {
-    Op::Repair { key: key.into(), value: value.clone(), ends_at }
+fn repair(key: &str, value: &LockValue, ends_at: NodeTimestamp) -> Operation {
+    Operation::Repair { key: key.into(), value: value.clone(), ends_at }
 }
 
-fn check(key: &str, value: &LockValue) -> Op {
-    Op::Check { key: key.into(), value: value.clone() }
+fn check(key: &str, value: &LockValue) -> Operation {
+    Operation::Check { key: key.into(), value: value.clone() }
 }
 
-fn inspect(key: &str) -> Op {
-    Op::Inspect { key: key.into() }
+fn inspect(key: &str) -> Operation {
+    Operation::Inspect { key: key.into() }
 }
 
-fn tokens(key: &str, count: usize) -> Op {
-    Op::Tokens { key: key.into(), count }
+fn tokens(key: &str, count: usize) -> Operation {
+    Operation::Tokens { key: key.into(), count }
 }
 
 /// Asserts that the key held the operation's value with about `left_ms` remaining. `None` means no

@@ -6,17 +6,21 @@ use super::*;
 
 const BASE: u64 = 1_700_000_000_000_000;
 
-fn counted(key: &str, number: u128) -> Op {
+fn counted(key: &str, number: u128) -> Operation {
     counted_in(7, key, number)
 }
 
-fn counted_in(bucket: u16, key: &str, number: u128) -> Op {
-    Op::Acquire { key: key.into(), value: value(number), ttl: LONG, bucket: Some(bucket) }
+fn counted_in(bucket: u16, key: &str, number: u128) -> Operation {
+    Operation::Acquire { key: key.into(), value: value(number), ttl: LONG, bucket: Some(bucket) }
 }
 
 async fn raise_base(node: &NodeUnderTest, base: u64) {
-    let lift =
-        Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "".into(), base, numbers: "".into() };
+    let lift = Operation::RaiseCounters {
+        key: COUNTERS_KEY.into(),
+        recovery_id: "".into(),
+        base,
+        numbers: "".into(),
+    };
     assert_eq!(node.one(lift).await, Reply::Yes);
 }
 
@@ -49,7 +53,7 @@ async fn a_transaction_grants_counts_and_refuses_like_the_script() {
 async fn a_retry_replaces_its_earlier_attempt_after_the_transaction_has_refused_it() {
     on_every_node(async |node| {
         initialize(node).await;
-        let attempt = |number| Op::Acquire {
+        let attempt = |number| Operation::Acquire {
             key: "a".into(),
             value: request_value(9, number, 1),
             ttl: LONG,

@@ -8,13 +8,14 @@ use futures::future::BoxFuture;
 use redlockd_cluster::node::lua_scripts::RespValue;
 use redlockd_cluster::node::pipeline::PipelinePlanner;
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Operation,
     PubSubChannel, PubSubConnection, ServerInfo,
 };
 use redlockd_engine::voting::reply::Reply;
 use tokio::sync::mpsc;
 
 use super::real_servers::{RunningServer, ServerVersion};
+use crate::fake_redis::connection::forward_to_execute;
 use crate::fake_redis::{self, Published, Server};
 use crate::support::TEST_TIMEOUT;
 
@@ -74,17 +75,17 @@ impl NodeUnderTest {
     }
 
     /// Runs operations in one call.
-    pub async fn call(&self, batch: &[Op]) -> BatchReplies {
-        self.connection.call(&batch.iter().collect::<Vec<_>>(), self.course).await.unwrap()
+    pub async fn call(&self, batch: &[Operation]) -> BatchReplies {
+        self.connection.execute(&batch.iter().collect::<Vec<_>>(), self.course).await.unwrap()
     }
 
     /// Runs one operation.
-    pub async fn one(&self, op: Op) -> Reply {
+    pub async fn one(&self, op: Operation) -> Reply {
         self.call(&[op]).await.replies.remove(0)
     }
 
     /// Repeats an operation until its reply is `expected`. Returns the node's time of that reply.
-    pub async fn until(&mut self, op: Op, expected: &Reply) -> NodeTimestamp {
+    pub async fn until(&mut self, op: Operation, expected: &Reply) -> NodeTimestamp {
         let start = self.control.now();
         loop {
             let replies = self.call(std::slice::from_ref(&op)).await;
@@ -211,9 +212,11 @@ impl Connection for SimulatedConnection {
         Box::pin(async { Ok(probe) })
     }
 
-    fn call<'a>(
+    forward_to_execute!();
+
+    fn execute<'a>(
         &'a self,
-        batch: &'a [&'a Op],
+        batch: &'a [&'a Operation],
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async move {

@@ -290,7 +290,7 @@ async fn a_migration_copy_replaces_only_lower_attempts_of_its_request() {
     on_every_node(async |node| {
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=2;a>default~eu nodes=a", None);
         let mode = redlockd_engine::lease::HoldMode::Alone;
-        let half = |new: &LockValue| Op::Half {
+        let copy_lease = |new: &LockValue| Operation::CopyLease {
             key: KEY.into(),
             value: new.clone(),
             before: value(1),
@@ -300,11 +300,11 @@ async fn a_migration_copy_replaces_only_lower_attempts_of_its_request() {
         };
         let (first, second) = (request_value(7, 1, 1), request_value(7, 2, 2));
         for attempt in [&first, &second, &second] {
-            assert_eq!(node.one(half(attempt)).await, Reply::Yes);
+            assert_eq!(node.one(copy_lease(attempt)).await, Reply::Yes);
         }
         for other in [&first, &request_value(8, 9, 9)] {
             assert_other_value(
-                &node.one(half(other)).await,
+                &node.one(copy_lease(other)).await,
                 Some(second.as_str().as_bytes()),
                 Some(LONG_MS),
             );
@@ -446,12 +446,12 @@ async fn a_key_still_exists_in_the_millisecond_of_its_expiry() {
     .await;
 }
 
-pub fn give_block(count: usize, end: u64) -> Op {
-    Op::GiveBlock { key: "counter".into(), count, end, replid: "data".into() }
+pub fn give_block(count: usize, end: u64) -> Operation {
+    Operation::AssignBlock { key: "counter".into(), count, end, replid: "data".into() }
 }
 
-fn raise(end: u64, owner: &str) -> Op {
-    Op::RaiseBlock { key: "block".into(), end, owner: owner.into() }
+fn raise(end: u64, owner: &str) -> Operation {
+    Operation::RaiseBlock { key: "block".into(), end, owner: owner.into() }
 }
 
 pub const BLOCK: u64 = 1_000_000;
@@ -530,13 +530,13 @@ async fn the_stored_block_end_only_increases() {
     .await;
 }
 
-fn change(expected: &str, new: &str, lift: Option<&str>) -> Op {
+fn change(expected: &str, new: &str, lift: Option<&str>) -> Operation {
     let change = MembershipRecordChange {
         expected: expected.into(),
         new: new.into(),
         lift: lift.map(Into::into),
     };
-    Op::Record { key: RECORD_KEY.into(), change }
+    Operation::Record { key: RECORD_KEY.into(), change }
 }
 
 #[tokio::test]
@@ -570,8 +570,12 @@ async fn resync_writes_apply_only_to_a_recovering_node_and_replace_its_leases() 
     on_every_node(async |node| {
         let values = [1, 2].map(|request| request_value(request, 1, 1));
         let [one, two] = values.each_ref().map(LockValue::as_str);
-        let teach = |lesson| Op::Teach { key: "lock:a".into(), mark: "m".into(), lesson };
-        let hold = |value: &str, ms| teach(ResyncOp::Hold(value.into(), ms));
+        let resync = |resync_op| Operation::Resync {
+            key: "lock:a".into(),
+            recovery_id: "m".into(),
+            resync_op,
+        };
+        let hold = |value: &str, ms| resync(ResyncOp::Hold(value.into(), ms));
         assert_eq!(node.one(hold(one, LONG_MS)).await, Reply::Absent);
         assert_eq!(node.one(inspect("lock:a")).await, Reply::Absent, "it votes");
         mark_recovering(node);
@@ -580,9 +584,9 @@ async fn resync_writes_apply_only_to_a_recovering_node_and_replace_its_leases() 
         assert_other_value(&node.one(inspect("lock:a")).await, Some(one.as_bytes()), Some(LONG_MS));
         assert_eq!(node.one(hold(two, HALF)).await, Reply::Yes, "replaces another lease");
         assert_other_value(&node.one(inspect("lock:a")).await, Some(two.as_bytes()), Some(HALF));
-        assert_eq!(node.one(teach(ResyncOp::Drop(one.into()))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Drop(one.into()))).await, Reply::Yes);
         assert_other_value(&node.one(inspect("lock:a")).await, Some(two.as_bytes()), Some(HALF));
-        assert_eq!(node.one(teach(ResyncOp::Drop(two.into()))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Drop(two.into()))).await, Reply::Yes);
         assert_eq!(node.one(inspect("lock:a")).await, Reply::Absent);
         // A resync write has no effect after the node has rejoined earlier in the same call.
         let record = "redlockd/1 run_id=r joining=m because=missing";
@@ -601,7 +605,12 @@ async fn locks_are_extended_by_the_size_of_a_clock_step() {
         node.one(acquire("other", &value(1), LONG)).await;
         let mut from = Arc::from("0");
         loop {
-            let op = Op::Lengthen { key: "lock:".into(), mark: "m".into(), ms: 7_000, from };
+            let op = Operation::ExtendLocks {
+                key: "lock:".into(),
+                recovery_id: "m".into(),
+                ms: 7_000,
+                from,
+            };
             let Reply::Scanned { next, .. } = node.one(op).await else { panic!("it is joining") };
             if &*next == "0" {
                 break;
@@ -619,8 +628,12 @@ async fn locks_are_extended_by_the_size_of_a_clock_step() {
             Some(LONG_MS),
         );
         assert_other_value(&node.one(inspect("lock:a")).await, Some(b"one"), None);
-        let other =
-            Op::Lengthen { key: "lock:".into(), mark: "n".into(), ms: 7_000, from: "0".into() };
+        let other = Operation::ExtendLocks {
+            key: "lock:".into(),
+            recovery_id: "n".into(),
+            ms: 7_000,
+            from: "0".into(),
+        };
         assert_eq!(node.one(other).await, Reply::Absent, "another mark");
     })
     .await;
@@ -629,7 +642,7 @@ async fn locks_are_extended_by_the_size_of_a_clock_step() {
 #[tokio::test]
 async fn a_server_reports_its_replication_id() {
     on_every_node(async |node| {
-        let ask = Op::Replication { key: RECORD_KEY.into() };
+        let ask = Operation::Replication { key: RECORD_KEY.into() };
         let replies = node.call(&[acquire("a", &value(1), LONG), ask, inspect("b")]).await.replies;
         let Reply::Replication(replication) = &replies[1] else { panic!("{replies:?}") };
         assert!(
@@ -682,7 +695,7 @@ async fn a_record_update_fails_if_the_block_end_cannot_be_written() {
         connection.probe().await.unwrap();
         let call = async || {
             connection
-                .call(&[&change("", "one", Some("5 a"))], BatchRoundTripLimit::RoundTrips)
+                .execute(&[&change("", "one", Some("5 a"))], BatchRoundTripLimit::RoundTrips)
                 .await
         };
         assert_eq!(
@@ -696,8 +709,8 @@ async fn a_record_update_fails_if_the_block_end_cannot_be_written() {
     }
 }
 
-fn counted(value: &LockValue) -> Op {
-    Op::Acquire { key: KEY.into(), value: value.clone(), ttl: LONG, bucket: Some(7) }
+fn counted(value: &LockValue) -> Operation {
+    Operation::Acquire { key: KEY.into(), value: value.clone(), ttl: LONG, bucket: Some(7) }
 }
 
 #[tokio::test]
@@ -706,9 +719,9 @@ async fn the_script_increments_a_bucket_only_for_an_accepted_acquire_after_initi
         node.course = BatchRoundTripLimit::OneRoundTrip;
         assert_error(&node.one(counted(&value(1))).await, "NOCOUNTERS");
         assert_eq!(node.one(inspect(KEY)).await, Reply::Absent, "nothing was set");
-        let lift = |base, numbers: &str| Op::LiftCounters {
+        let lift = |base, numbers: &str| Operation::RaiseCounters {
             key: COUNTERS_KEY.into(),
-            mark: "m".into(),
+            recovery_id: "m".into(),
             base,
             numbers: numbers.into(),
         };
@@ -729,7 +742,7 @@ async fn the_script_increments_a_bucket_only_for_an_accepted_acquire_after_initi
             "a refusal counts nothing"
         );
 
-        let raise = |value: &LockValue, token| Op::RaiseBucket {
+        let raise = |value: &LockValue, token| Operation::RaiseBucket {
             key: KEY.into(),
             value: value.clone(),
             bucket: 7,
@@ -824,7 +837,7 @@ async fn a_handover_does_not_overwrite_other_values() {
 async fn a_handover_increments_the_bucket_or_falls_back_to_a_release() {
     on_every_node(async |node| {
         let [old, new, third] = [1, 2, 3].map(value);
-        let counted = |old: &LockValue, new: &LockValue| Op::HandOver {
+        let counted = |old: &LockValue, new: &LockValue| Operation::HandOver {
             key: KEY.into(),
             old: old.clone(),
             new: new.clone(),
@@ -837,9 +850,9 @@ async fn a_handover_increments_the_bucket_or_falls_back_to_a_release() {
         assert_eq!(node.one(inspect(KEY)).await, Reply::Absent, "released all the same");
         assert_handover_failed(&node.one(counted(&old, &new)).await, false, "NOCOUNTERS");
         mark_recovering(node);
-        node.one(Op::LiftCounters {
+        node.one(Operation::RaiseCounters {
             key: COUNTERS_KEY.into(),
-            mark: "m".into(),
+            recovery_id: "m".into(),
             base: 100,
             numbers: "".into(),
         })
@@ -879,7 +892,7 @@ async fn a_handover_becomes_a_release_when_the_server_is_out_of_memory() {
 async fn read_counters(node: &NodeUnderTest) -> (u64, BTreeMap<u16, u64>) {
     let (mut all, mut from) = (BTreeMap::new(), Arc::from("0"));
     loop {
-        let reply = node.one(Op::TellCounters { key: COUNTERS_KEY.into(), from }).await;
+        let reply = node.one(Operation::ReadCounters { key: COUNTERS_KEY.into(), from }).await;
         let Reply::Counters { base, next, numbers } = reply else { panic!("{reply:?}") };
         all.extend(numbers);
         if &*next == "0" {
@@ -898,9 +911,9 @@ async fn all_buckets_are_returned_in_pages() {
             numbers.iter().map(|(bucket, number)| format!("{bucket}={number}")).collect();
         mark_recovering(node);
         for part in pairs.chunks(1_000) {
-            let op = Op::LiftCounters {
+            let op = Operation::RaiseCounters {
                 key: COUNTERS_KEY.into(),
-                mark: "m".into(),
+                recovery_id: "m".into(),
                 base: 17,
                 numbers: part.join(",").into(),
             };
@@ -916,7 +929,7 @@ async fn the_permission_test_leaves_no_key() {
     on_every_node(async |node| {
         for has_quorum_counter in [false, true] {
             assert_eq!(
-                node.one(Op::test_permissions(KEY.into(), has_quorum_counter)).await,
+                node.one(Operation::test_permissions(KEY.into(), has_quorum_counter)).await,
                 Reply::Yes
             );
             assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);

@@ -61,7 +61,7 @@ impl OpGenerator {
         bytes
     }
 
-    fn op(&mut self, now: NodeTimestamp) -> Op {
+    fn op(&mut self, now: NodeTimestamp) -> Operation {
         let (key, value, ttl_ms) = (*self.pick(&KEYS), self.value(), self.ttl());
         match self.0.random_range(0..8) {
             0 | 1 => acquire(key, &value, ttl(ttl_ms)),
@@ -87,7 +87,13 @@ impl OpGenerator {
     }
 
     /// Returns a random shared-lock operation.
-    fn shared(&mut self, key: &str, value: &LockValue, ttl_ms: u64, now: NodeTimestamp) -> Op {
+    fn shared(
+        &mut self,
+        key: &str,
+        value: &LockValue,
+        ttl_ms: u64,
+        now: NodeTimestamp,
+    ) -> Operation {
         match self.0.random_range(0..8) {
             0..3 => {
                 shared_locks::join(key, value, ttl(ttl_ms), STEP_MS * self.0.random_range(0..3))
@@ -110,7 +116,7 @@ impl OpGenerator {
         }
     }
 
-    fn batch(&mut self, now: NodeTimestamp) -> Vec<Op> {
+    fn batch(&mut self, now: NodeTimestamp) -> Vec<Operation> {
         let most = if self.one_in(20) { MAX_BATCH } else { 12 };
         (0..self.0.random_range(0..=most)).map(|_| self.op(now)).collect()
     }
@@ -230,7 +236,7 @@ async fn compare(
     }
 }
 
-async fn call(node: &mut NodeUnderTest, batch: &[Op], full: bool) -> Vec<Reply> {
+async fn call(node: &mut NodeUnderTest, batch: &[Operation], full: bool) -> Vec<Reply> {
     node.control.set_full(full);
     // Let time pass so that a renewal writes on both servers. After a write, `maxmemory` no longer
     // stops the script.

@@ -10,12 +10,12 @@ const KEY: &str = "lock:a";
 const DIGEST: &str = "0123456789abcdef0123456789abcdef";
 const RECOVERING: &[u8] = b"redlockd/1 run_id=r joining=m because=missing";
 
-fn resync(lesson: ResyncOp) -> Op {
-    Op::Teach { key: KEY.into(), mark: "m".into(), lesson }
+fn resync(resync_op: ResyncOp) -> Operation {
+    Operation::Resync { key: KEY.into(), recovery_id: "m".into(), resync_op }
 }
 
-fn join(value: &LockValue) -> Op {
-    Op::Join {
+fn join(value: &LockValue) -> Operation {
+    Operation::AcquireShared {
         key: KEY.into(),
         value: value.clone(),
         ttl: ttl(LONG_MS / 2),
@@ -82,12 +82,12 @@ async fn a_guard_never_reports_a_lease_as_absent() {
             (HoldMode::Shared, member),
         ] {
             assert_eq!(node.one(resync(guard)).await, Reply::Yes);
-            let release = Op::release(mode, KEY.into(), lease.clone(), None);
+            let release = Operation::release(mode, KEY.into(), lease.clone(), None);
             let ops = [
                 release.clone(),
-                Op::check(mode, KEY.into(), lease.clone()),
-                Op::renew(mode, KEY.into(), lease.clone(), LONG),
-                Op::adopt(mode, KEY.into(), lease.clone(), other.clone(), LONG),
+                Operation::check(mode, KEY.into(), lease.clone()),
+                Operation::renew(mode, KEY.into(), lease.clone(), LONG),
+                Operation::adopt(mode, KEY.into(), lease.clone(), other.clone(), LONG),
                 acquire(KEY, &other, LONG),
                 release,
             ];
@@ -107,7 +107,7 @@ async fn a_guard_never_reports_a_lease_as_absent() {
         );
         let Reply::Other(stored) = node.one(inspect(KEY)).await else { panic!("the key is gone") };
         assert_eq!((stored.value.as_deref(), stored.sharers), (Some(other.as_str().as_bytes()), 1));
-        node.one(Op::release(HoldMode::Shared, KEY.into(), other.clone(), None)).await;
+        node.one(Operation::release(HoldMode::Shared, KEY.into(), other.clone(), None)).await;
         assert!(
             matches!(node.one(acquire(KEY, &other, LONG)).await, Reply::Other(_)),
             "the guard outlasts the last holder"

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use redlockd_cluster::node::{Op, lua_scripts};
+use redlockd_cluster::node::{Operation, lua_scripts};
 use redlockd_engine::voting::reply::{Reply, StoredLock};
 
 use super::*;
@@ -13,8 +13,8 @@ type Locks = BTreeMap<String, StoredLock>;
 /// An upper bound for the number of keys that one scan page examines.
 const MAX_PAGE_SIZE: usize = 300;
 
-fn scan(prefix: &str, from: Arc<str>) -> Op {
-    Op::Scan { key: prefix.into(), from, all: false }
+fn scan(prefix: &str, from: Arc<str>) -> Operation {
+    Operation::Scan { key: prefix.into(), from, all: false }
 }
 
 /// Scans all locks with a prefix, calling `meanwhile` between pages. Returns the locks and the page
@@ -46,7 +46,7 @@ async fn keys(node: &mut NodeUnderTest, prefix: &str) -> Vec<String> {
 #[tokio::test]
 async fn one_operation_reads_all_slots_of_a_semaphore() {
     on_every_node(async |node| {
-        let look = |slots, request: &str| Op::Slots {
+        let look = |slots, request: &str| Operation::Slots {
             key: "lock:s".into(),
             slots,
             request: request.into(),
@@ -127,8 +127,10 @@ async fn a_multi_key_read_returns_the_requested_locks() {
         keys[..4].iter().for_each(|key| node.control.put(key, key.as_bytes(), Some(HALF)));
         node.control.put_list("lock:list");
         node.control.put("lock:other", b"x", None);
-        let look =
-            |keys: &[Arc<str>]| Op::Look { key: "lock:".into(), keys: lua_scripts::pack(keys) };
+        let look = |keys: &[Arc<str>]| Operation::ReadLocks {
+            key: "lock:".into(),
+            keys: lua_scripts::pack(keys),
+        };
         let Reply::Scanned { next, locks } = node.one(look(&keys)).await else {
             panic!("it is no scan")
         };

@@ -11,28 +11,28 @@ use super::*;
 const KEY: &str = "lock:a";
 const QUARTER: u64 = HALF / 2;
 
-pub fn join(key: &str, value: &LockValue, ttl: Ttl, waited_ms: u64) -> Op {
-    Op::Join { key: key.into(), value: value.clone(), ttl, waited_ms, bucket: None }
+pub fn join(key: &str, value: &LockValue, ttl: Ttl, waited_ms: u64) -> Operation {
+    Operation::AcquireShared { key: key.into(), value: value.clone(), ttl, waited_ms, bucket: None }
 }
 
-pub fn leave(key: &str, value: &LockValue) -> Op {
-    Op::Leave { key: key.into(), value: value.clone(), wake: None }
+pub fn leave(key: &str, value: &LockValue) -> Operation {
+    Operation::ReleaseShared { key: key.into(), value: value.clone(), wake: None }
 }
 
-pub fn prolong(key: &str, value: &LockValue, ttl: Option<Ttl>) -> Op {
-    Op::Prolong { key: key.into(), value: value.clone(), ttl }
+pub fn prolong(key: &str, value: &LockValue, ttl: Option<Ttl>) -> Operation {
+    Operation::RenewShared { key: key.into(), value: value.clone(), ttl }
 }
 
-pub fn restore(key: &str, value: &LockValue, ends_at: NodeTimestamp) -> Op {
-    Op::Restore { key: key.into(), value: value.clone(), ends_at }
+pub fn restore(key: &str, value: &LockValue, ends_at: NodeTimestamp) -> Operation {
+    Operation::RepairShared { key: key.into(), value: value.clone(), ends_at }
 }
 
-pub fn swap(key: &str, old: &LockValue, new: &LockValue, ttl: Option<Ttl>) -> Op {
-    Op::Swap { key: key.into(), old: old.clone(), new: new.clone(), ttl }
+pub fn swap(key: &str, old: &LockValue, new: &LockValue, ttl: Option<Ttl>) -> Operation {
+    Operation::ReplaceShared { key: key.into(), old: old.clone(), new: new.clone(), ttl }
 }
 
-pub fn writer_intent(key: &str, who: &str, waited_ms: u64, ms: u64) -> Op {
-    Op::GoFirst { key: key.into(), who: who.into(), waited_ms, ms }
+pub fn writer_intent(key: &str, waiter_id: &str, waited_ms: u64, ms: u64) -> Operation {
+    Operation::WriterIntent { key: key.into(), waiter_id: waiter_id.into(), waited_ms, ms }
 }
 
 /// Asserts that the lock has `by` shared holders and expires in about `left_ms`.
@@ -218,8 +218,13 @@ async fn a_writer_intent_blocks_only_newer_requests() {
 #[tokio::test]
 async fn a_shared_acquire_increments_the_bucket() {
     on_every_node(async |node| {
-        let joins =
-            |value| Op::Join { key: KEY.into(), value, ttl: LONG, waited_ms: 0, bucket: Some(7) };
+        let joins = |value| Operation::AcquireShared {
+            key: KEY.into(),
+            value,
+            ttl: LONG,
+            waited_ms: 0,
+            bucket: Some(7),
+        };
         assert_error(&node.one(joins(value(1))).await, "NOCOUNTERS");
         assert_eq!(node.control.keys(), [], "before anything was written");
         node.control
@@ -227,7 +232,8 @@ async fn a_shared_acquire_increments_the_bucket() {
             .unwrap();
         assert_eq!(node.one(joins(value(1))).await, Reply::Counted { number: 101 });
         assert_eq!(node.one(joins(value(2))).await, Reply::Counted { number: 102 });
-        let raise = |value, token| Op::RaiseBucket { key: KEY.into(), value, bucket: 7, token };
+        let raise =
+            |value, token| Operation::RaiseBucket { key: KEY.into(), value, bucket: 7, token };
         assert_eq!(node.one(raise(value(3), 500)).await, Reply::Absent);
         assert_eq!(node.one(raise(value(1), 500)).await, Reply::Yes);
         assert_eq!(node.one(joins(value(4))).await, Reply::Counted { number: 501 });
@@ -239,30 +245,35 @@ async fn a_shared_acquire_increments_the_bucket() {
 async fn a_resync_copies_every_shared_holder() {
     on_every_node(async |node| {
         let text = |value: &LockValue| value.as_str().into();
-        let teach = |lesson| Op::Teach { key: KEY.into(), mark: "m1".into(), lesson };
+        let resync =
+            |resync_op| Operation::Resync { key: KEY.into(), recovery_id: "m1".into(), resync_op };
         let [ann, bob, alone] = [1, 2, 3].map(|request| request_value(request, 1, 1));
         assert_eq!(
-            node.one(teach(ResyncOp::Share(text(&ann), HALF))).await,
+            node.one(resync(ResyncOp::Share(text(&ann), HALF))).await,
             Reply::Absent,
             "it is none"
         );
         let record =
             "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum joining=m1 listed_ms=0 nodes=a";
         let change = MembershipRecordChange { expected: "".into(), new: record.into(), lift: None };
-        node.one(Op::Record { key: RECORD_KEY.into(), change }).await;
+        node.one(Operation::Record { key: RECORD_KEY.into(), change }).await;
         node.one(acquire(KEY, &alone, LONG)).await;
-        assert_eq!(node.one(teach(ResyncOp::Share(text(&ann), HALF))).await, Reply::Yes);
-        assert_eq!(node.one(teach(ResyncOp::Share(text(&bob), QUARTER))).await, Reply::Yes);
-        assert_eq!(node.one(teach(ResyncOp::Share(text(&ann), 10))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Share(text(&ann), HALF))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Share(text(&bob), QUARTER))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Share(text(&ann), 10))).await, Reply::Yes);
         assert_shared(&node.one(inspect(KEY)).await, 2, HALF);
-        assert_eq!(node.one(teach(ResyncOp::Unshare(text(&ann)))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Unshare(text(&ann)))).await, Reply::Yes);
         assert_shared(&node.one(inspect(KEY)).await, 1, QUARTER);
-        let lengthen =
-            Op::Lengthen { key: "lock:".into(), mark: "m1".into(), ms: QUARTER, from: "0".into() };
+        let lengthen = Operation::ExtendLocks {
+            key: "lock:".into(),
+            recovery_id: "m1".into(),
+            ms: QUARTER,
+            from: "0".into(),
+        };
         node.one(lengthen).await;
         assert_shared(&node.one(inspect(KEY)).await, 1, HALF);
         assert_held(&node.one(prolong(KEY, &bob, None)).await, Some(HALF));
-        assert_eq!(node.one(teach(ResyncOp::Hold(text(&alone), HALF))).await, Reply::Yes);
+        assert_eq!(node.one(resync(ResyncOp::Hold(text(&alone), HALF))).await, Reply::Yes);
         assert_other_value(
             &node.one(inspect(KEY)).await,
             Some(alone.as_str().as_bytes()),

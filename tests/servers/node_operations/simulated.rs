@@ -1,7 +1,7 @@
 //! Tests of features that only the in-memory server has: change tracking, restarts and snapshots.
 
 use redlockd_cluster::node::pipeline::PipelinePlanner;
-use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Op};
+use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Operation};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
 use redlockd_engine::voting::reply::Reply;
 
@@ -17,8 +17,8 @@ fn value(attempt: u32) -> LockValue {
     )
 }
 
-fn acquire(attempt: u32) -> Op {
-    Op::Acquire {
+fn acquire(attempt: u32) -> Operation {
+    Operation::Acquire {
         key: "lock:a".into(),
         value: value(attempt),
         ttl: Ttl::from_millis(1_000, Ttl::LONGEST).unwrap(),
@@ -26,7 +26,7 @@ fn acquire(attempt: u32) -> Op {
     }
 }
 
-fn call(server: &mut Server, now: NodeTimestamp, op: Op) -> Reply {
+fn call(server: &mut Server, now: NodeTimestamp, op: Operation) -> Reply {
     server
         .call(now, &PipelinePlanner::new(scripts(), true), &[&op], BatchRoundTripLimit::RoundTrips)
         .unwrap()
@@ -58,14 +58,18 @@ fn key_changes_are_recorded() {
     call(&mut server, START, acquire(1));
     assert_eq!(server.take_changes(), []);
     let ttl = Ttl::from_millis(2_000, Ttl::LONGEST).unwrap();
-    call(&mut server, START, Op::Renew { key: "lock:a".into(), value: value(2), ttl });
+    call(&mut server, START, Operation::Renew { key: "lock:a".into(), value: value(2), ttl });
     let renewed = KeyChange::Expiry {
         key: key.clone(),
         value: second.clone(),
         ends_at_ms: Some(end + 1_000),
     };
     assert_eq!(server.take_changes(), [renewed]);
-    call(&mut server, START, Op::Release { key: "lock:a".into(), value: value(2), wake: None });
+    call(
+        &mut server,
+        START,
+        Operation::Release { key: "lock:a".into(), value: value(2), wake: None },
+    );
     assert_eq!(server.take_changes(), [KeyChange::Deleted { key, value: second }]);
 }
 
@@ -81,7 +85,7 @@ fn a_restart_drops_the_scripts_and_unselected_keys() {
     assert!(!knows_script(&mut server));
     let (planner, release) = (
         PipelinePlanner::new(scripts(), true),
-        Op::Release { key: "lock:c".into(), value: value(1), wake: None },
+        Operation::Release { key: "lock:c".into(), value: value(1), wake: None },
     );
     // The first call of a connection uses only the batch script.
     for _ in 0..2 {
@@ -108,6 +112,9 @@ fn a_snapshot_restores_the_earlier_keys() {
     );
     let later = START.plus_millis(1_001);
     assert_eq!(server.keys(later), []);
-    assert_eq!(call(&mut server, later, Op::Inspect { key: "lock:a".into() }), Reply::Absent);
+    assert_eq!(
+        call(&mut server, later, Operation::Inspect { key: "lock:a".into() }),
+        Reply::Absent
+    );
     assert_eq!(server.keys(START), [], "what a call found over does not come back with the clock");
 }

@@ -2,7 +2,8 @@
 
 use redlockd_cluster::node::lua_scripts::WaiterWakeupMessage;
 use redlockd_cluster::node::{
-    ConnectionError, Op, PubSubChannel, PubSubConnection, ReleaseNotification, channel_number,
+    ConnectionError, Operation, PubSubChannel, PubSubConnection, ReleaseNotification,
+    channel_number,
 };
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::voting::reply::Reply;
@@ -17,9 +18,9 @@ fn key_on(channel: u8) -> String {
     keys.into_iter().find(|key| channel_number("", key) == channel).unwrap()
 }
 
-fn release_with_wake(value: &LockValue, channel: u8) -> Op {
+fn release_with_wake(value: &LockValue, channel: u8) -> Operation {
     let wake = Some(ReleaseNotification { sender: "me".into() });
-    Op::Release { key: key_on(channel).into(), value: value.clone(), wake }
+    Operation::Release { key: key_on(channel).into(), value: value.clone(), wake }
 }
 
 async fn acquire_and_release(node: &NodeUnderTest, channel: u8) -> Reply {

@@ -14,7 +14,7 @@ pub struct Case {
     pub holders: NodeSet,
     /// The nodes with higher token buckets, or with the latest token block, before the grant.
     pub ahead: NodeSet,
-    pub operation: Operation,
+    pub operation: CaseOperation,
     /// The nodes that the operation reaches before the event.
     pub reached: NodeSet,
     pub event: Event,
@@ -49,7 +49,7 @@ impl Kind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum CaseOperation {
     None,
     Renew,
     Adopt,
@@ -66,7 +66,7 @@ pub enum Operation {
     PausedRaise,
 }
 
-impl Operation {
+impl CaseOperation {
     pub fn is_paused_acquire(self) -> bool {
         matches!(self, Self::PausedVote | Self::PausedRaise)
     }

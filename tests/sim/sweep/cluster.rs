@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::token::quorum_counter::bucket;
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_cluster::node::lua_scripts::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY, RespValue};
 use redlockd_engine::membership::{FencingCounterKind, VoteStatus};
 use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
@@ -62,10 +62,9 @@ impl Endpoint {
 }
 
 /// Selects operations on locks, their tombstones and token blocks, but not membership traffic.
-pub fn is_lock_traffic(op: &Op) -> bool {
+pub fn is_lock_traffic(op: &Operation) -> bool {
     op.key().starts_with("lock:")
-        || matches!(op, Op::RaiseBlock { .. })
-        || (matches!(op, Op::Note { .. }) && &**op.key() == "redlockd:ended")
+        || matches!(op, Operation::RaiseBlock { .. } | Operation::AddTombstones { .. })
 }
 
 pub struct Cluster {

@@ -2,7 +2,9 @@
 
 use redlockd_engine::membership::FencingCounterKind;
 
-use super::case::{Case, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Operation, Start};
+use super::case::{
+    Case, CaseOperation, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Start,
+};
 
 const KINDS: [Kind; 10] = [
     Kind::Exclusive,
@@ -17,18 +19,18 @@ const KINDS: [Kind; 10] = [
     Kind::ReturningHold,
 ];
 
-const OPERATIONS: [Operation; 11] = [
-    Operation::None,
-    Operation::Renew,
-    Operation::Adopt,
-    Operation::Downgrade,
-    Operation::Revoke,
-    Operation::RevokeNow,
-    Operation::MinimumHold,
-    Operation::Release,
-    Operation::RivalLeftover,
-    Operation::PausedVote,
-    Operation::PausedRaise,
+const OPERATIONS: [CaseOperation; 11] = [
+    CaseOperation::None,
+    CaseOperation::Renew,
+    CaseOperation::Adopt,
+    CaseOperation::Downgrade,
+    CaseOperation::Revoke,
+    CaseOperation::RevokeNow,
+    CaseOperation::MinimumHold,
+    CaseOperation::Release,
+    CaseOperation::RivalLeftover,
+    CaseOperation::PausedVote,
+    CaseOperation::PausedRaise,
 ];
 
 const FAULTS: [Fault; 10] = [
@@ -142,13 +144,13 @@ fn events(nodes: usize) -> Vec<Event> {
 /// Returns whether the combination can occur and differs from the simpler ones.
 fn is_possible(case: &Case) -> bool {
     let Case { nodes, counter, kind, holders, ahead, operation, reached, event } = *case;
-    let has_write = !operation.is_paused_acquire() && operation != Operation::None;
+    let has_write = !operation.is_paused_acquire() && operation != CaseOperation::None;
     let fits_kind = match operation {
         // A renewal changes no key of a hold, and a hold is extended only after its acquire.
-        Operation::Renew
-        | Operation::Downgrade
-        | Operation::PausedVote
-        | Operation::PausedRaise
+        CaseOperation::Renew
+        | CaseOperation::Downgrade
+        | CaseOperation::PausedVote
+        | CaseOperation::PausedRaise
             if kind.is_hold() =>
         {
             false
@@ -160,23 +162,23 @@ fn is_possible(case: &Case) -> bool {
         {
             false
         }
-        Operation::Downgrade => matches!(kind, Kind::Exclusive | Kind::MultiName | Kind::Path),
-        Operation::MinimumHold => {
+        CaseOperation::Downgrade => matches!(kind, Kind::Exclusive | Kind::MultiName | Kind::Path),
+        CaseOperation::MinimumHold => {
             matches!(kind, Kind::Exclusive | Kind::Semaphore | Kind::Path) || kind.is_hold()
         }
         // The two readers cover every node, so a rival cannot leave a key anywhere.
-        Operation::RivalLeftover => kind != Kind::TwoReaders,
+        CaseOperation::RivalLeftover => kind != Kind::TwoReaders,
         _ => true,
     };
     let fits_nodes = match operation {
-        Operation::None => reached == NodeSet::EMPTY,
-        Operation::RivalLeftover => {
+        CaseOperation::None => reached == NodeSet::EMPTY,
+        CaseOperation::RivalLeftover => {
             reached != NodeSet::EMPTY && reached.without(holders) == reached
         }
-        Operation::PausedVote => {
+        CaseOperation::PausedVote => {
             reached.is_subset(holders) && (1..=nodes / 2).contains(&reached.count())
         }
-        Operation::PausedRaise => {
+        CaseOperation::PausedRaise => {
             // A token block always has a quorum. Failed acquires can raise the bucket of any node.
             let behind = holders.without(ahead);
             let is_uneven = behind != holders
@@ -197,17 +199,17 @@ fn is_possible(case: &Case) -> bool {
         }
         Event::Counter(fault) if fault.needs_third_proxy() => false,
         Event::Node(_, fault) if fault.needs_third_proxy() => {
-            operation == Operation::None
-                || (fault == Fault::RestartWithOtherPrefix && operation == Operation::Release)
+            operation == CaseOperation::None
+                || (fault == Fault::RestartWithOtherPrefix && operation == CaseOperation::Release)
         }
         Event::Counter(_) => {
             counter == FencingCounterKind::Designated
-                && (!has_write || operation == Operation::Release)
+                && (!has_write || operation == CaseOperation::Release)
         }
         Event::Node(
             node,
             Fault::Restore(Start::BeforeOperation) | Fault::Failover(Start::BeforeOperation),
-        ) => operation == Operation::None || (has_write && reached.contains(node)),
+        ) => operation == CaseOperation::None || (has_write && reached.contains(node)),
         // Once a removal has begun, the removed node no longer counts towards the previous list.
         Event::List { change: ListChange::Remove(node), start: Start::BeforeGrant, .. } => {
             !holders.contains(node) && !ahead.contains(node) && kind != Kind::TwoReaders
@@ -215,19 +217,19 @@ fn is_possible(case: &Case) -> bool {
         // A proxy with one node cannot store its list on a quorum of two.
         Event::ListTwice(ListChange::Remove(_), ListChange::Remove(_)) if nodes == 3 => false,
         Event::Node(..) | Event::List { .. } => true,
-        Event::ListTwice(..) => operation == Operation::None,
+        Event::ListTwice(..) => operation == CaseOperation::None,
         Event::Migration { start: Start::AfterOperation, end, .. } => {
             end == MigrationEnd::Running || !operation.is_paused_acquire()
         }
         Event::Migration { copies, .. } => match operation {
-            Operation::None | Operation::RivalLeftover => copies == 0,
+            CaseOperation::None | CaseOperation::RivalLeftover => copies == 0,
             _ => has_write,
         },
     };
     fits_kind
         && fits_nodes
         && fits_event
-        && (operation == Operation::PausedRaise || ahead == holders)
+        && (operation == CaseOperation::PausedRaise || ahead == holders)
 }
 
 /// Returns whether the case is within the bounds that limit the running time.
@@ -235,7 +237,7 @@ fn is_in_scope(case: &Case) -> bool {
     let Case { nodes, counter, kind, holders, operation, reached, event, .. } = *case;
     let is_single_key = matches!(kind, Kind::Exclusive | Kind::Shared);
     let is_empty_restart = matches!(event, Event::Node(_, Fault::RestartEmpty));
-    if operation == Operation::None || (is_single_key && (nodes == 3 || is_empty_restart)) {
+    if operation == CaseOperation::None || (is_single_key && (nodes == 3 || is_empty_restart)) {
         return true;
     }
     // Operations on an existing lease issue no token, so one counter kind suffices.
@@ -243,7 +245,7 @@ fn is_in_scope(case: &Case) -> bool {
     let is_bare_quorum = holders.count() == nodes / 2 + 1;
     let is_plain_reach = reached.is_subset(holders)
         || reached.count() == nodes
-        || operation == Operation::RivalLeftover;
+        || operation == CaseOperation::RivalLeftover;
     needs_counter
         && is_bare_quorum
         && is_plain_reach

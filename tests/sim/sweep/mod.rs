@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::oracle::Violation;
 use crate::sample_size::percent;
-use case::{Case, Kind, Operation};
+use case::{Case, CaseOperation, Kind};
 use enumerate::all_cases;
 use execute::execute;
 use probes::Report;
@@ -60,7 +60,7 @@ fn is_sampled(case: &impl Display, divisor: u64) -> bool {
 }
 
 fn is_in_slice(case: &Case) -> bool {
-    let is_basic = case.kind == Kind::Exclusive && case.operation == Operation::None;
+    let is_basic = case.kind == Kind::Exclusive && case.operation == CaseOperation::None;
     is_sampled(case, if is_basic { 1 } else { SLICE_DIVISOR })
 }
 

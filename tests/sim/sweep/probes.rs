@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::inspection::lock_listing::LockPageQuery;
 use redlockd_engine::lease::NamePrefix;
 
-use super::case::{Case, Event, ListChange, NodeSet, Operation};
+use super::case::{Case, CaseOperation, Event, ListChange, NodeSet};
 use super::cluster::{Cluster, Endpoint, is_lock_traffic};
 use super::holder::Holder;
 use super::requests::ttl;
@@ -56,8 +56,10 @@ impl Probes<'_> {
     /// every slot of a semaphore. Returns whether all of that was granted.
     pub async fn try_rival(&mut self, endpoint: &Endpoint, reached: NodeSet) -> bool {
         // A repair would restore the copies whose loss the later probes must detect.
-        let is_repair =
-            |op: &Op| is_lock_traffic(op) && matches!(op, Op::Repair { .. } | Op::Restore { .. });
+        let is_repair = |op: &Operation| {
+            is_lock_traffic(op)
+                && matches!(op, Operation::Repair { .. } | Operation::RepairShared { .. })
+        };
         endpoint.edit_lines(|site, line| {
             line.drops = Some(if reached.contains(site) { is_repair } else { is_lock_traffic })
         });
@@ -107,7 +109,7 @@ impl Probes<'_> {
         let is_renewable = is_visible
             && !(is_quarantined && self.case.kind.is_hold())
             && !holder.sent_release
-            && self.case.operation != Operation::Revoke
+            && self.case.operation != CaseOperation::Revoke
             && !self.is_adopted(holder, endpoint);
         for (request, held, must_hold) in [
             ("Get", get, is_visible),
@@ -132,7 +134,7 @@ impl Probes<'_> {
     /// resynced before the last reply, because that resync can have missed the lease or its token.
     pub fn on_resumed_acquire(&mut self, holder: Option<Holder>) {
         let Case { nodes, holders, operation, reached, event, .. } = self.case;
-        let voted = if operation == Operation::PausedVote { reached } else { holders };
+        let voted = if operation == CaseOperation::PausedVote { reached } else { holders };
         let lost_quorum = holders.count() == nodes / 2 + 1
             && matches!(event, Event::Node(node, _) if voted.contains(node));
         if lost_quorum && holder.is_some() {

@@ -2,7 +2,7 @@
 
 use redlockd_engine::lease::{HoldMode, Ttl};
 
-use super::case::{Case, Kind, Operation};
+use super::case::{Case, CaseOperation, Kind};
 pub use crate::partial::ttl;
 use crate::world::proxy::LockRequest;
 pub use crate::world::proxy::exclusive;
@@ -51,7 +51,7 @@ impl Case {
             Kind::MultiName => on("jobs/b"),
             Kind::Subtree => on("//jobs/a/b"),
             // A minimum hold blocks only the exact name (see `docs/lock-types.md`).
-            Kind::Path if self.operation == Operation::MinimumHold => on("//jobs/a/b"),
+            Kind::Path if self.operation == CaseOperation::MinimumHold => on("//jobs/a/b"),
             Kind::Path => LockRequest { subtree: true, ..on("//jobs/a") },
         }
     }

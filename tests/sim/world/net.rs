@@ -11,8 +11,8 @@ use rand::seq::IndexedRandom as _;
 use redlockd_cluster::node::pipeline::{self, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node, Op,
-    PubSubChannel, PubSubConnection, ServerInfo,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, DiscoveredPrimary, Node,
+    Operation, PubSubChannel, PubSubConnection, ServerInfo,
 };
 use redlockd_engine::nodes::node_identity::EndpointStatus;
 use tokio::sync::{mpsc, oneshot};
@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::SharedWorld;
 use super::clock::ProcessState;
 use super::redis_host::{self, RedisHost, Subscription};
+use crate::fake_redis::connection::forward_to_execute;
 use crate::fake_redis::{self, Server};
 use crate::oracle::history::RunTime;
 
@@ -55,7 +56,7 @@ pub struct NetworkRoute {
 }
 
 /// A predicate that selects node operations.
-pub type OpFilter = fn(&Op) -> bool;
+pub type OpFilter = fn(&Operation) -> bool;
 
 /// How often a stalled call checks whether it may continue.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -119,7 +120,7 @@ enum RequestBody {
 struct Commands {
     request: Vec<u8>,
     /// The operations that the commands implement.
-    batch: Arc<Vec<Op>>,
+    batch: Arc<Vec<Operation>>,
 }
 
 struct Request {
@@ -412,7 +413,7 @@ async fn serve(
                 let line = node.line();
                 // Probes are small, so only a pipeline with an acquire spans several segments.
                 let is_lost = !line.retransmission_delay.is_zero()
-                    && batch.iter().any(|op| matches!(op, Op::Acquire { .. }));
+                    && batch.iter().any(|op| matches!(op, Operation::Acquire { .. }));
                 let split_at = if line.interrupts_pipelines || is_lost {
                     command_ends(&request).into_iter().find(|end| {
                         fake_redis::commands(&request[..*end])
@@ -504,7 +505,7 @@ struct SimConnection {
 }
 
 impl SimConnection {
-    fn record_counter_restarts(&self, batch: &[&Op]) {
+    fn record_counter_restarts(&self, batch: &[&Operation]) {
         let now = self.shared.now();
         let state = &mut *self.shared.state();
         let clock = state.sites[self.wire.site].wall_clock(now);
@@ -544,9 +545,11 @@ impl Connection for SimConnection {
         })
     }
 
-    fn call<'a>(
+    forward_to_execute!();
+
+    fn execute<'a>(
         &'a self,
-        batch: &'a [&'a Op],
+        batch: &'a [&'a Operation],
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async move {
@@ -565,7 +568,7 @@ impl Connection for SimConnection {
             let transport = CallTransport { end: self, batch: Arc::new(owned) };
             self.record_counter_restarts(batch);
 
-            let replies = self.planner.call(&transport, batch, course).await?;
+            let replies = self.planner.execute(&transport, batch, course).await?;
             let seen = &mut self.shared.state().seen_tokens;
             replies.replies.iter().for_each(|reply| seen.on_reply(self.wire.proxy, reply));
             Ok(replies)
@@ -637,7 +640,7 @@ impl Connection for SimConnection {
 /// The transport for one call, which sends each of its round trips as a separate message.
 struct CallTransport<'a> {
     end: &'a SimConnection,
-    batch: Arc<Vec<Op>>,
+    batch: Arc<Vec<Operation>>,
 }
 
 impl pipeline::CommandTransport for CallTransport<'_> {

@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY, RespValue};
 use redlockd_cluster::node::resp::RespReply;
-use redlockd_cluster::node::{NodeTimestamp, Op};
+use redlockd_cluster::node::{NodeTimestamp, Operation};
 use redlockd_engine::lease::identity::{LeaseForm, LeaseIdentity};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind};
 use tokio::sync::mpsc;
@@ -184,7 +184,7 @@ fn publish(state: &mut WorldState, site: usize, now: RunTime) {
 pub fn execute(
     shared: &SharedWorld,
     wire: &ConnectionState,
-    batch: &[Op],
+    batch: &[Operation],
     request: &[u8],
     breaks: bool,
 ) -> Vec<RespReply> {
@@ -206,7 +206,7 @@ pub fn execute(
         .iter()
         .any(|answer| answer.as_ref().is_err_and(|error| error.to_string().contains("half way")));
     for op in batch.iter().filter(|_| is_aborted) {
-        let Op::Leave { value, .. } = op else { continue };
+        let Operation::ReleaseShared { value, .. } = op else { continue };
         let stored = (wire.site, value.as_str().to_owned());
         if !state.failed_releases.insert(stored.clone()) && batch.len() == 1 {
             state.excused.insert(stored, "the server aborted its release twice");
@@ -307,34 +307,34 @@ fn removal(wire: &ConnectionState, at: RunTime, key: String, old_value: String) 
 
 /// Returns the lock value with which `batch` deleted a stored value. It equals the stored value if
 /// the deletion was legitimate.
-fn deleting_value(batch: &[Op], key: &str, old_value: &str) -> String {
+fn deleting_value(batch: &[Operation], key: &str, old_value: &str) -> String {
     let values: BTreeMap<String, ()> = batch
         .iter()
         .filter(|op| &**op.key() == key)
         .filter_map(|op| match op {
-            Op::Release { value, .. }
-            | Op::Leave { value, .. }
+            Operation::Release { value, .. }
+            | Operation::ReleaseShared { value, .. }
             // A downgrade deletes the string and stores the value again as a shared holder.
-            | Op::Prolong { value, .. }
-            | Op::Keep { value, .. }
-            | Op::Adopt { old: value, .. }
-            | Op::Swap { old: value, .. }
-            | Op::Half { before: value, .. }
-            | Op::HandOver { old: value, .. } => Some((value.as_str().to_owned(), ())),
+            | Operation::RenewShared { value, .. }
+            | Operation::EndLease { value, .. }
+            | Operation::Adopt { old: value, .. }
+            | Operation::ReplaceShared { old: value, .. }
+            | Operation::CopyLease { before: value, .. }
+            | Operation::HandOver { old: value, .. } => Some((value.as_str().to_owned(), ())),
             _ => None,
         })
         .collect();
-    let replaces = |op: &Op| match op {
+    let replaces = |op: &Operation| match op {
         // The holder's release also deletes the revoked form, and an operator deletes any version.
-        Op::Keep { value, .. } if &**op.key() == key => {
+        Operation::EndLease { value, .. } if &**op.key() == key => {
             value.in_form(LeaseForm::Revoked).as_str() == old_value
                 || (value.has_reserved_head() && lease_of(value.as_str()) == lease_of(old_value))
         }
         // A repeated acquire or adoption of a shared lease replaces its earlier attempt.
-        Op::Swap { new, .. }
-        | Op::Adopt { new, .. }
-        | Op::Half { value: new, .. }
-        | Op::Join { value: new, .. } => {
+        Operation::ReplaceShared { new, .. }
+        | Operation::Adopt { new, .. }
+        | Operation::CopyLease { value: new, .. }
+        | Operation::AcquireShared { value: new, .. } => {
             &**op.key() == key && superseding(old_value, new.as_str()) == old_value
         }
         _ => false,
@@ -351,8 +351,10 @@ fn deleting_value(batch: &[Op], key: &str, old_value: &str) -> String {
 }
 
 /// Returns whether `op` repairs or migrates a later version of the active lease in `old_value`.
-fn writes_later_version(op: &Op, key: &str, old_value: &str) -> bool {
-    let (Op::Restore { value, .. } | Op::Half { value, .. }) = op else { return false };
+fn writes_later_version(op: &Operation, key: &str, old_value: &str) -> bool {
+    let (Operation::RepairShared { value, .. } | Operation::CopyLease { value, .. }) = op else {
+        return false;
+    };
     let Some(old) = LeaseIdentity::of(old_value.as_bytes()) else { return false };
     let new = value.identity();
 
@@ -362,42 +364,45 @@ fn writes_later_version(op: &Op, key: &str, old_value: &str) -> bool {
 
 /// Returns whether `batch` resyncs `key`. A resync may replace any value, because the recovering
 /// node does not vote.
-fn is_resync_write(batch: &[Op], key: &str) -> bool {
-    batch.iter().any(|op| matches!(op, Op::Teach { .. }) && &**op.key() == key)
+fn is_resync_write(batch: &[Operation], key: &str) -> bool {
+    batch.iter().any(|op| {
+        matches!(op, Operation::Resync { .. } | Operation::WriteHold { .. }) && &**op.key() == key
+    })
 }
 
 /// Returns whether `batch` revokes the lease of `value` under `key`, which affects every version.
-fn is_revocation(batch: &[Op], key: &str, value: &str) -> bool {
-    batch
-        .iter()
-        .any(|op| matches!(op, Op::Revoke { old, .. } if &**op.key() == key && lease_of(old.as_str()) == lease_of(value)))
+fn is_revocation(batch: &[Operation], key: &str, value: &str) -> bool {
+    batch.iter().any(|op| {
+        let Operation::Revoke { old, .. } = op else { return false };
+        &**op.key() == key && lease_of(old.as_str()) == lease_of(value)
+    })
 }
 
 /// Returns whether `batch` writes `new` in place of another value of the same lease.
-fn is_replacement(batch: &[Op], new: &str) -> bool {
+fn is_replacement(batch: &[Operation], new: &str) -> bool {
     batch.iter().any(|op| match op {
-        Op::Adopt { old, new: by, .. }
-        | Op::Swap { old, new: by, .. }
-        | Op::Keep { value: old, keeper: by, .. }
-        | Op::Half { before: old, value: by, .. } => by.as_str() == new && old != by,
-        Op::Revoke { old, .. } => lease_of(old.as_str()) == lease_of(new),
+        Operation::Adopt { old, new: by, .. }
+        | Operation::ReplaceShared { old, new: by, .. }
+        | Operation::EndLease { value: old, keeper: by, .. }
+        | Operation::CopyLease { before: old, value: by, .. } => by.as_str() == new && old != by,
+        Operation::Revoke { old, .. } => lease_of(old.as_str()) == lease_of(new),
         _ => false,
     })
 }
 
 /// Returns the lock value with which `batch` overwrote a stored value. It equals the stored value
 /// after a legitimate handover, adoption or retry.
-fn replacing_value(batch: &[Op], key: &str, old_value: &str, value: &str) -> String {
+fn replacing_value(batch: &[Operation], key: &str, old_value: &str, value: &str) -> String {
     if is_resync_write(batch, key) || is_revocation(batch, key, old_value) {
         return old_value.to_owned();
     }
     let handed = batch.iter().find_map(|op| match op {
-        Op::HandOver { old, new, .. } if &**op.key() == key && new.as_str() == value => {
+        Operation::HandOver { old, new, .. } if &**op.key() == key && new.as_str() == value => {
             Some(old.as_str().to_owned())
         }
-        Op::Adopt { old, new, .. }
-        | Op::Keep { value: old, keeper: new, .. }
-        | Op::Half { before: old, value: new, .. }
+        Operation::Adopt { old, new, .. }
+        | Operation::EndLease { value: old, keeper: new, .. }
+        | Operation::CopyLease { before: old, value: new, .. }
             if &**op.key() == key && new.as_str() == value && old.as_str() == old_value =>
         {
             Some(old_value.to_owned())
@@ -429,7 +434,7 @@ fn a_repair_may_remove_only_an_earlier_active_version_of_its_lease() {
     let value =
         |secret: u128, version: u128| LockValue::with_head(secret << 32 | version, None, None);
     let ends_at = NodeTimestamp { micros: 0 };
-    let repair = [Op::Restore { key: "lock:a".into(), value: value(1, 5), ends_at }];
+    let repair = [Operation::RepairShared { key: "lock:a".into(), value: value(1, 5), ends_at }];
     let may_remove =
         |key, old: LockValue| deleting_value(&repair, key, old.as_str()) == old.as_str();
 

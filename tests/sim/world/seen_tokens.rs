@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use redlockd_cluster::node::{NodeTimestamp, Op};
+use redlockd_cluster::node::{NodeTimestamp, Operation};
 use redlockd_engine::voting::reply::Reply;
 
 use crate::oracle::history::{RunTime, UninformedRestart};
@@ -41,17 +41,17 @@ impl SeenTokens {
     pub fn find_restart(
         &self,
         proxy: usize,
-        op: &Op,
+        op: &Operation,
         clock: NodeTimestamp,
         at: RunTime,
     ) -> Option<UninformedRestart> {
-        let Op::LiftCounters { base, ref mark, .. } = *op else { return None };
+        let Operation::RaiseCounters { base, ref recovery_id, .. } = *op else { return None };
         let seen = self.by_proxy.get(&proxy).copied().unwrap_or_default();
         let least = seen.max(clock.micros - MAX_CLOCK_AGE_US);
 
         let highest_token = self.highest_token;
         let is_uninformed = (least..highest_token).contains(&base);
-        let is_recovery = !mark.is_empty();
+        let is_recovery = !recovery_id.is_empty();
         let is_clock_behind = clock.micros < highest_token;
 
         let is_excused = is_recovery && is_clock_behind && is_uninformed;

@@ -4,6 +4,7 @@
 //! wall-clock time. `tests/servers/node_operations` verifies that it behaves like real servers.
 #![allow(clippy::unwrap_used, dead_code, missing_docs)]
 
+pub mod connection;
 mod glob;
 mod keyspace;
 mod lua;
@@ -19,7 +20,7 @@ use redlockd_cluster::node::lua_scripts::{RespValue, Scripts};
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, PubSubChannel,
+    BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Operation, PubSubChannel,
     ServerInfo, ServerSettings,
 };
 use redlockd_engine::membership::ReplicationInfo;
@@ -145,11 +146,11 @@ impl Server {
         &mut self,
         now: NodeTimestamp,
         planner: &PipelinePlanner,
-        batch: &[&Op],
+        batch: &[&Operation],
         course: BatchRoundTripLimit,
     ) -> Result<BatchReplies, ConnectionError> {
         planner
-            .call(&DirectWire(Mutex::new((self, now))), batch, course)
+            .execute(&DirectWire(Mutex::new((self, now))), batch, course)
             .now_or_never()
             .expect("all is answered at once")
     }

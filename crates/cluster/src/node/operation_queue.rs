@@ -266,7 +266,8 @@ impl OperationQueue {
     /// later. Returns `None` if the queue is full.
     ///
     /// Pass the returned permit to [`OperationQueue::submit_reserved`].
-    pub(crate) fn submit_acquire(
+    #[doc(hidden)]
+    pub fn submit_acquire(
         &self,
         op: impl Into<Arc<Operation>>,
         reply_to: Arc<dyn ReplyHandler>,
@@ -289,7 +290,8 @@ impl OperationQueue {
     }
 
     /// Queues an operation with a reserved permit, so it cannot fail for lack of capacity.
-    pub(crate) fn submit_reserved(
+    #[doc(hidden)]
+    pub fn submit_reserved(
         &self,
         permit: QueuePermit,
         op: impl Into<Arc<Operation>>,

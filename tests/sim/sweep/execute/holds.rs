@@ -7,7 +7,7 @@ use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 
 use super::{Run, STEP_MS};
 use crate::oracle::Violation;
-use crate::sweep::case::{Event, Kind, MigrationEnd, NodeSet, Operation};
+use crate::sweep::case::{CaseOperation, Event, Kind, MigrationEnd, NodeSet};
 use crate::sweep::cluster::Vacuous;
 
 /// The largest difference between the ends of equal copies. A repair tolerates one second.
@@ -60,7 +60,7 @@ impl Run<'_> {
             _ => NodeSet::EMPTY,
         };
         // A node that has executed a failed release refuses a copy (see `docs/lock-types.md`).
-        let released = if self.case.operation == Operation::Release {
+        let released = if self.case.operation == CaseOperation::Release {
             self.case.reached
         } else {
             NodeSet::EMPTY

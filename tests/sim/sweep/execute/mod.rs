@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::revoke::{RevokeMode, RevokeOutcome};
-use redlockd_cluster::node::Op;
+use redlockd_cluster::node::Operation;
 use redlockd_engine::keyspace::routing_table::DEFAULT_GROUP;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::identity::lease_id;
 use redlockd_engine::membership::FencingCounterKind;
 use tokio::task::JoinHandle;
 
-use super::case::{Case, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Operation, Start};
+use super::case::{
+    Case, CaseOperation, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Start,
+};
 use super::cluster::{Cluster, Endpoint, LATENCY, Vacuous, is_lock_traffic};
 use super::holder::Holder;
 use super::probes::{Probes, Report};
@@ -224,7 +226,7 @@ impl<'a> Run<'a> {
             ahead.iter().for_each(|site| {
                 NAMES.iter().for_each(|name| self.cluster.raise_bucket(site, name))
             });
-        } else if !is_counter_fault || operation == Operation::PausedRaise {
+        } else if !is_counter_fault || operation == CaseOperation::PausedRaise {
             // Other counter faults get no new block: a rollback within one block is harder to
             // detect.
             let site = self.cluster.counter_site();
@@ -259,10 +261,10 @@ impl<'a> Run<'a> {
         self.origin
             .restrict(holders.iter().chain(self.cluster.spare_sites()).collect(), is_lock_traffic);
         match operation {
-            Operation::PausedVote => self.origin.stall(reached, is_lock_traffic),
-            Operation::PausedRaise => self
-                .origin
-                .stall(reached, |op| matches!(op, Op::RaiseBucket { .. } | Op::RaiseBlock { .. })),
+            CaseOperation::PausedVote => self.origin.stall(reached, is_lock_traffic),
+            CaseOperation::PausedRaise => self.origin.stall(reached, |op| {
+                matches!(op, Operation::RaiseBucket { .. } | Operation::RaiseBlock { .. })
+            }),
             _ => {
                 let holder = acquire().await.ok_or("the lease is not granted")?;
                 self.cluster.settle().await;
@@ -292,16 +294,19 @@ impl<'a> Run<'a> {
         let targets = reached.iter().chain(self.cluster.spare_sites().take(copies)).collect();
         // Reads reach every node, because a revocation first has to find the lease.
         self.origin.restrict(targets, |op| {
-            is_lock_traffic(op) && !matches!(op, Op::Inspect { .. } | Op::Look { .. })
+            is_lock_traffic(op)
+                && !matches!(op, Operation::Inspect { .. } | Operation::ReadLocks { .. })
         });
         let before: Vec<_> = (0..nodes).map(|site| self.cluster.locks(site)).collect();
         let (proxy, groups) = (&self.origin.proxy, &self.origin.proxy.coordinator);
         proxy.shared.note(format_args!("sweep: {operation:?}"));
         match operation {
-            Operation::None | Operation::PausedVote | Operation::PausedRaise => {}
-            Operation::Renew => _ = holder.rely_on(proxy.renew(&holder.id, self.ttl)).await,
-            Operation::Downgrade => _ = holder.rely_on(proxy.downgrade(&holder.id, self.ttl)).await,
-            Operation::Adopt => {
+            CaseOperation::None | CaseOperation::PausedVote | CaseOperation::PausedRaise => {}
+            CaseOperation::Renew => _ = holder.rely_on(proxy.renew(&holder.id, self.ttl)).await,
+            CaseOperation::Downgrade => {
+                _ = holder.rely_on(proxy.downgrade(&holder.id, self.ttl)).await
+            }
+            CaseOperation::Adopt => {
                 let mut adoption = groups.adoption(holder.id.clone(), self.ttl, 1);
                 if holder.rely_on(groups.adopt(&mut adoption, groups.now())).await == Some(true) {
                     holder.id = adoption.new;
@@ -309,8 +314,8 @@ impl<'a> Run<'a> {
                     holder.unconfirmed = Some(adoption.new);
                 }
             }
-            Operation::Revoke | Operation::RevokeNow => {
-                let mode = if operation == Operation::Revoke {
+            CaseOperation::Revoke | CaseOperation::RevokeNow => {
+                let mode = if operation == CaseOperation::Revoke {
                     RevokeMode::RunsOut
                 } else {
                     RevokeMode::Now
@@ -323,14 +328,14 @@ impl<'a> Run<'a> {
                 holder.has_ended =
                     matches!(revoked, Ok(RevokeOutcome::Ending(_) | RevokeOutcome::Deleted(_)));
             }
-            Operation::MinimumHold if self.case.kind.is_hold() => {
+            CaseOperation::MinimumHold if self.case.kind.is_hold() => {
                 holder.release(proxy, 3 * MINIMUM_HOLD).await
             }
-            Operation::MinimumHold => holder.release(proxy, MINIMUM_HOLD).await,
-            Operation::Release => holder.release(proxy, Duration::ZERO).await,
-            Operation::RivalLeftover => {
+            CaseOperation::MinimumHold => holder.release(proxy, MINIMUM_HOLD).await,
+            CaseOperation::Release => holder.release(proxy, Duration::ZERO).await,
+            CaseOperation::RivalLeftover => {
                 self.origin.stall(NodeSet::EMPTY, |op| {
-                    matches!(op, Op::Release { .. } | Op::Leave { .. })
+                    matches!(op, Operation::Release { .. } | Operation::ReleaseShared { .. })
                 });
                 Holder::acquire(proxy.clone(), self.case.rival_request(self.ttl)).await;
             }
@@ -345,7 +350,7 @@ impl<'a> Run<'a> {
             (0..nodes).filter(|site| self.cluster.locks(*site) != before[*site]).collect();
         require(changed.is_subset(reached), "the operation changes a node that it must not reach")?;
         require(
-            operation == Operation::None || changed != NodeSet::EMPTY,
+            operation == CaseOperation::None || changed != NodeSet::EMPTY,
             "the operation changes nothing",
         )
     }

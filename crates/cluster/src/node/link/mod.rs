@@ -326,7 +326,8 @@ impl NodeLink {
     }
 
     /// Queues an operation for this node. See [`OperationQueue::submit`].
-    pub(crate) fn submit(
+    #[doc(hidden)]
+    pub fn submit(
         &self,
         op: impl Into<Arc<Operation>>,
         reply_to: Arc<dyn ReplyHandler>,
@@ -337,7 +338,8 @@ impl NodeLink {
 
     /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
     /// later. See [`OperationQueue::submit_acquire`].
-    pub(crate) fn submit_acquire(
+    #[doc(hidden)]
+    pub fn submit_acquire(
         &self,
         op: impl Into<Arc<Operation>>,
         reply_to: Arc<dyn ReplyHandler>,
@@ -348,7 +350,8 @@ impl NodeLink {
 
     /// Queues an operation, using the queue space that `permit` has reserved. See
     /// [`OperationQueue::submit_reserved`].
-    pub(crate) fn submit_reserved(
+    #[doc(hidden)]
+    pub fn submit_reserved(
         &self,
         permit: QueuePermit,
         op: impl Into<Arc<Operation>>,
