@@ -15,11 +15,11 @@ run:
 	$(TARGET)/debug/redlockd dev $(ARGS)
 
 ## test: Run the tests to pass before a commit; installs only Redis, curl and ps
-# tests/suites.mk selects the tests.
+# tests/suites.mk selects the test binaries.
 test:
 	@tools/need curl=curl ps=procps $(REDIS_OR_VALKEY)
 	$(HUGE_PAGES) $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) --no-run
-	$(RAISE_FILE_LIMIT); $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM) -- $(SKIP_SLOW)
+	$(RAISE_FILE_LIMIT); $(CARGO_TEST) $(QUICK_FEATURES) $(QUICK_BINARIES) $(QUICK_SIM)
 
 ## test-all: Also run the slow tests and those of all clients, with an optimized build
 test-all: test-tools test-alerts test-rust test-generated test-clients test-sim

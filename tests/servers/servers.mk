@@ -1,7 +1,8 @@
 # Long checks on real servers
 
 # $(call prove,FILTER,VARIABLES,OPTIONS) runs the tests on real servers that FILTER selects.
-prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(3))
+# That includes the slow ones, which Cargo ignores by default.
+prove = $(strip $(2) $(LONG_TEST) --test servers $(1) -- --nocapture $(if $(filter --ignored,$(3)),,--include-ignored) $(3))
 
 $(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis
 
@@ -54,7 +55,7 @@ prove-restarts:
 	$(call prove,restarts::resync,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
 	$(call prove,restarts::resync,RESTARTS=5 LOCKS=1000000)
 	$(call prove,restarts::a_majority,RESTARTS=100)
-	RESTARTS=100 MUTANT=quarantine-ignored $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
+	RESTARTS=100 MUTANT=quarantine-ignored $(LONG_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --include-ignored --nocapture
 
 ## prove-upgrade: Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d 0d6f4e74 dbe9e5da 9f123b5c')
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
@@ -114,11 +115,11 @@ prove-maintenance: need-redis
 # Fails if a server version is missing. The first test prints the versions that it used.
 test-matrix: $(VENV)/ready target/servers/ready $(REDIS_6_0) need-redis
 	CONTRACT=all $(CARGO_TEST) --test servers node_operations::calls::the_servers_have -- --nocapture
-	CONTRACT=all $(CARGO_TEST) --test servers node_operations::
+	CONTRACT=all $(CARGO_TEST) --test servers node_operations:: -- --include-ignored
 
 ## soak: Inject faults into real servers (DURATION=30m); report in target/faults
 soak: need-redis
-	DURATION=$(DURATION) $(LONG_TEST) --test servers faults::random::run:: -- --nocapture --test-threads 1
+	DURATION=$(DURATION) $(LONG_TEST) --test servers faults::random::run:: -- --include-ignored --nocapture --test-threads 1
 
 .PHONY: prove-tokens prove-counter prove-replace prove-rolling prove-failover prove-run prove-jobs
 .PHONY: prove-groups prove-regions prove-client prove-restarts prove-upgrade prove-greed

@@ -44,7 +44,7 @@ class Makefile(MachineTest):
 
         self.execute("make", "test")
 
-        self.assertIn("--test servers --test sim -- ", self.calls()[-1])
+        self.assertIn("--test servers --test sim", self.calls()[-1])
 
     def test_test_raises_only_a_low_limit_on_open_files(self) -> None:
         self.add_program("redis-server")

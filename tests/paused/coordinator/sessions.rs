@@ -155,6 +155,7 @@ async fn waiting_acquires_do_not_block_other_session_messages() {
 /// Drift for a long wait uses up half of the lease, so its holder might give up before the usual
 /// renewal after a third of the TTL.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
     let world = world(3).await;
     let (mut holder, mut waiter) = (Client::of(&world), Client::of(&world));
@@ -188,6 +189,7 @@ async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
 /// Closing releases more leases than a node's operation queue can hold, even right after a
 /// reconnect.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn closing_a_session_releases_any_number_of_leases() {
     const LEASES: usize = 2 * MAILBOX_CAPACITY + 500;
     for comes_back in [false, true] {

@@ -379,6 +379,7 @@ async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration)
 /// `run` kills the command too late if the machine pauses for longer than the kill margin. The test
 /// therefore repeats a failed trial up to twice, but only if it measured such a pause.
 #[tokio::test]
+#[cfg_attr(target_os = "linux", ignore = "runs alone")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let cluster = Cluster::start(3);

@@ -95,6 +95,7 @@ fn number_after(lines: &[String], from: usize, words: &str) -> (usize, u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn competition() {
     let lines = shown("competition").await;
     let (at, first) = number_after(&lines, 0, "acquired the lock with token ");
@@ -108,6 +109,7 @@ async fn competition() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn crashed_holder() {
     let lines = shown("crashed_holder").await;
     let (at, first) = number_after(&lines, 0, "the holder acquired the lock with token ");
@@ -118,6 +120,7 @@ async fn crashed_holder() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn failing_nodes() {
     let lines = shown("failing_nodes").await;
     let (mut at, mut steps) = number_after(&lines, 0, "with five nodes: ");
@@ -133,6 +136,7 @@ async fn failing_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leader() {
     let lines = shown("leader").await;
     let (mut at, mut token) = (0, 0);

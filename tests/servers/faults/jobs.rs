@@ -226,6 +226,7 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn a_job_runs_once_in_every_period() {
     let (periods, longest_outage) = variable("PERIODS").map_or((10, 1_000), |count| (count, 5_000));
     let seed = variable("SEED").unwrap_or_else(rand::random);

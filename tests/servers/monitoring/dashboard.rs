@@ -24,6 +24,7 @@ fn queries() -> Vec<(String, String)> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_dashboard_query_returns_data() {
     let cluster = Cluster::start(3);
     let (proxy, folder) = (Proxy::start(&cluster, &[]).await, tempfile::tempdir().unwrap());

@@ -119,6 +119,7 @@ async fn look(proxy: &Proxy, locks: &str, waiters: &str) -> PageLoad {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn status_page_responds_with_many_locks_and_waiters() {
     let (locks, waiters) = (env_number("PAGE_LOCKS", 2_000), env_number("PAGE_WAITERS", 200));
     let span = Duration::from_millis(env_number("PAGE_MS", 10) as u64);

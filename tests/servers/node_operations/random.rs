@@ -247,6 +247,7 @@ async fn call(node: &mut NodeUnderTest, batch: &[Operation], full: bool) -> Vec<
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_simulated_node_matches_real_servers() {
     let seeds = match std::env::var("SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],

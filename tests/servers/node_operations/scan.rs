@@ -172,6 +172,7 @@ async fn a_scan_prefix_is_not_treated_as_a_glob() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_scan_returns_all_stable_keys_despite_concurrent_changes() {
     on_every_node(async |node| {
         for number in 0..1_000 {

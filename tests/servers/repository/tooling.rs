@@ -9,23 +9,51 @@ fn makefile_with_includes() -> String {
     makefile + included.as_str()
 }
 
-/// `cargo test` succeeds if a filter matches no test, so a renamed test would disable its target.
+/// Returns the tests of this binary that `options` select.
+fn list_tests(options: &[&str]) -> Vec<String> {
+    let mut list = Command::new(std::env::current_exe().unwrap());
+    let output = list.arg("--list").args(options).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect()
+}
+
+/// `cargo test` succeeds if it runs no test, so a renamed or ignored test would disable its target.
 #[test]
 fn every_makefile_filter_selects_a_test() {
-    let list = Command::new(std::env::current_exe().unwrap()).arg("--list").output().unwrap();
-    let tests = String::from_utf8(list.stdout).unwrap();
-
-    let makefile = makefile_with_includes();
-    let arguments = makefile.lines().filter_map(|line| match line.split_once("$(call prove,") {
-        Some((_, call)) => call.split([',', ')']).next(),
-        None => Some(line.split_once("--test servers ")?.1),
-    });
+    let tests = list_tests(&[]);
+    let ignored = list_tests(&["--ignored"]);
     let is_filter = |word: &&str| word.starts_with(|c: char| c.is_ascii_lowercase());
-    let filters: Vec<&str> =
-        arguments.flat_map(|words| words.split([' ', ';']).filter(is_filter)).collect();
-    assert!(filters.len() > 15, "the test checked too little: {filters:?}");
-    for filter in filters {
-        assert!(tests.contains(filter), "no test matches the Makefile's filter {filter}");
+
+    let mut checked = 0;
+    for line in makefile_with_includes().lines() {
+        let (arguments, runs_ignored) = if let Some((_, call)) = line.split_once("$(call prove,") {
+            (call.split([',', ')']).next().unwrap(), true)
+        } else if let Some((_, arguments)) = line.split_once("--test servers ") {
+            (arguments, arguments.contains("-ignored"))
+        } else {
+            continue;
+        };
+
+        for filter in arguments.split([' ', ';']).filter(is_filter) {
+            let mut matching = tests.iter().filter(|test| test.contains(filter));
+            let runs_a_test = matching.any(|test| runs_ignored || !ignored.contains(test));
+            assert!(runs_a_test, "the Makefile's filter {filter} runs no test");
+            checked += 1;
+        }
+    }
+    assert!(checked > 15, "the test checked too little: {checked}");
+}
+
+/// `make test-slow` selects tests by their exact reason, so CI would not run one with a variant.
+#[test]
+fn slow_tests_have_a_reason_that_the_makefile_selects() {
+    for file in sources(&root().join("tests")).into_iter().chain(library()) {
+        let text = fs::read_to_string(&file).unwrap();
+        let reasons = text.split("ignore = \"").skip(1).filter_map(|rest| rest.split('"').next());
+
+        for reason in reasons.filter(|reason| reason.to_lowercase().contains("slow")) {
+            assert!(["slow", "slow fault run"].contains(&reason), "{}: {reason}", file.display());
+        }
     }
 }
 

@@ -53,6 +53,7 @@ fn median(figures: &mut [f64]) -> f64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn measure_session_throughput_with_access_control() {
     let span = Duration::from_millis(
         std::env::var("ACCESS_MS").map_or(50, |ms| ms.parse().expect("ACCESS_MS is a number")),
@@ -141,6 +142,7 @@ async fn measure_session_throughput_with_access_control() {
 /// Simulates clients reconnecting after a proxy restart. Their TLS handshakes share the single
 /// thread that renews leases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leases_are_renewed_during_a_tls_handshake_storm() {
     let program = std::env::var_os("ACCESS_AT").map(PathBuf::from);
     let count = if program.is_some() { 2_000 } else { 20 };

@@ -718,6 +718,7 @@ async fn invalid_access_file_is_rejected_at_startup() {
 /// Checks authentication from a non-Rust client: with a certificate, a token, both, a wrong token
 /// and no credentials.
 #[tokio::test]
+#[ignore = "slow"]
 async fn python_client_authenticates_with_a_certificate_or_a_token() {
     let (cluster, access, files) = (Cluster::start(3), AccessFixture::new(), Certificates::new());
     let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));

@@ -160,6 +160,7 @@ async fn times(modest: &mut LockServiceClient<Channel>, span: Duration) -> Vec<D
 /// All processes share this machine. As a baseline for that effect, the noisy client first targets
 /// a separate proxy with its own nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn noisy_client_does_not_starve_others() {
     let span = Duration::from_millis(
         std::env::var("GREED_MS").map_or(150, |ms| ms.parse().expect("GREED_MS is a number")),

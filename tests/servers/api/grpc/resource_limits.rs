@@ -82,6 +82,7 @@ const WATCH: &str = "redlock.v1.LockService/Watch";
 const LIST: &str = "redlock.v1.LockService/List";
 
 #[tokio::test]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn incomplete_requests_are_limited_for_every_service() {
     let cluster = Cluster::start(3);
@@ -114,6 +115,7 @@ async fn incomplete_requests_are_limited_for_every_service() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unread_responses_use_bounded_memory() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -158,6 +160,7 @@ async fn unread_responses_use_bounded_memory() {
 }
 
 #[tokio::test]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
 async fn client_at_the_watch_limit_leaves_capacity_for_others() {
     let cluster = Cluster::start(3);
@@ -180,6 +183,7 @@ async fn client_at_the_watch_limit_leaves_capacity_for_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unsupported_content_type_acquires_no_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -196,6 +200,7 @@ async fn unsupported_content_type_acquires_no_lock() {
 
 /// A streaming RPC reports the error in its trailers.
 #[tokio::test]
+#[ignore = "slow"]
 async fn oversized_session_message_is_rejected() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;

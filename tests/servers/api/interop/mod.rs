@@ -72,6 +72,7 @@ async fn keys_on_every_node(cluster: &Cluster, there: bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pottery_and_redlockd_exclude_each_other() {
     let cluster = Cluster::start(5);
     let proxy =
@@ -121,6 +122,7 @@ async fn pottery_and_redlockd_exclude_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -165,6 +167,7 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn python_example_runs_and_leaves_no_keys() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
@@ -194,6 +197,7 @@ async fn python_example_runs_and_leaves_no_keys() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_documented_grpcio_channel_avoids_a_proxy_without_a_quorum() {
     let mut stopped = Cluster::start(1);
     let unready = Proxy::start_all_voting(&stopped, &[]).await;

@@ -112,6 +112,7 @@ async fn incomplete_requests_time_out_but_idle_connections_do_not() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pipelined_requests_with_unread_responses_use_bounded_memory() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start(&cluster, &[]).await;

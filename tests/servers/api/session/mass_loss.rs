@@ -93,6 +93,7 @@ fn assert_reported_before_expiry(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_thousand_lost_leases_are_all_reported_before_expiry() {
     let deleted = async {
         let cluster = Cluster::start(5);

@@ -51,6 +51,7 @@ fn name(number: usize) -> String {
 
 /// Five thousand clients wait for held locks and cancel at random times.
 #[tokio::test]
+#[ignore = "slow"]
 async fn cancelled_waiters_leak_no_keys_or_memory() {
     const WAITERS: usize = 5_000;
     const CONNECTIONS: usize = 10;

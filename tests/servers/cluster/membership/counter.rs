@@ -74,6 +74,7 @@ fn with_volatile_counter(nodes: usize) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
     let wanted = wanted_tokens();
     let mut cluster = with_volatile_counter(5);

@@ -46,6 +46,7 @@ fn node_pairs() -> Vec<[usize; 2]> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_two_of_five_may_be_dead_from_the_start() {
     for dead in node_pairs().into_iter().step_by(3) {
         let mut cluster = fresh_cluster(5);
@@ -64,6 +65,7 @@ async fn any_two_of_five_may_be_dead_from_the_start() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_two_of_five_may_die_under_load() {
     let mut cluster = fresh_cluster(5);
     let proxies = [

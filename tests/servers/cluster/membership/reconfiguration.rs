@@ -232,11 +232,13 @@ async fn resize_under_load(mut cluster: Cluster) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn resizing_with_the_designated_counter_loses_no_lease() {
     resize_under_load(fresh_cluster(5).with_counter_server()).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn resizing_with_the_quorum_counter_loses_no_lease() {
     resize_under_load(fresh_cluster(5)).await;
 }

@@ -160,6 +160,7 @@ async fn restart_counter(rng: &mut StdRng, cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn tokens_increase_across_counter_and_proxy_restarts() {
     let wanted: usize =
         std::env::var("GRANTS").ok().map_or(2_000, |grants| grants.parse().unwrap());

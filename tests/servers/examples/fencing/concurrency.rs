@@ -38,6 +38,7 @@ fn output(child: Child) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_redis_the_highest_token_wins_and_accepted_tokens_increase() {
     let redis = Redis::start(&[]);
     let script = std::fs::read_to_string(example("fenced_set.lua")).unwrap();
@@ -79,6 +80,7 @@ fn in_redis_the_highest_token_wins_and_accepted_tokens_increase() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_postgresql_the_highest_token_wins_and_accepted_tokens_increase() {
     let postgres = with_history();
     let writers = shuffled();
@@ -162,6 +164,7 @@ async fn wait_for_session(programs: &Path, socket: &Path, what: &str) {
 
 /// A concurrent writer waits for the open transaction, and its token is checked against the result.
 #[tokio::test]
+#[ignore = "slow"]
 async fn in_postgresql_a_writer_waits_for_one_that_has_not_committed() {
     let postgres = with_history();
     // The first time there is no row yet.

@@ -167,6 +167,7 @@ async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn the_late_write_of_a_paused_holder_is_refused() {
     for (resource, answer, value) in run_scenario(WriteCheck::Token).await {
         assert_eq!((answer.as_str(), value.as_str()), ("Refused", "second holder"), "{resource}");
@@ -175,6 +176,7 @@ async fn the_late_write_of_a_paused_holder_is_refused() {
 
 /// Without the token check, the same scenario corrupts data, which shows that the check is needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_the_check_the_late_write_destroys_the_data_of_the_second_holder() {
     for (resource, answer, value) in run_scenario(WriteCheck::None).await {
         assert_eq!((answer.as_str(), value.as_str()), ("Done", "first holder"), "{resource}");

@@ -8,6 +8,7 @@ use super::resource::{AccessResult, NAME, Resource, RunningResources, WriteCheck
 const MAX_TOKEN: u64 = (1 << 53) - 1;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
     let resources = RunningResources::start().await;
     for resource in resources.all() {
@@ -40,6 +41,7 @@ async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
     let resources = RunningResources::start().await;
     for resource in resources.all() {
@@ -91,6 +93,7 @@ async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
 
 /// Data that older versions of the examples wrote has only the highest token, and must still work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn data_written_before_fenced_reads_existed_still_works() {
     let resources = RunningResources::start().await;
     let [redis, postgres, _] = resources.all();
@@ -115,6 +118,7 @@ async fn data_written_before_fenced_reads_existed_still_works() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn an_invalid_token_is_an_error_and_changes_nothing() {
     let resources = RunningResources::start().await;
     let numbers = ["0", "-1", "9007199254740992", "99999999999999999999"];
@@ -140,6 +144,7 @@ async fn an_invalid_token_is_an_error_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn rejections_report_the_reason_and_the_highest_token() {
     let resources = RunningResources::start().await;
     let [redis, _, served] = resources.all();

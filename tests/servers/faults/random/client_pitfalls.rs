@@ -41,6 +41,7 @@ fn count_sets(node: &Redis) -> usize {
 /// A library that resends a `SET` after a lost reply finds its own value and reports the lock as
 /// held by another client.
 #[tokio::test]
+#[ignore = "slow fault run"]
 async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
     let cluster = Cluster::start(5);
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
@@ -106,6 +107,7 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
 /// A library that restarts its dead-connection timer with every command never detects a dead
 /// connection under load.
 #[tokio::test]
+#[ignore = "slow fault run"]
 async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start(&cluster, &["--nodes-timeout", "100ms"]).await;
@@ -147,6 +149,7 @@ const FLOOD: u32 = 1_000;
 /// A library that keeps writing to a paused node either buffers without limit or fails at its
 /// limit.
 #[tokio::test]
+#[ignore = "slow fault run"]
 async fn the_queue_for_a_paused_node_is_bounded_and_drains() {
     let cluster = Cluster::start(5);
     // The timeout is long enough that the proxy waits for the node throughout the test.

@@ -249,6 +249,7 @@ fn micros(leap: Duration) -> i64 {
 
 /// A running server observes a step of its fake clock, and the step changes when its keys expire.
 #[tokio::test]
+#[ignore = "slow fault run"]
 async fn a_clock_can_be_set_while_its_server_runs() {
     let clock = FakeWallClock::new();
     let node = Redis::start_with_env(&[], &[], clock.environment());

@@ -9,6 +9,7 @@ use crate::support::*;
 /// A downgraded lease's lock ID still indicates an exclusive lock, so a renewal needs a second
 /// round for the shared form. If that round has no quorum, the result is `UNAVAILABLE`, not lost.
 #[tokio::test]
+#[ignore = "slow fault run"]
 async fn a_downgraded_lease_is_not_reported_lost_while_one_of_its_nodes_is_unresponsive() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;

@@ -460,11 +460,13 @@ fn duration() -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn every_guarantee_holds_under_tolerated_faults() {
     FaultRun::execute("hold", Assumptions::Hold, duration()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn leases_never_overlap_under_data_loss_and_clock_steps() {
     FaultRun::execute("guarded", Assumptions::Guarded, duration() / 2).await;
 }

@@ -184,6 +184,7 @@ async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usiz
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
     let (wanted, seed) = (wanted_restarts(), seed());
     let quarantine_off = std::env::var("MUTANT").is_ok_and(|mutant| mutant == "quarantine-ignored");

@@ -78,6 +78,7 @@ async fn time_cycles(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn restarted_node_is_resynced_and_votes_again() {
     let (wanted, locks) = (number("RESTARTS", 5), number("LOCKS", 2_000));
     let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());

@@ -47,6 +47,7 @@ impl RollingDeployment {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
     let duration = std::env::var("DURATION")
         .map_or(Duration::ZERO, |text| humantime::parse_duration(&text).unwrap());

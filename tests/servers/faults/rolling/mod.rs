@@ -195,12 +195,14 @@ async fn rolling_restarts(counter: CounterType) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn rolling_restarts_fail_no_call() {
     rolling_restarts(CounterType::Designated).await;
 }
 
 /// With the quorum counter, a lock's latest token may be stored on only three of the five nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn rolling_restarts_fail_no_call_with_the_quorum_counter() {
     rolling_restarts(CounterType::Quorum).await;
 }

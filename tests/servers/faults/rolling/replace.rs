@@ -34,6 +34,7 @@ impl SimulatedDns {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow fault run"]
 async fn replacing_nodes_at_the_same_address_fails_no_call() {
     let (rolls, pace) = rolls_and_pace();
     let cluster = Cluster::of((0..NODES).map(|_| Redis::start(&[])).collect());
