@@ -1,6 +1,7 @@
 //! Runs nginx or HAProxy, with default timeouts, between a client and its proxies.
 
 use std::fmt::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::support::*;
@@ -14,6 +15,15 @@ pub enum BalancerKind {
 }
 
 impl BalancerKind {
+    /// Calls [`toolchains::check`] for the load balancer's program.
+    pub fn is_installed(self) -> bool {
+        let program = match self {
+            Self::Nginx => "nginx",
+            Self::Haproxy | Self::HaproxyTcp => "haproxy",
+        };
+        Path::new("/usr/sbin").join(program).exists() || toolchains::has_program(program)
+    }
+
     /// Returns the load balancer that `BALANCER` selects for every scenario.
     pub fn from_env() -> Option<Self> {
         std::env::var("BALANCER").ok().map(|name| match name.as_str() {

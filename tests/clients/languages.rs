@@ -1,6 +1,5 @@
 //! Builds the command that starts each client's driver programs.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
@@ -8,7 +7,7 @@ use std::sync::OnceLock;
 use tokio::sync::OnceCell;
 
 use super::balancer::BalancerKind;
-use crate::support::{Cluster, Proxy};
+use crate::support::{Cluster, Proxy, toolchains};
 
 /// One of the two programs of a client that `README.md` describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,18 +37,6 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Returns whether a probe command succeeds, which shows that the toolchain is installed and recent
-/// enough. Otherwise prints that the client is skipped.
-fn is_toolchain_available(program: &str, args: &[&str], missing: &str) -> bool {
-    let ran = Command::new(program).args(args).stdin(Stdio::null()).stdout(Stdio::null()).status();
-    let found = ran.is_ok_and(|status| status.success());
-    if !found {
-        // Avoid `eprintln!`, whose output the test harness hides for passing tests.
-        drop(writeln!(std::io::stderr(), "left out: the client for {missing}, which is missing"));
-    }
-    found
-}
-
 /// Runs a client's `build-conformance` script, and returns the last line of its output.
 pub async fn build(client: &str) -> String {
     let script = root().join("clients").join(client).join("build-conformance");
@@ -63,7 +50,7 @@ pub async fn python(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let probe = ["-c", "import sys; sys.exit(sys.version_info < (3, 9))"];
-    IS_AVAILABLE.get_or_init(|| is_toolchain_available(&python, &probe, "Python 3.9")).then(|| {
+    IS_AVAILABLE.get_or_init(|| toolchains::probe("Python 3.9", &python, &probe)).then(|| {
         let mut command = Command::new(python);
         match driver {
             Driver::Conformance => command.args(["-m", "redlockd.conformance"]),
@@ -80,7 +67,7 @@ pub async fn python(driver: Driver) -> Option<Program> {
 pub async fn node(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     let probe = ["--eval", "process.exit(AbortSignal.any ? 0 : 1)"];
-    IS_AVAILABLE.get_or_init(|| is_toolchain_available("node", &probe, "Node 20.3")).then(|| {
+    IS_AVAILABLE.get_or_init(|| toolchains::probe("Node 20.3", "node", &probe)).then(|| {
         let mut command = Command::new("node");
         command.arg(root().join(match driver {
             Driver::Conformance => "clients/node/conformance.js",
@@ -95,7 +82,7 @@ pub async fn node(driver: Driver) -> Option<Program> {
 pub async fn go(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     static BINARY: OnceCell<String> = OnceCell::const_new();
-    if !IS_AVAILABLE.get_or_init(|| is_toolchain_available("go", &["version"], "Go")) {
+    if !IS_AVAILABLE.get_or_init(|| toolchains::probe("Go", "go", &["version"])) {
         return None;
     }
     let mut command = Command::new(BINARY.get_or_init(|| build("go")).await);
@@ -106,7 +93,7 @@ pub async fn go(driver: Driver) -> Option<Program> {
 pub async fn java(driver: Driver) -> Option<Program> {
     static IS_AVAILABLE: OnceLock<bool> = OnceLock::new();
     static BUILD: OnceCell<JavaBuild> = OnceCell::const_new();
-    let probe = || is_toolchain_available("mvn", &["--version"], "Java and Maven");
+    let probe = || toolchains::probe("Java and Maven", "mvn", &["--version"]);
     if !IS_AVAILABLE.get_or_init(probe) {
         return None;
     }

@@ -94,6 +94,10 @@ impl Holders {
 
 #[tokio::test]
 async fn leases_survive_a_partition_and_a_rolling_restart_behind_haproxy() {
+    if !BalancerKind::HaproxyTcp.is_installed() {
+        return;
+    }
+
     let rolls: Option<u32> = std::env::var("ROLLS").ok().map(|rolls| rolls.parse().unwrap());
     // The short form shares its machine with other tests.
     let ttl = if rolls.is_some() { DEFAULT_TTL } else { 2 * DEFAULT_TTL };

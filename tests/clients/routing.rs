@@ -63,6 +63,10 @@ pub async fn a_long_wait_keeps_its_place(program: Program) {
 
 /// Cancels a wait, holds a lease and crashes, through one address that balances over both proxies.
 async fn works_behind(kind: BalancerKind, program: Program) {
+    if !kind.is_installed() {
+        return;
+    }
+
     let (cluster, uses_grpc) = (Cluster::start(3), program.uses_grpc);
     let (first, second) = (
         Proxy::start_all_voting(&cluster, &[]).await,

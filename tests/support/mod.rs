@@ -22,6 +22,7 @@ pub mod recorder;
 mod redis;
 mod redis_cli;
 pub mod resolver;
+pub mod toolchains;
 mod wait;
 
 pub use calls::*;

@@ -8,6 +8,8 @@ use std::process::Command;
 use nix::libc;
 use nix::sys::signal::{SigHandler, Signal, signal};
 
+use super::toolchains::is_on_path;
+
 /// Returns the name of the installed Redis or Valkey server.
 pub fn redis_server_program() -> &'static str {
     installed_or("redis-server", "valkey-server")
@@ -19,9 +21,7 @@ pub fn redis_cli_command() -> Command {
 }
 
 fn installed_or(program: &'static str, alternative: &'static str) -> &'static str {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_installed = |name| std::env::split_paths(&path).any(|it| it.join(name).is_file());
-    if is_installed(program) || !is_installed(alternative) { program } else { alternative }
+    if is_on_path(program) || !is_on_path(alternative) { program } else { alternative }
 }
 
 /// Returns one column of `ps` for a process, such as `stat`. It is empty if the process is gone.

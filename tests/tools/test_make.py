@@ -61,6 +61,19 @@ class Makefile(MachineTest):
         self.add_program("cargo", "exit 101")
         self.execute("make", "mutants", status=2)
 
+    def test_a_skipped_step_of_a_client_fails_only_if_toolchains_are_required(self) -> None:
+        make = ["make", "--old-file=target/venv/ready", "test-clients", "NEED_CLIENTS=true", "CLIENT_CHECKS=check"]
+
+        self.add_program("check", "echo 'skipped: mypy'")
+        self.assertIn("skipped: mypy", self.execute(*make))
+        self.execute(*make, "REQUIRE_TOOLCHAINS=1", status=2)
+
+        self.add_program("check", "echo '# skipped 0'")
+        self.execute(*make, "REQUIRE_TOOLCHAINS=1")
+
+        self.add_program("check", "exit 1")
+        self.execute(*make, status=2)
+
     def test_ci_runs_each_command_of_test_rust_once(self) -> None:
         script = (ROOT / ".ci/run").read_text()
         steps = re.findall(r"^step test(?:-slow|-rust)? make (.*)", script, re.MULTILINE)

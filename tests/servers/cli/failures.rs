@@ -206,6 +206,11 @@ async fn inherited_child_processes_are_not_terminated() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
 async fn run_as_pid_1_reaps_orphans() {
+    // Unprivileged containers and some distributions forbid user namespaces.
+    if !toolchains::probe("a user namespace", "unshare", &["-rpf", "--mount-proc", "true"]) {
+        return;
+    }
+
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let run = run_command(
@@ -232,8 +237,12 @@ async fn run_as_pid_1_reaps_orphans() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs util-linux")]
 async fn command_that_cannot_be_signalled_is_reported() {
     if !nix::unistd::getuid().is_root() {
-        return println!("left out: only root can be somebody else");
+        return println!("skipped: only root can switch users");
     }
+    if !toolchains::has_program("setpriv") {
+        return;
+    }
+
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let directory = tempfile::tempdir().unwrap();
@@ -272,6 +281,10 @@ async fn signal_that_cannot_be_forwarded_is_reported() {
     if !nix::unistd::getuid().is_root() {
         return println!("skipped: only root can switch users");
     }
+    if !toolchains::has_program("setpriv") {
+        return;
+    }
+
     let cluster = Cluster::start(1);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let (stdout, stderr) =

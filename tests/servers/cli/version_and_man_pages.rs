@@ -71,17 +71,12 @@ fn every_command_has_a_valid_man_page() {
             "{}: {text}",
             page.display()
         );
-        // `man` depends on groff, so most machines have it.
-        match Command::new("groff")
-            .args(["-man", "-ww", "-z", "-Tutf8", "-Kutf8"])
-            .arg(&page)
-            .output()
-        {
-            Ok(ran) => assert_eq!(
-                (ran.status.code(), String::from_utf8(ran.stderr).unwrap().as_str()),
-                (Some(0), "")
-            ),
-            Err(_) => eprintln!("groff is not installed: nobody has looked at {}", page.display()),
+
+        if toolchains::has_program("groff") {
+            let mut groff = Command::new("groff");
+            groff.args(["-man", "-ww", "-z", "-Tutf8", "-Kutf8"]).arg(&page);
+            let ran = CommandOutput::from(groff.output().unwrap());
+            assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
         }
     }
     let taken = pages.join("redlockd.1/man1");

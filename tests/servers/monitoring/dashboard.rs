@@ -26,6 +26,10 @@ fn queries() -> Vec<(String, String)> {
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_dashboard_query_returns_data() {
+    if !toolchains::has_program("prometheus") {
+        return;
+    }
+
     let cluster = Cluster::start(3);
     let (proxy, folder) = (Proxy::start(&cluster, &[]).await, tempfile::tempdir().unwrap());
     let (config, port) = (folder.path().join("prometheus.yml"), free_port());

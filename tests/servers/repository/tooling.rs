@@ -1,6 +1,7 @@
 //! Checks that the Makefile selects the Rust tests correctly.
 
 use super::*;
+use crate::support::toolchains;
 
 fn makefile_with_includes() -> String {
     let makefile = read("Makefile");
@@ -60,6 +61,10 @@ fn slow_tests_have_a_reason_that_the_makefile_selects() {
 /// `make test-all` selects its test binaries by name, so CI would not run a forgotten one.
 #[test]
 fn the_makefile_runs_every_test_binary() {
+    if !toolchains::has_program("make") {
+        return;
+    }
+
     let mut metadata = Command::new(env!("CARGO"));
     metadata.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).current_dir(root());
     let metadata: serde_json::Value =

@@ -47,8 +47,8 @@ async fn a_slot_moves_key_by_key_under_load() {
 async fn a_slot_moves_atomically_under_load() {
     let valkey =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("target/servers/valkey-9.1/bin/valkey-server");
-    if !valkey.exists() {
-        return eprintln!("skipped: `make test-all` installs Valkey 9.1 with micromamba");
+    if !toolchains::check("valkey 9.1", valkey.exists()) {
+        return;
     }
     let cluster = RedisCluster::start(Some(&valkey), 4, 0, |_| Vec::new()).unwrap();
     move_away_and_back(&cluster, async |source, target| {

@@ -720,6 +720,10 @@ async fn invalid_access_file_is_rejected_at_startup() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn python_client_authenticates_with_a_certificate_or_a_token() {
+    if !toolchains::has_venv() {
+        return;
+    }
+
     let (cluster, access, files) = (Cluster::start(3), AccessFixture::new(), Certificates::new());
     let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));
     files.sign("worker.internal", &cert, &key);
@@ -737,11 +741,16 @@ async fn python_client_authenticates_with_a_certificate_or_a_token() {
     ]
     .map(str::to_owned);
     let proxy = access.proxy(&cluster, &tls.each_ref().map(String::as_str)).await;
-    let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/venv/bin/python");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/api/access/caller.py");
     let acquire = |name: &str, args: &[String]| -> CommandOutput {
         let always = [proxy.grpc.to_string(), path(&files.ca), name.to_owned()];
-        Command::new(&python).arg(&script).args(always).args(args).output().unwrap().into()
+        Command::new(toolchains::VENV_PYTHON)
+            .arg(&script)
+            .args(always)
+            .args(args)
+            .output()
+            .unwrap()
+            .into()
     };
     let certificate = ["--cert".to_owned(), path(&cert), "--key".to_owned(), path(&key)];
     let token = |token: &str| ["--token".to_owned(), token.to_owned()];

@@ -1,7 +1,7 @@
 //! Tests interoperability with pottery, a plain Redlock library, and with a gRPC client that relies
 //! on reflection.
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{ChildStdin, Command, Stdio};
 use std::sync::mpsc;
 
@@ -9,15 +9,8 @@ use crate::support::*;
 use redlockd::proto::{AcquireRequest, NodeVoteState, ReleaseOutcome, get_response};
 use serde_json::{Value, json};
 
-/// Returns the repository root and the interpreter of the Python virtual environment for tests.
-fn python() -> (&'static Path, PathBuf) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let python = root.join("target/venv/bin/python");
-    assert!(
-        root.join("target/venv/ready").exists() && python.exists(),
-        "target/venv is missing: this test takes libraries from PyPI. `make test-all` makes it, and so does `make target/venv/ready`"
-    );
-    (root, python)
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// A running Python script that prints one line of output for each line of input.
@@ -30,11 +23,10 @@ struct PythonScript {
 
 impl PythonScript {
     fn start(name: &str, args: &[String]) -> Self {
-        let (root, python) = python();
         let errors = tempfile::NamedTempFile::new().unwrap();
-        let mut command = Command::new(python);
+        let mut command = Command::new(toolchains::VENV_PYTHON);
         command
-            .arg(root.join("tests/servers/api/interop").join(name))
+            .arg(root().join("tests/servers/api/interop").join(name))
             .args(args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
@@ -74,6 +66,10 @@ async fn keys_on_every_node(cluster: &Cluster, there: bool) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn pottery_and_redlockd_exclude_each_other() {
+    if !toolchains::has_venv() {
+        return;
+    }
+
     let cluster = Cluster::start(5);
     let proxy =
         Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", POTTERY_KEY_PREFIX]).await;
@@ -124,6 +120,10 @@ async fn pottery_and_redlockd_exclude_each_other() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
+    if !toolchains::has_venv() {
+        return;
+    }
+
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut script = PythonScript::start("reflection_client.py", &[proxy.grpc.to_string()]);
@@ -169,12 +169,15 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn python_example_runs_and_leaves_no_keys() {
+    if !toolchains::has_venv() {
+        return;
+    }
+
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (root, python) = python();
-    let mut command = tokio::process::Command::new(python);
+    let mut command = tokio::process::Command::new(toolchains::VENV_PYTHON);
     command
-        .arg(root.join("examples/python/locks.py"))
+        .arg(root().join("examples/python/locks.py"))
         .arg(proxy.url().replace("http://", ""))
         .kill_on_drop(true);
     let output =
@@ -199,6 +202,10 @@ async fn python_example_runs_and_leaves_no_keys() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_documented_grpcio_channel_avoids_a_proxy_without_a_quorum() {
+    if !toolchains::has_venv() {
+        return;
+    }
+
     let mut stopped = Cluster::start(1);
     let unready = Proxy::start_all_voting(&stopped, &[]).await;
     stopped.nodes[0].kill();
@@ -206,8 +213,7 @@ async fn the_documented_grpcio_channel_avoids_a_proxy_without_a_quorum() {
     let cluster = Cluster::start(1);
     let ready = Proxy::start_all_voting(&cluster, &[]).await;
 
-    let (root, python) = python();
-    let page = std::fs::read_to_string(root.join("docs/api.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/api.md")).unwrap();
     let (_, block) = page.rsplit_once("```python\n").unwrap();
     let (snippet, _) = block.split_once("```").unwrap();
     let (before, after) = snippet.split_once("10.0.0.1:50051,10.0.0.2:50051").unwrap();
@@ -220,7 +226,11 @@ for _ in range(4):
 "#;
     let program = format!("{before}{},{}{after}{calls}", unready.grpc, ready.grpc);
     until("four successful calls in a row", async || {
-        let status = Command::new(&python).env_clear().args(["-c", &program]).status().unwrap();
+        let status = Command::new(toolchains::VENV_PYTHON)
+            .env_clear()
+            .args(["-c", &program])
+            .status()
+            .unwrap();
         status.success().then_some(())
     })
     .await;

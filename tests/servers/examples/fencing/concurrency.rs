@@ -82,6 +82,10 @@ fn in_redis_the_highest_token_wins_and_accepted_tokens_increase() {
 #[test]
 #[ignore = "slow"]
 fn in_postgresql_the_highest_token_wins_and_accepted_tokens_increase() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let postgres = with_history();
     let writers = shuffled();
     let start = |tokens: &Vec<u64>| {
@@ -166,6 +170,10 @@ async fn wait_for_session(programs: &Path, socket: &Path, what: &str) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn in_postgresql_a_writer_waits_for_one_that_has_not_committed() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let postgres = with_history();
     // The first time there is no row yet.
     for (open, late, how, taken) in

@@ -11,6 +11,7 @@ use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::{AcquireRequest, Granted};
 use tonic::transport::Channel;
 
+use super::postgres::Postgres;
 use super::resource::{AccessResult, Resource, RunningResources, WriteCheck};
 use crate::support::*;
 
@@ -169,6 +170,10 @@ async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn the_late_write_of_a_paused_holder_is_refused() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     for (resource, answer, value) in run_scenario(WriteCheck::Token).await {
         assert_eq!((answer.as_str(), value.as_str()), ("Refused", "second holder"), "{resource}");
     }
@@ -178,6 +183,10 @@ async fn the_late_write_of_a_paused_holder_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn without_the_check_the_late_write_destroys_the_data_of_the_second_holder() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     for (resource, answer, value) in run_scenario(WriteCheck::None).await {
         assert_eq!((answer.as_str(), value.as_str()), ("Done", "first holder"), "{resource}");
     }

@@ -10,7 +10,7 @@ use std::time::Instant;
 use nix::sys::signal::Signal;
 use nix::unistd::{Uid, User};
 
-use crate::support::{Process, TEST_TIMEOUT};
+use crate::support::{Process, TEST_TIMEOUT, toolchains};
 
 /// The user that runs the server if the tests run as root, which PostgreSQL refuses. Debian's
 /// package creates this user.
@@ -23,8 +23,13 @@ pub struct Postgres {
 }
 
 impl Postgres {
+    /// Calls [`toolchains::check`] for the programs that `start` runs.
+    pub fn is_installed() -> bool {
+        toolchains::check("PostgreSQL", programs().is_some()) && toolchains::has_program("setpriv")
+    }
+
     pub fn start() -> Self {
-        let programs = programs();
+        let programs = programs().expect("PostgreSQL's initdb");
         let directory = tempfile::tempdir().unwrap();
         if Uid::effective().is_root() {
             let user = User::from_name(UNPRIVILEGED)
@@ -146,7 +151,7 @@ fn unprivileged(program: &Path, directory: &Path) -> Command {
 
 /// Finds the directory of the PostgreSQL programs, on `PATH` or in Debian's newest installed
 /// version.
-fn programs() -> PathBuf {
+fn programs() -> Option<PathBuf> {
     let on_path = env::split_paths(&env::var_os("PATH").unwrap())
         .map(|folder| folder.join("initdb"))
         .find(|file| file.exists());
@@ -162,8 +167,5 @@ fn programs() -> PathBuf {
     };
     // Resolve symlinks, because the other programs are next to the real `initdb`.
     let beside = |initdb: PathBuf| fs::canonicalize(initdb).unwrap().parent().unwrap().to_owned();
-    on_path
-        .map(beside)
-        .or_else(debian)
-        .expect("PostgreSQL's initdb, of Debian's package postgresql: make test-all installs it")
+    on_path.map(beside).or_else(debian)
 }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::postgres::Postgres;
 use super::resource::{AccessResult, NAME, Resource, RunningResources, WriteCheck, http};
 
 /// The highest valid fencing token.
@@ -10,6 +11,10 @@ const MAX_TOKEN: u64 = (1 << 53) - 1;
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow"]
 async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let resources = RunningResources::start().await;
     for resource in resources.all() {
         // As strings, 9 sorts after 10. The last three are equal in single precision or in Lua's
@@ -43,6 +48,10 @@ async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow"]
 async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let resources = RunningResources::start().await;
     for resource in resources.all() {
         assert_eq!(
@@ -95,6 +104,10 @@ async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow"]
 async fn data_written_before_fenced_reads_existed_still_works() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let resources = RunningResources::start().await;
     let [redis, postgres, _] = resources.all();
     resources.redis.cli(&["HSET", NAME, "token", "7", "value", "old"]);
@@ -120,6 +133,10 @@ async fn data_written_before_fenced_reads_existed_still_works() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow"]
 async fn an_invalid_token_is_an_error_and_changes_nothing() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let resources = RunningResources::start().await;
     let numbers = ["0", "-1", "9007199254740992", "99999999999999999999"];
     let texts = ["", "x", "1e3", "1.5", "0x10", "+5", "3, 4", " 7 8"];
@@ -146,6 +163,10 @@ async fn an_invalid_token_is_an_error_and_changes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow"]
 async fn rejections_report_the_reason_and_the_highest_token() {
+    if !Postgres::is_installed() {
+        return;
+    }
+
     let resources = RunningResources::start().await;
     let [redis, _, served] = resources.all();
     let put = |headers: &str| {
