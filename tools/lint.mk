@@ -27,7 +27,7 @@ lint-shell:
 	shellcheck --exclude SC2046,SC2086 tools/cross-check
 
 clippy:
-	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients -- -D warnings
+	$(CARGO) clippy $(CARGO_FLAGS) --workspace --all-features --all-targets --test clients --test topologies -- -D warnings
 	$(CARGO) clippy $(CARGO_FLAGS) --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
 
 # The example and --all-features select the dependency features that `clippy` has already checked.

@@ -274,7 +274,7 @@ impl Proxy {
 
     /// Returns the proxy's resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
-        super::process_column(self.process.id(), "rss").parse().unwrap()
+        super::process_resident_kib(self.process.id())
     }
 
     /// Returns the CPU time (user and system) that the proxy has used so far.

@@ -174,7 +174,7 @@ async fn leftover_processes_are_killed_although_run_wakes_up_late() {
     let mut run = spawn_run(&[&proxy], &["--ttl", "1m", "--grace", "1s"], &command);
     let pid = wait_for_line(&file).await;
     until("`run` to stop or exit", || async {
-        process_column(run.id(), "stat").starts_with(['T', 'Z']).then_some(())
+        process_state(run.id()).starts_with(['T', 'Z']).then_some(())
     })
     .await;
     // Keep `run` stopped for longer than the grace period plus its kill margin of 500 ms.
@@ -199,7 +199,8 @@ async fn inherited_child_processes_are_not_terminated() {
         command.args(["run", "--server", &proxy.url(), "x", "--", "true"]).output().unwrap().into();
     let pid = wait_for_line(&file).await;
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
-    assert!(Command::new("kill").arg(&pid).status().unwrap().success(), "it runs on");
+    let child = nix::unistd::Pid::from_raw(pid.parse().unwrap());
+    nix::sys::signal::kill(child, nix::sys::signal::Signal::SIGTERM).expect("the child still runs");
 }
 
 /// PID 1 in a container inherits all orphans. Their zombies must not delay the release of the lock.

@@ -53,7 +53,7 @@ impl PtyShell {
     async fn type_in_command(&mut self, keys: &[u8]) -> u32 {
         let pid = wait_for_line(&self.marker_path("read.pid")).await.parse().unwrap();
         until("the command to wait for input", || async {
-            let state = process_column(pid, "stat");
+            let state = process_state(pid);
             (state.starts_with(['S', 'I']) && state.contains('+')).then_some(())
         })
         .await;
@@ -125,7 +125,7 @@ async fn ctrl_z_suspends_the_command_until_fg() {
         shell.marker_path("stopped").exists().then_some(())
     })
     .await;
-    assert!(process_column(pid, "stat").starts_with('T'));
+    assert!(process_state(pid).starts_with('T'));
     contended(&mut proxy.client().await, request_for("orders/42")).await;
 
     touch(&shell.marker_path("go"));

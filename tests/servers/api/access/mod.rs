@@ -308,11 +308,11 @@ async fn metrics_and_probes_use_tls_when_configured() {
     let (cluster, files) = (Cluster::start(3), Certificates::new());
     let flags = [&tls_flags(&files)[..], &["--tls-metrics", "true"]].concat();
     let proxy = Proxy::start_without_counter_server(&cluster.urls(), &flags).await;
-    let script = "import ssl, sys, urllib.request as r; page = r.Request(sys.argv[1], headers={'Host': 'locks.example.com'}); print(r.urlopen(page, context=ssl.create_default_context(cafile=sys.argv[2])).read().decode())";
     let get = |path: &str| {
         let url = format!("https://{}{path}", proxy.http);
-        std::process::Command::new("python3")
-            .args(["-c", script, &url, path_str(&files.ca)])
+        std::process::Command::new("curl")
+            .args(["--silent", "--fail", "--http1.1", "--noproxy", "*"])
+            .args(["--header", "Host: locks.example.com", "--cacert", path_str(&files.ca), &url])
             .output()
             .unwrap()
     };

@@ -59,7 +59,7 @@ impl HolderProcess {
     async fn pause(&self) {
         self.process.signal(Signal::SIGSTOP);
         until("the holder to stop", || async {
-            crate::support::process_column(self.process.id(), "stat").starts_with('T').then_some(())
+            crate::support::process_state(self.process.id()).starts_with('T').then_some(())
         })
         .await;
     }
