@@ -13,7 +13,6 @@ RAISE_FILE_LIMIT := [ $$(ulimit -Sn) != 256 ] || ulimit -Sn 4096
 # TEST_PORTABLE_PLATFORM repeats the tests of `run` and `dev` with the process supervision of macOS.
 define RUN_SLOW_TESTS
 tools/run-ignored slow $(CARGO_TEST) $(QUICK_BINARIES) $(OTHER_BINARIES)
-tools/run-ignored 'runs alone' $(CARGO_TEST) --test servers
 RUST_TEST_THREADS=3 tools/run-ignored 'slow fault run' $(CARGO_TEST) --test servers
 TEST_PORTABLE_PLATFORM=1 $(CARGO_TEST) --test servers -- cli::run:: cli::terminal:: cli::dev:: cli::failures::
 $(CARGO_TEST) $(OTHER_BINARIES)

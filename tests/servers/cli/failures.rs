@@ -216,19 +216,20 @@ async fn run_as_pid_1_reaps_orphans() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let run = run_command(
         &[&proxy],
-        &["--ttl", "1m"],
+        // Waiting for zombies would take the whole grace period, which exceeds `TEST_TIMEOUT`.
+        &["--ttl", "4m", "--grace", "100s"],
         &["sh", "-c", "for i in 1 2 3; do (sleep 0.1 &); done; sleep 0.5"],
     );
-    let mut first = Command::new("unshare");
+    let mut first = tokio::process::Command::new("unshare");
     first
         .args(["-rpf", "--mount-proc", "--kill-child"])
         .arg(run.get_program())
         .args(run.get_args());
-    let began = std::time::Instant::now();
-    let ran: CommandOutput = first.output().unwrap().into();
+    first.stdin(Stdio::null()).kill_on_drop(true);
+
+    let output = tokio::time::timeout(TEST_TIMEOUT, first.output()).await;
+    let ran: CommandOutput = output.expect("`run` to exit with its command").unwrap().into();
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
-    // Waiting out the grace period would take 5 s.
-    assert!(began.elapsed() < std::time::Duration::from_secs(5), "{:?}", began.elapsed());
     cluster.wait_for_no_keys().await;
 }
 

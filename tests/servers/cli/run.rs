@@ -349,6 +349,32 @@ async fn a_nested_run_shares_the_lock_even_as_an_orphan() {
     assert_eq!((ran.code, ran.stdout.as_str()), (DONE, "ran\nran\n"), "{}", ran.stderr);
 }
 
+/// The TTL is the shortest that has the maximum kill margin of 500 ms. `make prove-run` checks the
+/// same order of events with a margin of 40 ms.
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_command_of_a_paused_proxy_has_ended_when_the_lock_is_granted_again() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let other = Proxy::start_all_voting(&cluster, &[]).await;
+
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("pid");
+    let command = ["sh", "-c", IGNORES_SIGTERM_SCRIPT, "x", file.to_str().unwrap()];
+    let mut run = spawn_run(&[&proxy], &["--ttl", "25s"], &command);
+    let parent = wait_for_line(&file).await;
+    let child = wait_for_line(&file.with_extension("child")).await;
+    assert!(is_running(&parent) && is_running(&child));
+
+    proxy.process.signal(Signal::SIGSTOP);
+    let request = AcquireRequest { wait: seconds(60), ..request_for("orders/42") };
+    granted(&mut other.client().await, request).await;
+
+    assert!(!is_running(&parent), "the command outlived its lease");
+    assert!(!is_running(&child), "the command's child outlived the lease");
+    assert_eq!(run.wait_for_exit().await.code(), Some(TEMPORARY));
+}
+
 /// Returns the system uptime in seconds, with 10 ms resolution. Shell scripts can read the same
 /// clock.
 fn uptime() -> f64 {
@@ -379,8 +405,7 @@ async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration)
 /// `run` kills the command too late if the machine pauses for longer than the kill margin. The test
 /// therefore repeats a failed trial up to twice, but only if it measured such a pause.
 #[tokio::test]
-#[cfg_attr(target_os = "linux", ignore = "runs alone")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+#[ignore = "needs /proc and an idle machine; make prove-run runs it"]
 async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let cluster = Cluster::start(3);
     let (proxy, other) = (

@@ -403,15 +403,21 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     assert!(!proxy.log().contains(&csrf_token) && !proxy.log().contains("rlt_"));
 }
 
+/// A busy machine can delay any one page load, so the test tries new proxies until one is prompt.
+/// None is if the first scan waits for the scan interval of 2 s.
 #[tokio::test]
 async fn first_page_load_scans_the_locks_promptly() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
-    hold(&proxy, "a", "me").await;
-    let asked = Instant::now();
-    let page = get_page(&proxy, "/").await;
-    assert_contains(&page.body, &["1 lock."]);
-    assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+    until("a new proxy whose first page promptly shows the lock", || async {
+        let cluster = Cluster::start(1);
+        let proxy = Proxy::start(&cluster, &[]).await;
+        hold(&proxy, "a", "me").await;
+
+        let asked = Instant::now();
+        let page = get_page(&proxy, "/").await;
+        let is_prompt = asked.elapsed() < Duration::from_secs(1);
+        (is_prompt && page.body.contains("1 lock.")).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -126,31 +126,27 @@ async fn a_watch_is_complete_while_a_standby_node_is_down() {
     tokio::time::timeout(TEST_TIMEOUT, completion).await.expect("the watch stays in a gap");
 }
 
-/// Renews one lease until `is_over`. Fails if that lease is denied or lapses.
+/// Renews one lease until `is_over`, and ends with a successful renewal. Fails if the lease is lost,
+/// or if as many renewals fail in a row as fit into its TTL.
 async fn keep_one_lease(proxy: &Proxy, is_over: &AtomicBool) {
+    const TTL: Duration = Duration::from_secs(5);
+    const RENEWALS_PER_TTL: u32 = 25;
+
     let mut client = proxy.client().await;
-    let (mut renewed, lock_id) =
-        (Instant::now(), granted(&mut client, lease_for("leader", 5)).await.lock_id);
-    while !is_over.load(Ordering::Relaxed) {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let sent = Instant::now();
-        match client
-            .renew(proto::RenewRequest {
-                lock_id: lock_id.clone(),
-                ttl: seconds(5),
-                ..Default::default()
-            })
-            .await
-        {
-            Ok(response) => {
-                let outcome = response.into_inner().outcome;
-                assert!(
-                    matches!(outcome, Some(proto::renew_response::Outcome::Renewed(_))),
-                    "{outcome:?}"
-                );
-                renewed = sent;
+    let lock_id = granted(&mut client, lease_for("leader", TTL.as_secs())).await.lock_id;
+    let request =
+        proto::RenewRequest { lock_id, ttl: seconds(TTL.as_secs()), ..Default::default() };
+
+    let mut failures = 0;
+    while failures > 0 || !is_over.load(Ordering::Relaxed) {
+        tokio::time::sleep(TTL / RENEWALS_PER_TTL).await;
+        match client.renew(request.clone()).await.map(|response| response.into_inner().outcome) {
+            Ok(Some(proto::renew_response::Outcome::Renewed(_))) => failures = 0,
+            Ok(outcome) => panic!("the lease is lost: {outcome:?}"),
+            Err(status) => {
+                failures += 1;
+                assert!(failures < RENEWALS_PER_TTL, "{status:?}");
             }
-            Err(status) => assert!(renewed.elapsed() < Duration::from_secs(5), "{status:?}"),
         }
     }
 }
