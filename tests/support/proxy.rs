@@ -228,10 +228,17 @@ impl Proxy {
         (status, body.to_owned())
     }
 
+    /// Returns the text of `/metrics`. Panics if the scrape fails.
+    pub async fn scrape(&self) -> String {
+        let (status, text) = self.http_get("/metrics").await;
+        assert_eq!(status, 200, "cannot scrape {}: {text}\n{}", self.http, self.log());
+        text
+    }
+
     /// Returns the value of a metric series, or 0 if it is absent. `series` is the name and labels
     /// exactly as `/metrics` prints them.
     pub async fn metric(&self, series: &str) -> f64 {
-        let (_, text) = self.http_get("/metrics").await;
+        let text = self.scrape().await;
         let line = text
             .lines()
             .find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')));
@@ -252,7 +259,7 @@ impl Proxy {
 
     /// Returns the sum of all series of metric `name` whose line contains `label`.
     pub async fn metric_sum(&self, name: &str, label: &str) -> f64 {
-        let (_, text) = self.http_get("/metrics").await;
+        let text = self.scrape().await;
         let series = text.lines().filter(|line| {
             line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']))
         });

@@ -82,11 +82,23 @@ async fn every_metric_is_exported_and_updated() {
     );
     assert!(proxy.metric("process_resident_memory_bytes").await > 1e6);
 
-    let (_, text) = proxy.http_get("/metrics").await;
+    let text = proxy.scrape().await;
     for (name, _, help) in CATALOGUE {
         assert!(text.contains(&format!("# HELP {name} {help}")), "{name}");
     }
     assert!(!text.contains("orders"), "lock names are never labels");
+}
+
+/// Many tests expect a metric to be 0, which a dead proxy must not satisfy.
+#[tokio::test]
+#[should_panic(expected = "cannot scrape")]
+async fn a_failed_scrape_fails_the_test() {
+    let cluster = Cluster::start(1);
+    let mut proxy = Proxy::start(&cluster, &[]).await;
+    proxy.process.kill();
+    proxy.process.wait_for_exit().await;
+
+    proxy.metric("redlock_waiters").await;
 }
 
 #[tokio::test]
@@ -94,7 +106,7 @@ async fn lock_names_do_not_create_metric_series() {
     let cluster = Cluster::start(1);
     let proxy = Proxy::start(&cluster, &[]).await;
     let series = || async {
-        let (_, text) = proxy.http_get("/metrics").await;
+        let text = proxy.scrape().await;
         let names = text
             .lines()
             .filter(|line| !line.starts_with('#'))

@@ -34,7 +34,7 @@ async fn one_url_is_the_whole_setup() {
         &run(&proxy, &["nodes"]).stdout,
         &["slot-5000", &format!("primary {}", cluster.members()[0].address())],
     );
-    assert_contains(&proxy.http_get("/metrics").await.1, &["node=\"slot-16000\""]);
+    assert_contains(&proxy.scrape().await, &["node=\"slot-16000\""]);
 
     cluster.command(0, &["CONFIG", "SET", "cluster-require-full-coverage", "yes"]).unwrap();
     cluster.begin_migration(SLOTS[1], 2).unwrap();

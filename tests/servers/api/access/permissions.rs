@@ -467,7 +467,7 @@ async fn every_rpc_and_session_message_checks_permissions() {
     assert_eq!(proxy.http_get("/readyz").await.0, 200, "probes show nothing");
     for secret in ["rlt_", "sha256:"] {
         assert!(
-            !proxy.log().contains(secret) && !proxy.http_get("/metrics").await.1.contains(secret),
+            !proxy.log().contains(secret) && !proxy.scrape().await.contains(secret),
             "{secret}"
         );
     }

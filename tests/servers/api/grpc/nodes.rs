@@ -125,7 +125,7 @@ async fn the_right_password_lets_a_node_vote() {
     proxy.ready().await;
     wait_for_voting(&proxy, 3).await;
     granted(&mut proxy.client().await, request_for("orders/42")).await;
-    let shown = format!("{:?} {}", proxy.nodes().await, proxy.http_get("/metrics").await.1);
+    let shown = format!("{:?} {}", proxy.nodes().await, proxy.scrape().await);
     assert!(!shown.contains("open-sesame") && !proxy.log().contains("open-sesame"));
 }
 

@@ -92,7 +92,7 @@ async fn replace_a_dead_node(nodes: usize) {
     file.write(&cluster.urls(), &names);
     for proxy in &proxies {
         wait_for_servers(proxy, &cluster, nodes).await;
-        assert!(!proxy.http_get("/metrics").await.1.contains(&format!("\"{}\"", names[0])));
+        assert!(!proxy.scrape().await.contains(&format!("\"{}\"", names[0])));
     }
     assert_contains(&run(&proxies[0], &["nodes"]).stdout, &[&format!("name: {}", names[0])]);
 
