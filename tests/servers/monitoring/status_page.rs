@@ -415,7 +415,7 @@ async fn first_page_load_scans_the_locks_promptly() {
         let asked = Instant::now();
         let page = get_page(&proxy, "/").await;
         let is_prompt = asked.elapsed() < Duration::from_secs(1);
-        (is_prompt && page.body.contains("1 lock.")).then_some(())
+        is_prompt.then(|| assert_contains(&page.body, &["1 lock."]))
     })
     .await;
 }

@@ -39,15 +39,18 @@ pub fn servers() -> Vec<ServerVersion> {
     let others = SERVERS.iter().filter(|(.., always)| all || *always);
     let others =
         others.map(|(name, program, _)| ServerVersion { name, program: folder.join(program) });
-    // Skip missing servers. `make test-all` reports them if `micromamba` is not installed.
     let is_there = |server: &ServerVersion| {
         // Redis 6.0 can be installed only on Debian.
+        if server.name == "redis 6.0" {
+            return server.program.exists();
+        }
+
         assert!(
-            !all || server.name == "redis 6.0" || server.program.exists(),
+            !all || server.program.exists(),
             "no {}: `make target/servers/ready` puts it there",
             server.name
         );
-        server.program.exists()
+        crate::support::toolchains::check(server.name, server.program.exists())
     };
     std::iter::once(installed).chain(others.filter(is_there)).collect()
 }
