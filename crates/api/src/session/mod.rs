@@ -56,6 +56,7 @@ use throttle::BackgroundWorkLimiter;
 
 #[doc(hidden)]
 pub use crate::compat::aliases::session::*;
+pub use crate::compat::aliases::session::{ClientInput, ClientRequest, Message};
 
 /// The error message for a release that sets `keep_for` on an unsupported lock type.
 ///

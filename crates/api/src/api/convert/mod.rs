@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::field_error::{abbreviate, format_days, invalid_field};
 use super::page_token;
+pub use crate::compat::aliases::api_convert::acquire;
 #[doc(hidden)]
 pub use crate::compat::aliases::api_convert::*;
 use crate::proto::{self};

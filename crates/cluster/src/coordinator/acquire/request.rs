@@ -19,6 +19,8 @@ use crate::trace::Trace;
 
 mod released;
 
+#[doc(hidden)]
+pub use released::AcquireFailure::Circle as Deadlock;
 pub use released::{AcquireFailure, AcquireSpec};
 
 /// Which node group an acquire targets while its lock is migrating between two groups.
