@@ -11,7 +11,8 @@ pub fn redlockd() -> Command {
     command(Path::new(PROGRAM))
 }
 
-pub(super) const PROGRAM: &str = env!("CARGO_BIN_EXE_redlockd");
+/// The path of the binary under test.
+pub const PROGRAM: &str = env!("CARGO_BIN_EXE_redlockd");
 
 pub(super) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);

@@ -11,9 +11,9 @@ use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use tonic::transport::Channel;
 
-use super::commands::{PROGRAM, command};
+use super::commands::command;
 use super::ports::MAX_START_ATTEMPTS;
-use super::{Cluster, Process, Redis, TEST_TIMEOUT, free_port, node_names, until};
+use super::{Process, TEST_TIMEOUT, free_port, until};
 
 /// A running `redlockd serve` process.
 pub struct Proxy {
@@ -62,91 +62,8 @@ async fn serve(
     Some((process, addresses.next().unwrap(), addresses.next().unwrap()))
 }
 
-/// Default node and counter timeout, long enough for tests that are not about timeouts.
-const NODES_TIMEOUT: &str = "1s";
-
 impl Proxy {
-    /// Starts a proxy for `cluster` and waits until it can grant locks.
-    pub async fn start(cluster: &Cluster, flags: &[&str]) -> Self {
-        Self::start_measured(None, cluster, flags).await
-    }
-
-    /// Starts a proxy and waits until every node can vote.
-    ///
-    /// Use this in tests that inspect individual nodes, because a node that is not yet connected
-    /// does not store a granted lock.
-    pub async fn start_all_voting(cluster: &Cluster, flags: &[&str]) -> Self {
-        let proxy = Self::start(cluster, flags).await;
-        wait_for_voting(&proxy, u32::try_from(cluster.nodes.len()).unwrap()).await;
-        proxy
-    }
-
-    /// Starts a proxy for these node and counter URLs, without waiting for it to become ready.
-    pub async fn start_unready(urls: &[String], fence: &str, flags: &[&str]) -> Self {
-        Self::launch(Path::new(PROGRAM), urls, &[&["--fencing-url", fence], flags].concat()).await
-    }
-
-    /// Starts a proxy for these node URLs, without waiting for it to become ready.
-    pub async fn start_without_counter_server(urls: &[String], flags: &[&str]) -> Self {
-        Self::launch(Path::new(PROGRAM), urls, flags).await
-    }
-
-    /// Starts a proxy from another binary. A restart switches it to the binary under test.
-    pub async fn start_version(program: &Path, cluster: &Cluster) -> Self {
-        // The first versions have no default counter.
-        Self::start_version_with(program, &cluster.urls(), &["--fencing-counter", "quorum"]).await
-    }
-
-    /// Starts another version like [`Self::start_version`], with these node URLs and flags.
-    pub async fn start_version_with(program: &Path, urls: &[String], flags: &[&str]) -> Self {
-        let proxy = Self::launch(program, urls, flags).await;
-        Self { program: PROGRAM.into(), ..proxy }
-    }
-
-    /// Starts a proxy for a benchmark from `program`, or from the binary under test if `None`, and
-    /// waits until it is ready.
-    pub async fn start_measured(program: Option<&Path>, cluster: &Cluster, flags: &[&str]) -> Self {
-        let counter = cluster.counter_server.as_ref().map(Redis::url);
-        let mut flags = flags.to_vec();
-        if let Some(url) = &counter {
-            flags.extend(["--fencing-url", url]);
-        }
-
-        let proxy =
-            Self::launch(program.unwrap_or(Path::new(PROGRAM)), &cluster.urls(), &flags).await;
-        proxy.ready().await;
-        proxy
-    }
-
-    /// Starts a proxy that reads its nodes from the configuration file at `path`, and waits until it
-    /// can grant locks.
-    pub async fn start_with_file(path: &Path, flags: &[&str]) -> Self {
-        let args = ["--config", path.to_str().unwrap(), "--nodes-timeout", NODES_TIMEOUT];
-        let args = args.iter().chain(flags).map(ToString::to_string).collect();
-        let proxy = Self::spawn(Path::new(PROGRAM), args).await;
-        proxy.ready().await;
-        proxy
-    }
-
-    async fn launch(program: &Path, urls: &[String], flags: &[&str]) -> Self {
-        let mut args = vec!["--nodes-urls".to_owned(), urls.join(",")];
-        for (flag, value) in [
-            ("--nodes-timeout", NODES_TIMEOUT),
-            ("--fencing-timeout", NODES_TIMEOUT),
-            ("--nodes-bootstrap", "now"),
-            // Tests use these unsafe setups deliberately.
-            ("--allow-unsafe", "replica,cluster-mode,same-server"),
-            ("--nodes-names", &node_names(urls.len())),
-        ] {
-            if !flags.contains(&flag) {
-                args.extend([flag.to_owned(), value.to_owned()]);
-            }
-        }
-        args.extend(flags.iter().map(ToString::to_string));
-        Self::spawn(program, args).await
-    }
-
-    async fn spawn(program: &Path, args: Vec<String>) -> Self {
+    pub(super) async fn spawn(program: &Path, args: Vec<String>) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let mut attempts = 1..MAX_START_ATTEMPTS;
@@ -159,7 +76,9 @@ impl Proxy {
             let error = std::fs::read_to_string(&log).unwrap();
             assert!(error.contains("already in use") && attempts.next().is_some(), "{error}");
         };
-        let (program, environment) = (program.into(), Vec::new());
+
+        let program = program.into();
+        let environment = Vec::new();
         Self { process, grpc, http, program, environment, args, log, _directory: directory }
     }
 
@@ -194,6 +113,36 @@ impl Proxy {
         .await;
     }
 
+    /// Waits until every node can vote. It reads the metrics, so the API may require credentials.
+    pub async fn wait_for_all_nodes(&self) {
+        until("every node to vote", || async {
+            let text = self.scrape().await;
+            let nodes =
+                Vec::from_iter(text.lines().filter(|line| line.starts_with("redlock_node_up{")));
+            (!nodes.is_empty() && nodes.iter().all(|line| line.ends_with(" 1"))).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until exactly `count` nodes can vote.
+    pub async fn wait_for_voting(&self, count: u32) {
+        let what = format!("{count} nodes to vote");
+        until(&what, || async { (self.nodes().await.voting == count).then_some(()) }).await;
+    }
+
+    /// Waits until [`Self::metric`] returns `value` for `series`.
+    pub async fn wait_for_metric(&self, series: &str, value: u32) {
+        let what = format!("{series} to be {value}");
+        until(&what, || async { (self.metric(series).await == f64::from(value)).then_some(()) })
+            .await;
+    }
+
+    /// Waits until the log contains `text`.
+    pub async fn wait_for_log(&self, text: &str) {
+        let what = format!("{text:?} in the log");
+        until(&what, || async { self.log().contains(text).then_some(()) }).await;
+    }
+
     pub fn url(&self) -> String {
         format!("http://{}", self.grpc)
     }
@@ -214,7 +163,8 @@ impl Proxy {
     /// Sends a GET request to the admin port and returns the status and body. The status is 0 if
     /// there is no HTTP response.
     pub async fn http_get(&self, path: &str) -> (u16, String) {
-        let (address, request) = (self.http, format!("GET {path} HTTP/1.0\r\n\r\n"));
+        let address = self.http;
+        let request = format!("GET {path} HTTP/1.0\r\n\r\n");
         let answer = tokio::task::spawn_blocking(move || {
             use std::io::Write;
             let mut stream = std::net::TcpStream::connect(address)?;
@@ -296,10 +246,4 @@ impl Proxy {
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
-}
-
-/// Waits until exactly `count` nodes can vote at `proxy`.
-pub async fn wait_for_voting(proxy: &Proxy, count: u32) {
-    let what = format!("{count} nodes to vote");
-    until(&what, || async { (proxy.nodes().await.voting == count).then_some(()) }).await;
 }

@@ -1,4 +1,4 @@
-//! Runs real Redis servers, alone or as a cluster.
+//! Runs real Redis servers.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -8,7 +8,10 @@ use nix::sys::signal::Signal;
 
 use super::platform::{redis_cli_command, redis_server_program};
 use super::ports::MAX_START_ATTEMPTS;
-use super::{Process, TEST_TIMEOUT, free_port, redis_cli, until};
+use super::{Process, TEST_TIMEOUT, free_port, node_names, redis_cli};
+
+/// Redis options that fsync every write before replying, as used for the designated counter.
+pub const DURABLE: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 
 /// A Redis server running as a child process, with its own temporary data directory.
 pub struct Redis {
@@ -289,90 +292,6 @@ fn launch(
     let port = port.to_string();
     command.args(options.iter().map(|option| option.replace("{port}", &port)));
     Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
-}
-
-/// A set of Redis lock nodes. They issue the fencing tokens, unless a counter server is added.
-pub struct Cluster {
-    pub nodes: Vec<Redis>,
-    pub counter_server: Option<Redis>,
-}
-
-/// Redis options that fsync every write before replying, as used for the designated counter.
-pub const DURABLE: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
-
-/// Proxy flags that limit leases to ten seconds.
-pub const SHORT_TTL_FLAGS: [&str; 4] = ["--limits-max-ttl", "10s", "--limits-default-ttl", "10s"];
-
-/// Returns a `--nodes-names` value (`n1,n2,...`). Fixed names let proxies reach the same nodes at
-/// different addresses.
-pub fn node_names(count: usize) -> String {
-    (1..=count).map(|number| format!("n{number}")).collect::<Vec<_>>().join(",")
-}
-
-impl Cluster {
-    pub fn of(nodes: Vec<Redis>) -> Self {
-        Self { nodes, counter_server: None }
-    }
-
-    /// Adds a persistent counter server. Call this before the first proxy starts.
-    pub fn with_counter_server(self) -> Self {
-        self.nodes.iter().for_each(Redis::seed_counter_server);
-        Self { counter_server: Some(Redis::start(&DURABLE)), ..self }
-    }
-
-    pub fn counter(&self) -> &Redis {
-        self.counter_server.as_ref().expect("the cluster has a counter server")
-    }
-
-    pub fn counter_mut(&mut self) -> &mut Redis {
-        self.counter_server.as_mut().expect("the cluster has a counter server")
-    }
-
-    /// Waits until all nodes store one cluster ID, and returns it.
-    pub async fn wait_for_id(&self) -> String {
-        let id = |node: &Redis| {
-            redlockd_engine::nodes::node_identity::NodeIdentity::parse(
-                &node.cli(&["GET", "redlockd:identity"]),
-            )
-            .cluster
-        };
-        let common =
-            || id(&self.nodes[0]).filter(|it| self.nodes.iter().all(|node| id(node) == Some(*it)));
-        until("the cluster ID", || async { common() }).await.to_string()
-    }
-
-    /// Starts nodes without persistence that already have membership records, with a `max_ttl` of
-    /// five minutes.
-    pub fn start(nodes: usize) -> Self {
-        Self::start_with_max_ttl(nodes, 300_000)
-    }
-
-    /// Starts a cluster for proxies that use `SHORT_TTL_FLAGS`. Its quarantine after a majority
-    /// loses data lasts only ten seconds.
-    pub fn start_short(nodes: usize) -> Self {
-        Self::start_with_max_ttl(nodes, 10_000)
-    }
-
-    fn start_with_max_ttl(nodes: usize, max_ttl_ms: u64) -> Self {
-        let cluster = Self::of((0..nodes).map(|_| Redis::start(&[])).collect());
-        cluster.nodes.iter().for_each(|node| node.seed_membership_with_max_ttl(nodes, max_ttl_ms));
-        cluster
-    }
-
-    pub fn urls(&self) -> Vec<String> {
-        self.nodes.iter().map(Redis::url).collect()
-    }
-
-    /// Returns the lock keys on the nodes with these indices, with one entry per copy.
-    pub fn keys_on(&self, nodes: &[usize]) -> Vec<String> {
-        nodes.iter().flat_map(|node| self.nodes[*node].keys()).collect()
-    }
-
-    /// Waits until no node stores a lock key.
-    pub async fn wait_for_no_keys(&self) {
-        let all: Vec<usize> = (0..self.nodes.len()).collect();
-        until("no key on any node", || async { self.keys_on(&all).is_empty().then_some(()) }).await;
-    }
 }
 
 /// Writes `count` ten-minute locks owned by `ann` directly to the nodes, as if another proxy had

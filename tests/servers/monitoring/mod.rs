@@ -126,7 +126,7 @@ async fn lock_names_do_not_create_metric_series() {
 #[tokio::test]
 async fn readiness_reflects_whether_locks_can_be_granted() {
     let mut cluster = Cluster::start_short(3).with_counter_server();
-    let proxy = Proxy::start(&cluster, &SHORT_TTL_FLAGS).await;
+    let proxy = Proxy::start(&cluster, &SHORT_TTL).await;
     assert_eq!(proxy.http_get("/livez").await.0, 200);
     let (status, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(status, 200);

@@ -23,7 +23,7 @@ async fn health(proxy: &Proxy, service: &str) -> ServingStatus {
 #[tokio::test]
 async fn health_distinguishes_liveness_from_readiness() {
     let mut cluster = Cluster::start_short(3);
-    let proxy = Proxy::start_all_voting(&cluster, &SHORT_TTL_FLAGS).await;
+    let proxy = Proxy::start_all_voting(&cluster, &SHORT_TTL).await;
     assert_eq!(health(&proxy, "").await, ServingStatus::Serving);
     until("the lock service to be ready", || async {
         (health(&proxy, LOCK_SERVICE).await == ServingStatus::Serving).then_some(())

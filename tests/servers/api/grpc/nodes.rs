@@ -241,7 +241,7 @@ async fn a_proxy_starts_without_a_quorum_and_serves_when_there_is_one() {
         node.kill();
     }
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &SHORT_TTL_FLAGS).await;
+    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &SHORT_TTL).await;
     wait_for_voting(&proxy, 2).await;
     for dead in &addresses[2..] {
         wait_for_node_state(&proxy, dead, NodeState::Down, &["refused"]).await;

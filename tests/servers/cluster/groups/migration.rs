@@ -27,8 +27,8 @@ async fn is_migrated_to(proxy: &Proxy, to: &str) -> bool {
 #[tokio::test]
 async fn migration_loses_no_lease_and_tokens_keep_increasing() {
     let world = TwoGroups::with_default_group(Cluster::start_short(3), "");
-    let proxy = world.proxy(&SHORT_TTL_FLAGS).await;
-    let other = world.proxy(&SHORT_TTL_FLAGS).await;
+    let proxy = world.proxy(&SHORT_TTL).await;
+    let other = world.proxy(&SHORT_TTL).await;
     let mut client = proxy.client().await;
     let old = granted(&mut client, request_for("eu/held")).await;
     let mut last = token(&granted(&mut client, request_for("eu/token")).await);
@@ -82,7 +82,7 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
 async fn waiters_watches_and_multi_key_leases_survive_a_migration() {
     use proto::WatchEventKind as Kind;
     let world = TwoGroups::with_default_group(Cluster::start_short(3), "");
-    let proxy = world.proxy(&SHORT_TTL_FLAGS).await;
+    let proxy = world.proxy(&SHORT_TTL).await;
     let holder = redlockd::client::Client::connect([proxy.url()]).await.unwrap();
     let lease = holder.lock("a").and("eu/1").ttl(Duration::from_secs(9)).acquire().await.unwrap();
     let (mut client, mut waiter) = (proxy.client().await, proxy.client().await);
@@ -157,11 +157,11 @@ async fn an_operator_aborts_a_migration_without_losing_a_lease() {
 #[tokio::test]
 async fn a_prefix_leaves_a_lost_group_only_by_force() {
     let world = TwoGroups::new("\"eu/\"");
-    let first = world.proxy(&SHORT_TTL_FLAGS).await;
+    let first = world.proxy(&SHORT_TTL).await;
     let held = granted(&mut first.client().await, waiting_request("eu/1")).await;
     drop((first, world.eu));
     // The lost group has already been removed from this proxy's configuration.
-    let proxy = Proxy::start_all_voting(&world.home, &SHORT_TTL_FLAGS).await;
+    let proxy = Proxy::start_all_voting(&world.home, &SHORT_TTL).await;
     assert_contains(&run(&proxy, &["groups", "move", "eu/", "default"]).stderr, &["--force"]);
     let forced = run(&proxy, &["groups", "move", "eu/", "default", "--force"]);
     assert_contains(&forced.stdout, &["are in group default"]);

@@ -154,7 +154,7 @@ async fn a_foreign_key_delays_the_rejoin_until_it_is_deleted() {
 #[tokio::test]
 async fn a_lasting_conflict_delays_the_rejoin_for_at_most_max_ttl() {
     let cluster = Cluster::start_short(3);
-    let _proxy = Proxy::start_all_voting(&cluster, &SHORT_TTL_FLAGS).await;
+    let _proxy = Proxy::start_all_voting(&cluster, &SHORT_TTL).await;
     for node in &cluster.nodes {
         node.cli(&["SET", "lock:job", &node.address(), "EX", "3600"]);
     }

@@ -11,7 +11,7 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 
 use super::*;
 use crate::cluster::groups::group_file;
-use crate::support::SHORT_TTL_FLAGS;
+use crate::support::SHORT_TTL;
 use crate::support::fault_gate::{self, FaultGate};
 
 /// The prefixes that the load uses: long-held leases, contended locks and all other locks.
@@ -58,7 +58,7 @@ async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
     let mut proxies = Vec::new();
     for threads in ["1", "2", "3"] {
         let flags = [
-            &SHORT_TTL_FLAGS[..],
+            &SHORT_TTL[..],
             &["--config", file.path().to_str().unwrap(), "--threads", threads],
         ]
         .concat();
