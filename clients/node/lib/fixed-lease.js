@@ -48,6 +48,8 @@ export class FixedLease {
   /** A counter that makes the results of earlier background renewals obsolete. */
   #generation = 0;
   #isStopped = false;
+  /** Whether a renewal found that the lease had ended. */
+  #isLost = false;
   /** @type {(() => void)[]} */
   #cancelTimers = [];
 
@@ -86,9 +88,11 @@ export class FixedLease {
   }
 
   /** Releases the lease, and resolves to whether it was held. */
-  release() {
+  async release() {
     this.stop();
-    return this.#stored.release(this.#storedUntil);
+    // A release that is retried, or ends after the expiry, cannot detect the loss by itself.
+    const wasLost = this.#isLost;
+    return await this.#stored.release(this.#storedUntil) && !wasLost;
   }
 
   /** Leaves the lease to expire. */
@@ -99,7 +103,10 @@ export class FixedLease {
 
   /** @type {(ttl: number, retryUntil: number) => Promise<number>} */
   async #renew(ttl, retryUntil) {
-    const expiry = await this.#stored.renew(ttl, retryUntil);
+    const expiry = await this.#stored.renew(ttl, retryUntil).catch((error) => {
+      this.#isLost ||= error instanceof Lost;
+      throw error;
+    });
     this.#storedUntil = Math.max(this.#storedUntil, expiry);
     return expiry;
   }

@@ -89,7 +89,7 @@ test("the drop-in", { concurrency: 5, timeout: 300_000 }, async (t) => {
 
     add(`${stage}: \`using\` signals a forced release`, async (key) => {
       let reported;
-      // Extend early, because a release that ends after the expiry cannot detect the loss.
+      // Extend early, so that an extension finds the loss on a busy machine too.
       await assert.rejects(redlock.using([key], MAX_TTL, { automaticExtensionThreshold: MAX_TTL - 1_000 }, async (signal) => {
         await Promise.all([once(signal, "abort"), redlock.forceRelease(key)]);
         reported = signal.error;

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { Invalid, Unavailable } from "../index.js";
+import { Invalid, Lost, Unavailable } from "../index.js";
 import { nameMapping, sha256 } from "../lib/redlock/names.js";
 import { FakeService } from "../testing.js";
 import { HANG, granted, refused } from "./mock.js";
@@ -79,6 +79,15 @@ for (const [name, response, lostAt] of [["an outage", refused(503, "unavailable"
     assert.deepEqual([sim.now, lock.expiration], [lostAt, 0]);
   }));
 }
+
+test("a release that ends after the expiry reports a loss that an extension found", simulated(async (sim) => {
+  const Release = () => sim.sleep(200).then(() => ({ outcome: "RELEASE_OUTCOME_NOT_HELD" }));
+  const lock = await dropIn({ client: await sim.start({ ...CAPPED, Renew: () => ({ lost: {} }), Release }) }).acquire(["a"], 9_000);
+  await assert.rejects(lock.extend(9_000), ExecutionError);
+  await sim.sleep(8_850 - sim.now);
+
+  await assert.rejects(lock.release(), (error) => error.cause instanceof Lost);
+}));
 
 test("an extension passes over a hung proxy before the lock expires", simulated(async (sim) => {
   const lock = await dropIn({ client: await sim.start(CAPPED, CAPPED) }).acquire(["a"], 9_000);
