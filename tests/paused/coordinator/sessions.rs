@@ -111,6 +111,21 @@ async fn a_proxy_stall_is_not_mistaken_for_node_timeouts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_grant_is_reported_as_at_risk_before_it_is_lost() {
+    let world = world(3).await;
+    let mut client = Client::of(&world);
+    // The loss is due after seven eighths of the validity.
+    world.fence.set_delay(2_610);
+
+    client.take(3_000).await;
+
+    let warning = client.next().await.unwrap().what;
+    assert!(matches!(warning, SessionEvent::AtRisk(..)), "{warning:?}");
+    let loss = client.next().await.unwrap().what;
+    assert!(matches!(loss, SessionEvent::Lost(..)), "{loss:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn closing_a_session_releases_an_adoption_in_flight() {
     let world = world(3).await;
     let held = hold(&world, spec(300_000)).await;

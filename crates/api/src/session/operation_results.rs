@@ -11,7 +11,7 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease::renewal_schedule::RenewalBlocker;
 use redlockd_engine::mutant;
 
-use super::state::{PendingEvent, SessionLease};
+use super::state::SessionLease;
 use super::{
     CompletedOperation, LeaseNumber, PendingAdoption, PendingRenewal, PendingRequest, RequestError,
     Session, SessionEvent, SessionPhase,
@@ -141,10 +141,7 @@ impl Session {
             // The client closed the session or disconnected during the adoption.
             SessionPhase::Ending(_) if self.release_on_end => self.start_release(seq, entry, None),
             SessionPhase::Ending(_) => {}
-            SessionPhase::Open | SessionPhase::Detached(_) => {
-                self.insert_lease(seq, entry);
-                self.shared.push_event(PendingEvent::Granted(seq));
-            }
+            SessionPhase::Open | SessionPhase::Detached(_) => self.grant_lease(seq, entry),
         }
     }
 
@@ -171,8 +168,7 @@ impl Session {
                     next_due: None,
                 };
 
-                self.insert_lease(seq, Box::new(entry));
-                self.shared.push_event(PendingEvent::Granted(seq));
+                self.grant_lease(seq, Box::new(entry));
                 RequestOutcome::Granted
             }
             Some(Ok(Err(failure))) => {

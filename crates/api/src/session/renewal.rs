@@ -48,6 +48,19 @@ impl Session {
         self.reschedule(lease);
     }
 
+    /// Adds an acquired or adopted lease to the session, and reports it to the client.
+    pub(super) fn grant_lease(&mut self, lease: LeaseNumber, mut entry: Box<SessionLease>) {
+        // A slow grant is at risk from the start, and may be lost when its timer first fires.
+        let now = self.sessions.since_epoch(self.coordinator.now());
+        let risk = entry.schedule.take_risk(now);
+
+        self.insert_lease(lease, entry);
+        self.shared.push_event(PendingEvent::Granted(lease));
+        if let Some(blocker) = risk {
+            self.report_risk(lease, blocker);
+        }
+    }
+
     /// Removes a lease from the session and stops renewing it, without releasing it on the nodes.
     pub(super) fn remove_lease(&mut self, lease: LeaseNumber) -> Option<Box<SessionLease>> {
         let entry = self.shared.state().leases.remove(&lease)?;
@@ -180,17 +193,19 @@ impl Session {
                     self.start_renewal(lease, None, ttl, false);
                     renewal = Some(ttl);
                 }
-                Some(RenewalAction::AtRisk(blocker)) => {
-                    let why = self.describe_blocker(blocker);
-                    self.sessions.risks.add(&self.shared, lease, &why);
-                    self.shared.push_event(PendingEvent::LeaseAtRisk(lease, why));
-                }
+                Some(RenewalAction::AtRisk(blocker)) => self.report_risk(lease, blocker),
                 Some(RenewalAction::Lost(blocker)) => {
                     self.lose(lease, blocker);
                     return None;
                 }
             }
         }
+    }
+
+    fn report_risk(&self, lease: LeaseNumber, blocker: RenewalBlocker) {
+        let why = self.describe_blocker(blocker);
+        self.sessions.risks.add(&self.shared, lease, &why);
+        self.shared.push_event(PendingEvent::LeaseAtRisk(lease, why));
     }
 
     /// Returns why a renewal that is due must not start, or `None` if it may.

@@ -233,11 +233,19 @@ impl RenewalSchedule {
             }
         }
 
-        if !self.risk_reported && now >= self.risk_time() {
-            self.risk_reported = true;
-            return Some(RenewalAction::AtRisk(self.blocker));
+        self.take_risk(now).map(RenewalAction::AtRisk)
+    }
+
+    /// Returns why the lease is at risk at `now`, at most once between renewals. Not offered to
+    /// users.
+    #[doc(hidden)]
+    pub fn take_risk(&mut self, now: Duration) -> Option<RenewalBlocker> {
+        if self.risk_reported || now < self.risk_time() {
+            return None;
         }
-        None
+
+        self.risk_reported = true;
+        Some(self.blocker)
     }
 
     /// Returns the earliest time at which another action might be due.
