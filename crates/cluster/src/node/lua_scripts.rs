@@ -83,6 +83,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/revoke.lua"),
     include_str!("../../../../lua/end_lease.lua"),
     include_str!("../../../../lua/holds.lua"),
+    include_str!("../../../../lua/clock_step.lua"),
     include_str!("../../../../lua/migration_ballot.lua"),
     include_str!("../../../../lua/identity.lua"),
     include_str!("../../../../lua/permissions.lua"),
