@@ -12,24 +12,32 @@ use super::*;
 /// A cluster and proxy with a gate in front of each node and of the fencing counter.
 struct GatedCluster {
     cluster: Cluster,
-    nodes: std::sync::Arc<Vec<FaultGate>>,
-    fence: FaultGate,
+    nodes: Arc<Vec<FaultGate>>,
+    counter: FaultGate,
     proxy: Proxy,
 }
 
 impl GatedCluster {
     async fn set_up() -> Self {
-        let cluster = Cluster::start(5).with_counter_server();
+        let cluster =
+            Deployment::nodes(5).counter_server().named_nodes().patient().bootstrap().await;
         let nodes = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-        let fence = FaultGate::in_front_of(cluster.counter().port).await;
-        let counter_url = fence.url();
+        let counter = FaultGate::in_front_of(cluster.counter().port).await;
+
+        let counter_url = counter.url();
         let flags = [&NO_TIMEOUTS[..], &["--fencing-url", &counter_url]].concat();
-        let proxy = proxy_behind(&nodes, &flags).await;
-        Self { cluster, nodes, fence, proxy }
+        let proxy = proxy_behind(&cluster, &nodes, &flags).await;
+        Self { cluster, nodes, counter, proxy }
     }
 
     async fn abandoned(&self) -> f64 {
-        self.proxy.metric("redlock_attempts_total{outcome=\"abandoned\"}").await
+        self.proxy.metric(ABANDONED_ATTEMPTS).await
+    }
+
+    /// Returns the number of `Acquire` requests that the proxy answered with a grant.
+    async fn grants_sent(&self) -> usize {
+        let series = "redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}";
+        self.proxy.metric(series).await as usize
     }
 
     /// Waits until the proxy has processed every cancellation sent on `channel`.
@@ -40,10 +48,7 @@ impl GatedCluster {
         for _ in 0..3 {
             operator.list_nodes(proto::ListNodesRequest {}).await.unwrap();
         }
-        until("no request to be served", || async {
-            (self.proxy.metric("redlock_inflight_requests").await == 0.0).then_some(())
-        })
-        .await;
+        self.proxy.wait_for_metric("redlock_inflight_requests", 0).await;
     }
 
     fn names_left(&self) -> BTreeSet<String> {
@@ -56,9 +61,10 @@ impl GatedCluster {
 fn block_random_dependency(gated: &GatedCluster, rng: &mut StdRng) {
     let hold = if rng.random() { FaultGate::hold_requests } else { FaultGate::hold_replies };
     if rng.random_ratio(1, 3) {
-        hold(&gated.fence);
+        hold(&gated.counter);
         return;
     }
+
     let mut nodes: Vec<usize> = (0..5).collect();
     nodes.shuffle(rng);
     nodes[..rng.random_range(3..=5)].iter().for_each(|node| hold(&gated.nodes[*node]));
@@ -74,39 +80,40 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
     let mut rng = seeded_rng();
     let gated = GatedCluster::set_up().await;
     let channel = gated.proxy.channel().await;
-    let (mut rounds, mut calls, mut refused) = (0, 0, 0);
+
+    let mut rounds = 0;
+    let mut calls = 0;
+    let mut refused = 0;
     while gated.abandoned().await < 1_000.0 {
         rounds += 1;
         assert!(rounds <= 500, "few cancellations fall in the middle of an attempt");
+
         block_random_dependency(&gated, &mut rng);
         let attempts: Vec<_> = (0..40)
             .map(|call| {
-                // Some want the same name.
+                // Some calls contend for the same lock.
                 let name = if rng.random_ratio(1, 4) {
                     format!("shared/{}", call % 3)
                 } else {
                     format!("own/{rounds}/{call}")
                 };
-                let (start, cancel_after) =
-                    (rng.random_range(0..10_000), rng.random_range(0..20_000));
+                let delay = Duration::from_micros(rng.random_range(0..10_000));
+                let cancel_after = Duration::from_micros(rng.random_range(0..20_000));
                 let mut client = LockServiceClient::new(channel.clone());
                 tokio::spawn(async move {
-                    sleep(Duration::from_micros(start)).await;
-                    timeout(
-                        Duration::from_micros(cancel_after),
-                        client.acquire(long_lease_request(&name)),
-                    )
-                    .await
+                    sleep(delay).await;
+                    timeout(cancel_after, client.acquire(long_lease_request(&name))).await
                 })
             })
             .collect();
+
         for attempt in attempts {
             calls += 1;
             match attempt.await.unwrap() {
                 // Dropped, and so cancelled.
                 Err(_) => {}
-                Ok(answer) => {
-                    let outcome = answer.unwrap().into_inner().outcome.unwrap();
+                Ok(response) => {
+                    let outcome = response.unwrap().into_inner().outcome.unwrap();
                     assert!(
                         matches!(outcome, acquire_response::Outcome::Contended(_)),
                         "{outcome:?}"
@@ -116,8 +123,9 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
             }
         }
         gated.wait_for_cancellations(&channel).await;
-        // Opened one by one, and sometimes the next round begins before all is cleaned up.
-        let mut gates: Vec<&FaultGate> = gated.nodes.iter().chain([&gated.fence]).collect();
+
+        // Open the gates one by one. Sometimes the next round begins before the cleanup ends.
+        let mut gates: Vec<&FaultGate> = gated.nodes.iter().chain([&gated.counter]).collect();
         gates.shuffle(&mut rng);
         for gate in gates {
             sleep(Duration::from_micros(rng.random_range(0..2_000))).await;
@@ -127,12 +135,12 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
             gated.proxy.idle().await;
         }
     }
+
     gated.proxy.idle().await;
     gated.cluster.wait_for_no_keys().await;
     assert_eq!(gated.proxy.metric("redlock_tasks").await, 0.0);
-    let delivered =
-        gated.proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}").await;
-    assert_eq!(delivered, 1.0, "only the warm-up was granted");
+    assert_eq!(gated.grants_sent().await, 1, "only the warm-up was granted");
+
     println!(
         "{calls} acquires in {rounds} rounds: {} abandoned in the middle, {} requests cancelled, {refused} refused",
         gated.abandoned().await,
@@ -148,29 +156,32 @@ async fn cancellations_leave_keys_only_for_grants_already_sent() {
     let gated = GatedCluster::set_up().await;
     let channel = gated.proxy.channel().await;
     let mut client = LockServiceClient::new(channel.clone());
-    let (mut received, mut cancelled) = (0, 0);
+
+    let mut received = 0;
+    let mut cancelled = 0;
     for round in 0..100 {
-        // Mostly something is held back for a moment.
+        // Most rounds block the grants briefly.
         if rng.random_ratio(2, 3) {
             block_random_dependency(&gated, &mut rng);
         }
         let attempts: Vec<_> = (0..10)
             .map(|call| {
-                let (mut client, cancel_after) =
-                    (client.clone(), Duration::from_micros(rng.random_range(0..20_000)));
+                let mut client = client.clone();
+                let cancel_after = Duration::from_micros(rng.random_range(0..20_000));
                 let name = format!("orders/{round}/{call}");
                 tokio::spawn(async move {
                     timeout(cancel_after, client.acquire(long_lease_request(&name))).await
                 })
             })
             .collect();
+
         sleep(Duration::from_micros(rng.random_range(0..10_000))).await;
-        gated.nodes.iter().chain([&gated.fence]).for_each(FaultGate::open);
+        gated.nodes.iter().chain([&gated.counter]).for_each(FaultGate::open);
         for attempt in attempts {
             match attempt.await.unwrap() {
                 Err(_) => cancelled += 1,
-                Ok(answer) => {
-                    let outcome = answer.unwrap().into_inner().outcome.unwrap();
+                Ok(response) => {
+                    let outcome = response.unwrap().into_inner().outcome.unwrap();
                     let acquire_response::Outcome::Granted(grant) = outcome else {
                         panic!("{outcome:?}")
                     };
@@ -183,36 +194,38 @@ async fn cancellations_leave_keys_only_for_grants_already_sent() {
             }
         }
     }
+
     gated.wait_for_cancellations(&channel).await;
     gated.proxy.idle().await;
+
     // The warm-up was granted too.
-    let answered =
-        gated.proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}").await
-            as usize
-            - 1;
-    let crossed = answered - received;
+    let sent = gated.grants_sent().await - 1;
+    let crossed = sent - received;
     until("no more keys than grants that crossed their cancellation", || async {
         (gated.names_left().len() <= crossed).then_some(())
     })
     .await;
+
     println!(
         "{received} received, {cancelled} cancelled ({} in the middle), {crossed} of them after the answer, {} keys left of these",
         gated.abandoned().await,
         gated.names_left().len()
     );
-    assert!(cancelled >= 100 && gated.abandoned().await > 0.0, "cancellations fell in the middle");
+    assert!(cancelled >= 100, "only {cancelled} calls were cancelled");
+    assert!(gated.abandoned().await > 0.0, "no cancellation interrupted an attempt");
 }
 
 /// Covers both waiters that cancel their request and waiters that lose their connection.
 #[tokio::test]
 async fn disconnected_waiters_leave_no_keys_or_tasks() {
     let mut rng = seeded_rng();
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-    warm_up(&proxy).await;
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let proxy = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
     let mut holder = proxy.client().await;
     let held = granted(&mut holder, long_lease_request("orders/42")).await;
-    let (mut kept, mut waiters) = (Vec::new(), Vec::new());
+
+    let mut channels = Vec::new();
+    let mut waiters = Vec::new();
     for _ in 0..8 {
         let channel = proxy.channel().await;
         for _ in 0..25 {
@@ -226,15 +239,17 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
                 timeout(cancel_after, client.acquire(request)).await.is_err()
             }));
         }
-        kept.push(channel);
+        channels.push(channel);
     }
-    until("most of them to wait", || async {
+
+    until("at least 20 waiters", || async {
         (proxy.metric("redlock_waiters").await >= 20.0).then_some(())
     })
     .await;
     for waiter in waiters {
         assert!(waiter.await.unwrap(), "nobody is answered while it is held");
     }
+
     // These waiters lose their connection when their runtime shuts down.
     let url = proxy.url();
     let lost = std::thread::spawn(move || {
@@ -251,6 +266,7 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
                     timeout(Duration::from_millis(500), client.acquire(request)).await.is_err()
                 }
             });
+
             // The time-out of the outer one comes first: the futures are not dropped before the
             // runtime is.
             let waiting = futures::future::join_all(waiters);
@@ -260,15 +276,15 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
         runtime.shutdown_background();
     });
     tokio::task::spawn_blocking(move || lost.join().unwrap()).await.unwrap();
-    until("nobody to wait", || async {
-        (proxy.metric("redlock_waiters").await == 0.0).then_some(())
-    })
-    .await;
+
+    proxy.wait_for_metric("redlock_waiters", 0).await;
     proxy.idle().await;
-    drop(kept);
+    drop(channels);
+
     assert_eq!(release(&mut holder, &held.lock_id).await, ReleaseOutcome::Released);
     proxy.idle().await;
     cluster.wait_for_no_keys().await;
+
     let requests =
         proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"cancelled\"}").await;
     assert!(requests >= 100.0, "{requests} were cancelled while they waited");

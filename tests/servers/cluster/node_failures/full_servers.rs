@@ -42,8 +42,7 @@ async fn adopt(client: &mut LockServiceClient<Channel>, lock_id: String) -> Stri
 #[tokio::test]
 async fn every_type_of_lease_is_renewed_adopted_and_released() {
     for nodes in [1, 3, 5] {
-        let cluster = Cluster::start(nodes);
-        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let Deployment { cluster, proxy } = Deployment::nodes(nodes).patient().start().await;
         let mut client = proxy.client().await;
         let mut leases = Vec::new();
         for request in requests_of_every_type() {

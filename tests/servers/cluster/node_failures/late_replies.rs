@@ -8,12 +8,8 @@ const MAX_ROUNDS: usize = 20;
 
 /// Returns how many lost connections the proxy has counted for the node behind `gate`.
 async fn lost_connections(proxy: &Proxy, gate: &FaultGate) -> f64 {
-    proxy
-        .metric(&format!(
-            "redlock_node_errors_total{{node=\"{}\",kind=\"connection_lost\"}}",
-            gate.address
-        ))
-        .await
+    let labels = format!("node=\"{}\",kind=\"connection_lost\"", gate.address);
+    proxy.metric(&format!("redlock_node_errors_total{{{labels}}}")).await
 }
 
 async fn wait_for_keys(cluster: &Cluster, nodes: &[usize]) {
@@ -27,7 +23,8 @@ async fn wait_for_keys(cluster: &Cluster, nodes: &[usize]) {
 async fn assert_clean_and_healthy(cluster: &Cluster, proxy: &Proxy) {
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
-    wait_for_voting(proxy, 5).await;
+    proxy.wait_for_voting(5).await;
+
     let mut client = proxy.client().await;
     let grant = granted(&mut client, waiting_request("orders/42")).await;
     assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
@@ -40,21 +37,23 @@ async fn assert_clean_and_healthy(cluster: &Cluster, proxy: &Proxy) {
 /// store its value.
 #[tokio::test]
 async fn keys_are_cleaned_up_when_replies_time_out() {
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &["--nodes-timeout", "2s"]).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &["--nodes-timeout", "2s"]).await;
     let client = proxy.client().await;
     let late = [0, 1, 2];
+
     for round in 0..3 {
         let name = format!("orders/{round}");
         late.iter().for_each(|node| gates[*node].hold_replies_from_lock(&name));
         let status = client.clone().acquire(long_lease_request(&name)).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
+
         wait_for_keys(&cluster, &late).await;
         until("no key on the others", || async {
             cluster.keys_on(&[3, 4]).is_empty().then_some(())
         })
         .await;
+
         gates.iter().for_each(FaultGate::open);
         assert_clean_and_healthy(&cluster, &proxy).await;
     }
@@ -64,11 +63,11 @@ async fn keys_are_cleaned_up_when_replies_time_out() {
 /// connections.
 #[tokio::test]
 async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &["--nodes-timeout", "200ms"]).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &["--nodes-timeout", "200ms"]).await;
     let mut client = proxy.client().await;
     let late = [0, 1, 2];
+
     // First hold back the replies, then the SETs themselves, which arrive after their attempt has
     // ended.
     for hold in [FaultGate::hold_replies, FaultGate::hold_requests] {
@@ -76,15 +75,18 @@ async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
         loop {
             assert!(rounds.next().is_some(), "no SET reached a node");
             let before: Vec<u64> = cluster.nodes.iter().map(|node| node.lock_set_count()).collect();
+
             late.iter().for_each(|node| hold(&gates[*node]));
             let status = client.acquire(long_lease_request("orders/42")).await.unwrap_err();
             assert_eq!(status.code(), Code::Unavailable, "{status:?}");
+
             // The nodes were up when the round began, and cannot reconnect while the gates are closed.
             until("the connections to be given up", || async {
                 let nodes = proxy.nodes().await.nodes;
                 late.iter().all(|node| nodes[*node].state() == proto::NodeState::Down).then_some(())
             })
             .await;
+
             gates.iter().for_each(FaultGate::open);
             let has_arrived = until("the SETs to arrive, or the nodes to be up", || async {
                 let is_up = proxy.nodes().await.voting == 5;
@@ -93,6 +95,7 @@ async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
                 (has_arrived || is_up).then_some(has_arrived)
             })
             .await;
+
             assert_clean_and_healthy(&cluster, &proxy).await;
             if has_arrived {
                 break;
@@ -105,10 +108,10 @@ async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
 /// the key.
 #[tokio::test]
 async fn cleanup_continues_after_a_connection_breaks() {
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &NO_TIMEOUTS).await;
     let cut = [0, 1, 2];
+
     let mut cuts = 0;
     for round in 0..MAX_ROUNDS {
         cut.iter().for_each(|node| gates[*node].hold_replies());
@@ -124,6 +127,7 @@ async fn cleanup_continues_after_a_connection_breaks() {
             (has_arrived || is_queued || attempt.is_finished()).then_some(has_arrived)
         })
         .await;
+
         if !has_arrived {
             gates.iter().for_each(FaultGate::open);
             if let Ok(Some(acquire_response::Outcome::Granted(grant))) =
@@ -134,19 +138,22 @@ async fn cleanup_continues_after_a_connection_breaks() {
             assert_clean_and_healthy(&cluster, &proxy).await;
             continue;
         }
-        cut.iter().for_each(|node| {
-            gates[*node].cut();
-            gates[*node].open();
-        });
+
+        for node in cut {
+            gates[node].cut();
+            gates[node].open();
+        }
         let status = attempt.await.unwrap().unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         assert!(status.message().contains("connection lost: "), "{}", status.message());
+
         assert_clean_and_healthy(&cluster, &proxy).await;
         cuts += 1;
         if cuts == 5 {
             break;
         }
     }
+
     for node in cut {
         assert!(lost_connections(&proxy, &gates[node]).await >= 5.0);
     }
@@ -155,11 +162,11 @@ async fn cleanup_continues_after_a_connection_breaks() {
 /// Neither the proxy nor its Redis connection layer may resend a SET that was lost in transit.
 #[tokio::test]
 async fn set_lost_with_its_connection_is_not_resent() {
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let sets = cluster.nodes[0].lock_set_count();
+
     // The SET to node 0 is lost. The other nodes grant the lock, so no cleanup runs.
     gates[0].hold_requests();
     let grant = granted(&mut client, long_lease_request("orders/42")).await;
@@ -170,15 +177,13 @@ async fn set_lost_with_its_connection_is_not_resent() {
         (lost >= 1.0 && proxy.node(0).await.state() == proto::NodeState::Up).then_some(())
     })
     .await;
-    // One more operation on the new connection has been answered: whatever would have come before
-    // it is there.
+
+    // A resent SET would reach the node before this later one.
     let other = granted(&mut client, long_lease_request("orders/43")).await;
-    until("the other key on node 0", || async {
-        cluster.nodes[0].keys().contains(&"lock:orders/43".to_owned()).then_some(())
-    })
-    .await;
+    until("the other key on node 0", || async { cluster.nodes[0].pttl("orders/43") }).await;
     assert_eq!(cluster.nodes[0].keys(), ["lock:orders/43"]);
     assert_eq!(cluster.nodes[0].lock_set_count(), sets + 1);
+
     for lease in [grant, other] {
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
@@ -189,34 +194,31 @@ async fn set_lost_with_its_connection_is_not_resent() {
 /// and runs it when resumed.
 #[tokio::test]
 async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
-    let cluster = Cluster::start(5);
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
     // Behind a probe that the stopped node does not answer, the SET would never be sent.
-    let proxy =
-        Proxy::start(&cluster, &["--nodes-timeout", "200ms", "--nodes-probe-interval", "1h"]).await;
-    warm_up(&proxy).await;
+    let builder = cluster.proxy().flags(&NO_PROBES).flags(&["--nodes-timeout", "200ms"]);
+    let proxy = start_warm(builder).await;
     let mut client = proxy.client().await;
     let refusing = [1, 2, 3];
+
     // Resume the node once immediately, and once after several failed reconnection attempts.
     for (round, wait_for_replacement) in [(0, false), (1, true)] {
         let name = format!("orders/{round}");
+        let key = format!("lock:{name}");
         for node in refusing {
-            cluster.nodes[node].cli(&[
-                "SET",
-                &format!("lock:{name}"),
-                "somebody else's",
-                "PX",
-                "280000",
-            ]);
+            cluster.nodes[node].cli(&["SET", &key, "somebody else's", "PX", "280000"]);
         }
+
         let node = &cluster.nodes[0];
-        let (sets, deletes) = (node.lock_set_count(), node.command_count("del"));
+        let sets = node.lock_set_count();
+        let deletes = node.command_count("del");
         node.pause();
-        // Lost by the refusals alone, without waiting for the stopped one; a busy machine may
-        // answer that too few replied.
+
+        // The three refusals decide the attempt. On a busy machine, too few may arrive in time.
         until("three refusals", || async {
             match client.clone().acquire(long_lease_request(&name)).await {
-                Ok(answer) => {
-                    let outcome = answer.into_inner().outcome.unwrap();
+                Ok(response) => {
+                    let outcome = response.into_inner().outcome.unwrap();
                     assert!(
                         matches!(outcome, acquire_response::Outcome::Contended(_)),
                         "{outcome:?}"
@@ -230,30 +232,31 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
             }
         })
         .await;
+
         if wait_for_replacement {
             let connects = format!(
                 "redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}",
                 node.address()
             );
-            until("tries to connect again", || async {
+            until("two failed connection attempts", || async {
                 (proxy.metric(&connects).await >= 2.0).then_some(())
             })
             .await;
         }
+
         node.resume();
         until("the SET to be run and to be undone", || async {
             (node.lock_set_count() > sets && node.command_count("del") > deletes).then_some(())
         })
         .await;
+
         for node in refusing {
-            assert_eq!(
-                cluster.nodes[node].cli(&["GET", &format!("lock:{name}")]),
-                "somebody else's"
-            );
-            cluster.nodes[node].cli(&["DEL", &format!("lock:{name}")]);
+            assert_eq!(cluster.nodes[node].value(&name), "somebody else's");
+            cluster.nodes[node].cli(&["DEL", &key]);
         }
         assert_clean_and_healthy(&cluster, &proxy).await;
     }
+
     let grant = granted(&mut client, waiting_request("orders/0")).await;
     release_with_retries(&client, &grant.lock_id).await;
 }
@@ -261,28 +264,29 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
 /// Suspends nodes after they ran the SET but before their replies are delivered, then resumes them.
 #[tokio::test]
 async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &["--nodes-timeout", "500ms"]).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &["--nodes-timeout", "500ms"]).await;
     let late = [2, 3, 4];
+
     for (round, cut) in [(0, false), (1, true)] {
         let name = format!("orders/{round}");
         late.iter().for_each(|node| gates[*node].hold_replies_from_lock(&name));
         let mut client = proxy.client().await;
         let attempt = tokio::spawn(async move { client.acquire(long_lease_request(&name)).await });
         wait_for_keys(&cluster, &late).await;
+
         late.iter().for_each(|node| cluster.nodes[*node].pause());
         if cut {
             late.iter().for_each(|node| gates[*node].cut());
         }
         late.iter().for_each(|node| gates[*node].open());
-        // With the gates open the replies are there, unless they were cut off: then nothing comes
-        // from a stopped server.
+
+        // The open gates deliver the held replies, unless the connections were cut.
         match attempt.await.unwrap() {
             Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
-            Ok(answer) => {
-                assert!(!cut, "{answer:?}");
-                let Some(acquire_response::Outcome::Granted(grant)) = answer.into_inner().outcome
+            Ok(response) => {
+                assert!(!cut, "{response:?}");
+                let Some(acquire_response::Outcome::Granted(grant)) = response.into_inner().outcome
                 else {
                     panic!("contended")
                 };
@@ -290,6 +294,7 @@ async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
                 release_with_retries(&proxy.client().await, &grant.lock_id).await;
             }
         }
+
         late.iter().for_each(|node| cluster.nodes[*node].resume());
         assert_clean_and_healthy(&cluster, &proxy).await;
     }

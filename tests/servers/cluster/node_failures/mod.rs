@@ -2,6 +2,7 @@
 //! when clients disconnect.
 //!
 //! Leases last longer than any test waits, so that no test can pass merely because a key expired.
+
 mod batch;
 mod cancel;
 mod full_servers;
@@ -13,6 +14,8 @@ mod retry;
 mod tokens;
 mod undelivered_grants;
 mod validity;
+
+use std::sync::Arc;
 
 use crate::support::fault_gate::FaultGate;
 use crate::support::*;
@@ -27,6 +30,12 @@ use tonic::transport::Channel;
 /// Proxy flags that effectively disable timeouts and background probes.
 const NO_TIMEOUTS: [&str; 6] =
     ["--nodes-timeout", "30s", "--fencing-timeout", "30s", "--nodes-probe-interval", "1h"];
+
+/// Proxy flags that effectively disable background probes.
+const NO_PROBES: [&str; 2] = ["--nodes-probe-interval", "1h"];
+
+/// The metric series that counts attempts whose client cancelled or disconnected.
+const ABANDONED_ATTEMPTS: &str = "redlock_attempts_total{outcome=\"abandoned\"}";
 
 /// Lease TTL that exceeds `TEST_TIMEOUT`, so that a key that disappears during a test was deleted
 /// and did not expire.
@@ -43,46 +52,43 @@ fn waiting_request(name: &str) -> proto::AcquireRequest {
     proto::AcquireRequest { wait: seconds(50), ..long_lease_request(name) }
 }
 
-/// Returns the Redis URL of each gate.
-fn gate_urls(gates: &[FaultGate]) -> Vec<String> {
-    gates.iter().map(FaultGate::url).collect()
+/// Renews a lease so that it outlasts the test. Panics if the lease is lost.
+async fn assert_renews(client: &mut LockServiceClient<Channel>, lock_id: &str) {
+    let renewed = renew(client, lock_id, seconds(LONG_TTL_SECONDS)).await;
+    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+}
+
+/// Bootstraps `count` nodes, and starts an open gate in front of each.
+async fn gated_cluster(count: usize) -> (Cluster, Arc<Vec<FaultGate>>) {
+    let cluster = Deployment::nodes(count).named_nodes().patient().bootstrap().await;
+    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
+    (cluster, gates)
 }
 
 /// Starts and warms up a proxy that connects to the nodes through `gates`.
-async fn proxy_behind(gates: &[FaultGate], flags: &[&str]) -> Proxy {
+async fn proxy_behind(cluster: &Cluster, gates: &[FaultGate], flags: &[&str]) -> Proxy {
+    let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
     // Disable probes, so that the gates hold back only the test's own operations.
-    let flags = if flags.contains(&"--nodes-probe-interval") {
-        flags.to_vec()
-    } else {
-        [flags, &["--nodes-probe-interval", "1h"]].concat()
-    };
-    let proxy = Proxy::start_without_counter_server(&gate_urls(gates), &flags).await;
-    proxy.ready().await;
-    warm_up(&proxy).await;
-    proxy
+    start_warm(cluster.proxy().urls(&urls).flags(&NO_PROBES).flags(flags)).await
 }
 
-/// Acquires and releases a lock so that every node caches the batch script. Otherwise a gate could
-/// hold back the first `NOSCRIPT` reply, and with it the retry.
-async fn warm_up(proxy: &Proxy) {
-    // Readiness needs only a quorum, but these tests need every node.
-    until("every node to be up", || async {
-        let nodes = proxy.nodes().await;
-        (nodes.voting as usize
-            == nodes.nodes.iter().filter(|node| node.role() != proto::NodeRole::Fence).count())
-        .then_some(())
-    })
-    .await;
+/// Starts a proxy, then acquires and releases a lock so that every node caches the batch script.
+/// Otherwise a gate could hold back the first `NOSCRIPT` reply, and with it the retry.
+async fn start_warm(builder: ProxyBuilder) -> Proxy {
+    let proxy = builder.start().await;
+
     let mut client = proxy.client().await;
     let grant = granted(&mut client, waiting_request("warm-up")).await;
-    until("every node to know the lock", || async {
+    until("every node to store the lock", || async {
         let request = proto::GetRequest { name: "warm-up".to_owned(), ..Default::default() };
         let votes = client.clone().get(request).await.ok()?.into_inner().votes;
         votes.iter().all(|vote| vote.state() == proto::NodeVoteState::Holder).then_some(())
     })
     .await;
+
     release_with_retries(&client, &grant.lock_id).await;
     proxy.idle().await;
+    proxy
 }
 
 /// Holds back a call to `node`, so that all later operations for it stay queued until `gate` opens.
@@ -92,6 +98,7 @@ async fn block_queue(proxy: &Proxy, node: &Redis, gate: &FaultGate) -> proto::Gr
     gate.hold_replies_from_lock("plug");
     let plug = granted(&mut client, long_lease_request("plug")).await;
     until("the held call to reach the node", || async { node.pttl("plug") }).await;
+
     // On a slow machine, the proxy takes the node for a distant one and overlaps its calls. An
     // operation on the key of the call in flight prevents that.
     renew(&mut client, &plug.lock_id, seconds(LONG_TTL_SECONDS)).await;

@@ -11,7 +11,7 @@ use super::*;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum NodeOutage {
-    Stopped,
+    Suspended,
     Killed,
 }
 
@@ -19,7 +19,7 @@ impl NodeOutage {
     fn inject(self, cluster: &mut Cluster, nodes: &[usize]) {
         for node in nodes {
             match self {
-                Self::Stopped => cluster.nodes[*node].pause(),
+                Self::Suspended => cluster.nodes[*node].pause(),
                 Self::Killed => cluster.nodes[*node].kill(),
             }
         }
@@ -28,7 +28,7 @@ impl NodeOutage {
     fn end(self, cluster: &mut Cluster, nodes: &[usize]) {
         for node in nodes {
             match self {
-                Self::Stopped => cluster.nodes[*node].resume(),
+                Self::Suspended => cluster.nodes[*node].resume(),
                 Self::Killed => cluster.nodes[*node].restart(),
             }
         }
@@ -37,7 +37,7 @@ impl NodeOutage {
 
 /// Runs `rounds` acquire/release cycles on each of eight locks, asserting that tokens increase.
 /// Returns the number of grants.
-async fn work(proxy: &Proxy, rounds: usize) -> usize {
+async fn run_cycles(proxy: &Proxy, rounds: usize) -> usize {
     let client = proxy.client().await;
     let callers = (0..8).map(|caller| {
         let mut client = client.clone();
@@ -53,6 +53,7 @@ async fn work(proxy: &Proxy, rounds: usize) -> usize {
             rounds
         })
     });
+
     let mut grants = 0;
     for caller in callers.collect::<Vec<_>>() {
         grants += caller.await.unwrap();
@@ -61,16 +62,15 @@ async fn work(proxy: &Proxy, rounds: usize) -> usize {
 }
 
 async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
-    let mut cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &[]).await;
-    wait_for_voting(&proxy, 5).await;
+    let Deployment { mut cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut client = proxy.client().await;
     let before = granted(&mut client, long_lease_request("held over the fault")).await;
 
     fault.inject(&mut cluster, &[1, 3]);
-    assert_eq!(work(&proxy, 40).await, 320);
+    assert_eq!(run_cycles(&proxy, 40).await, 320);
     let lost = proxy.metric_sum("redlock_attempts_total", "no_quorum").await;
-    println!("{fault:?}: 320 grants, {lost} tries without a quorum");
+    println!("{fault:?}: 320 grants, {lost} attempts without a quorum");
+
     for node in [1, 3] {
         until("the fault to be seen", || async {
             (proxy.node(node).await.state() != proto::NodeState::Up).then_some(())
@@ -78,34 +78,26 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
         .await;
     }
     let nodes = proxy.nodes().await;
-    assert_eq!((nodes.voting, nodes.quorum), (3, 3));
-    assert!(
-        nodes
-            .nodes
-            .iter()
-            .all(|node| node.detail.is_empty() == (node.state() == proto::NodeState::Up)),
-        "{nodes:?}"
-    );
+    assert_eq!(nodes.voting, 3);
+    assert_eq!(nodes.quorum, 3);
+    for node in &nodes.nodes {
+        assert_eq!(node.detail.is_empty(), node.state() == proto::NodeState::Up, "{node:?}");
+    }
 
     // A lease from before the outage can be renewed, and one granted during it outlasts it.
-    client
-        .renew(proto::RenewRequest {
-            lock_id: before.lock_id.clone(),
-            ttl: seconds(LONG_TTL_SECONDS),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
+    assert_renews(&mut client, &before.lock_id).await;
     let during = granted(&mut client, waiting_request("taken during the fault")).await;
+
     fault.end(&mut cluster, &[1, 3]);
-    wait_for_voting(&proxy, 5).await;
+    proxy.wait_for_voting(5).await;
     contended(&mut client, long_lease_request("taken during the fault")).await;
     contended(&mut client, long_lease_request("held over the fault")).await;
-    let restarts: Vec<u64> = proxy.nodes().await.nodes.iter().map(|node| node.restarts).collect();
-    let again = u64::from(fault == NodeOutage::Killed);
-    assert_eq!(restarts, [0, again, 0, again, 0]);
 
-    assert_eq!(work(&proxy, 5).await, 40);
+    let restarts: Vec<u64> = proxy.nodes().await.nodes.iter().map(|node| node.restarts).collect();
+    let restarted = u64::from(fault == NodeOutage::Killed);
+    assert_eq!(restarts, [0, restarted, 0, restarted, 0]);
+
+    assert_eq!(run_cycles(&proxy, 5).await, 40);
     for lease in [before, during] {
         assert_eq!(release_with_retries(&client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
@@ -115,7 +107,7 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
 
 #[tokio::test]
 async fn two_suspended_nodes_of_five_are_tolerated() {
-    assert_minority_outage_is_tolerated(NodeOutage::Stopped).await;
+    assert_minority_outage_is_tolerated(NodeOutage::Suspended).await;
 }
 
 #[tokio::test]
@@ -125,11 +117,13 @@ async fn two_killed_nodes_of_five_are_tolerated() {
 
 /// Returns the per-node messages of a `NO_QUORUM` error, and asserts that the status message
 /// repeats them, one per line.
-fn words(status: &Status) -> HashMap<String, String> {
+fn node_messages(status: &Status) -> HashMap<String, String> {
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
     let info = status.get_details_error_info().expect("an ErrorInfo");
-    assert_eq!((info.reason.as_str(), info.domain.as_str()), ("NO_QUORUM", "redlockd"));
+    assert_eq!(info.reason, "NO_QUORUM");
+    assert_eq!(info.domain, "redlockd");
     assert!(status.get_details_retry_info().is_some());
+
     for (node, message) in &info.metadata {
         assert!(
             status.message().lines().any(|line| line.trim() == format!("{node}: {message}")),
@@ -141,64 +135,64 @@ fn words(status: &Status) -> HashMap<String, String> {
 }
 
 async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
-    let mut cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "500ms"]).await;
-    wait_for_voting(&proxy, 5).await;
+    let mut cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let proxy = cluster.proxy().flags(&["--nodes-timeout", "500ms"]).start().await;
     let client = proxy.client().await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
-    let (dead, living) = ([0, 2, 4], [1, 3]);
+    let dead = [0, 2, 4];
+    let live = [1, 3];
 
     fault.inject(&mut cluster, &dead);
     // Cover every phase, from the first call on the old connections until all reconnections have
     // failed.
-    let (refused, counted_yes) = (Cell::new(0), Cell::new(0));
+    let refused = Cell::new(0);
+    let counted_yes = Cell::new(0);
     let seen = RefCell::new(BTreeSet::new());
     until("every dead node to be down", || async {
-        let status = client
-            .clone()
-            .acquire(long_lease_request(&format!("orders/{}", refused.get())))
-            .await
-            .unwrap_err();
+        let request = long_lease_request(&format!("orders/{}", refused.get()));
+        let status = acquire_error(&mut client.clone(), request).await;
         refused.set(refused.get() + 1);
-        let words = words(&status);
-        assert_eq!(words.len(), 5);
+
+        let messages = node_messages(&status);
+        assert_eq!(messages.len(), 5);
         for node in dead {
-            let message = &words[&addresses[node]];
+            let message = &messages[&addresses[node]];
             let is_expected = ["timeout: ", "down: ", "connection lost: "]
                 .iter()
                 .any(|kind| message.starts_with(kind));
             assert!(is_expected, "{message}");
             seen.borrow_mut().insert(message.split(':').next().unwrap().to_owned());
         }
-        // With a majority known to be down there is nothing to wait for: the living ones need not
-        // have been asked.
-        let living_words = living.map(|node| words[&addresses[node]].as_str());
-        for message in living_words {
+
+        // Once a majority is down, the proxy does not wait for the live nodes.
+        let live_messages = live.map(|node| messages[&addresses[node]].as_str());
+        for message in live_messages {
             let is_expected =
                 ["yes", "not awaited: ", "timeout: "].iter().any(|word| message.starts_with(word));
             assert!(is_expected, "{message}");
         }
         counted_yes.set(
-            counted_yes.get() + living_words.iter().filter(|message| **message == "yes").count(),
+            counted_yes.get() + live_messages.iter().filter(|message| **message == "yes").count(),
         );
-        let all_down = dead.iter().all(|node| words[&addresses[*node]].starts_with("down: "));
+
+        let all_down = dead.iter().all(|node| messages[&addresses[*node]].starts_with("down: "));
         (all_down && refused.get() >= 20).then_some(())
     })
     .await;
+
     println!(
-        "{fault:?}: {} times UNAVAILABLE; the dead nodes' words began with {:?}",
+        "{fault:?}: {} times UNAVAILABLE; the dead nodes' messages began with {:?}",
         refused.get(),
         seen.borrow()
     );
     assert_eq!(proxy.metric_sum("redlock_attempts_total", "\"granted\"").await, 0.0);
-    until("no key on the living", || async { cluster.keys_on(&living).is_empty().then_some(()) })
+
+    until("no key on a live node", || async { cluster.keys_on(&live).is_empty().then_some(()) })
         .await;
-    let cleaned: u64 = living.iter().map(|node| cluster.nodes[*node].command_count("del")).sum();
-    if fault == NodeOutage::Stopped {
-        assert!(
-            counted_yes.get() > 0 && cleaned > 0,
-            "the live nodes voted yes before the stopped nodes timed out"
-        );
+    let cleaned: u64 = live.iter().map(|node| cluster.nodes[*node].command_count("del")).sum();
+    if fault == NodeOutage::Suspended {
+        assert!(counted_yes.get() > 0, "no live node voted yes before the timeout");
+        assert!(cleaned > 0, "no live node deleted a key");
     }
     assert_eq!(proxy.http_get("/readyz").await.0, 503);
 
@@ -214,16 +208,17 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
         let status = client.clone().acquire(long_lease_request("orders/42")).await.unwrap_err();
         return assert_unavailable(&status, &["quarantined for another"]);
     }
-    wait_for_voting(&proxy, 5).await;
+
+    proxy.wait_for_voting(5).await;
     cluster.wait_for_no_keys().await;
-    assert_eq!(work(&proxy, 5).await, 40);
+    assert_eq!(run_cycles(&proxy, 5).await, 40);
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
 }
 
 #[tokio::test]
 async fn suspended_majority_grants_nothing_and_leaves_no_keys() {
-    assert_majority_outage_grants_nothing(NodeOutage::Stopped).await;
+    assert_majority_outage_grants_nothing(NodeOutage::Suspended).await;
 }
 
 #[tokio::test]
@@ -235,10 +230,8 @@ async fn killed_majority_grants_nothing_and_leaves_no_keys() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn reconnecting_to_a_suspended_node_leaks_no_connections() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "100ms"]).await;
-    until("every node to be up", || async { (proxy.nodes().await.voting == 3).then_some(()) })
-        .await;
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let proxy = cluster.proxy().flags(&["--nodes-timeout", "100ms"]).start().await;
     let mut client = proxy.client().await;
     let grant = granted(&mut client, waiting_request("orders/42")).await;
     let before = proxy.descriptors();
@@ -249,15 +242,17 @@ async fn reconnecting_to_a_suspended_node_leaks_no_connections() {
         "redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}",
         cluster.nodes[0].address()
     );
-    until("eight tries in vain", || async { (proxy.metric(&connects).await >= 8.0).then_some(()) })
-        .await;
+    until("eight failed attempts", || async {
+        (proxy.metric(&connects).await >= 8.0).then_some(())
+    })
+    .await;
+
     // Allow for one connection attempt in progress and for this test's own connections.
     let during = proxy.descriptors();
-    assert!(during <= before + 5, "{before} descriptors before, {during} after eight tries");
+    assert!(during <= before + 5, "{before} descriptors before, {during} after eight attempts");
 
     cluster.nodes[0].resume();
-    until("every node to be up", || async { (proxy.nodes().await.voting == 3).then_some(()) })
-        .await;
+    proxy.wait_for_voting(3).await;
     cluster.wait_for_no_keys().await;
     until("one connection of the proxy, and redis-cli's own", || async {
         (cluster.nodes[0].cli(&["CLIENT", "LIST"]).lines().count() == 2).then_some(())

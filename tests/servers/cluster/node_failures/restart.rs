@@ -10,8 +10,7 @@ async fn start_load(proxy: &Proxy) -> BackgroundLoad {
     let clients = futures::future::join_all((0..8).map(|_| proxy.client())).await;
     BackgroundLoad::start(clients, |mut client, name| async move {
         let grant = granted(&mut client, long_lease_request(&name)).await;
-        let renewed = renew(&mut client, &grant.lock_id, seconds(LONG_TTL_SECONDS)).await;
-        assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+        assert_renews(&mut client, &grant.lock_id).await;
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
         true
     })
@@ -20,15 +19,16 @@ async fn start_load(proxy: &Proxy) -> BackgroundLoad {
 #[tokio::test]
 async fn script_cache_flush_fails_no_request() {
     let mut rng = seeded_rng();
-    let cluster = Cluster::start(5).with_counter_server();
-    let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-    warm_up(&proxy).await;
+    let cluster = Deployment::nodes(5).counter_server().patient().bootstrap().await;
+    let proxy = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
     let servers: Vec<&Redis> = cluster.nodes.iter().chain([cluster.counter()]).collect();
-    let texts_before: u64 = servers.iter().map(|server| server.command_count("eval")).sum();
+    let count_uploads = || servers.iter().map(|server| server.command_count("eval")).sum::<u64>();
+    let uploads_before = count_uploads();
+
     let load = start_load(&proxy).await;
     for _ in 0..60 {
         let enough = load.grants() + 5;
-        // All at once every now and then.
+        // Sometimes flush all servers at once.
         if rng.random_ratio(1, 5) {
             servers.iter().for_each(|server| drop(server.cli(&["SCRIPT", "FLUSH"])));
         } else {
@@ -37,26 +37,24 @@ async fn script_cache_flush_fails_no_request() {
         load.wait_for_grants(enough).await;
     }
     let grants = load.end().await;
-    let texts: u64 =
-        servers.iter().map(|server| server.command_count("eval")).sum::<u64>() - texts_before;
-    println!("{grants} grants; the script was sent {texts} times");
-    assert!(texts >= 30, "the script was forgotten {texts} times");
+
+    let uploads = count_uploads() - uploads_before;
+    println!("{grants} grants; the script was sent {uploads} times");
+    assert!(uploads >= 30, "the script was sent only {uploads} times");
     for kind in ["server_error", "connection_lost", "timeout"] {
-        assert_eq!(
-            proxy.metric_sum("redlock_node_errors_total", &format!("\"{kind}\"")).await,
-            0.0,
-            "{kind}"
-        );
+        let errors = proxy.metric_sum("redlock_node_errors_total", &format!("\"{kind}\"")).await;
+        assert_eq!(errors, 0.0, "{kind}");
     }
+
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
 }
 
 #[tokio::test]
 async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
-    let mut cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-    warm_up(&proxy).await;
+    let mut cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let proxy = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
+
     let mut client = proxy.client().await;
     let held = granted(&mut client, long_lease_request("held")).await;
     until("the lease on every node", || async {
@@ -69,6 +67,7 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
     for round in 1..=3 {
         let load = start_load(&proxy).await;
         load.wait_for_grants(20).await;
+
         // In-flight replies are lost, but the other four nodes form a quorum, so no request fails.
         cluster.nodes[0].restart();
         until("the restart to be seen", || async {
@@ -78,46 +77,31 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
         .await;
         load.wait_for_more_grants(20).await;
         println!("{} grants around restart {round}", load.end().await);
+
         let now = proxy.nodes().await.nodes;
         assert_ne!(now[0].run_id, before[0].run_id);
-        assert!(
-            (1..5).all(|node| now[node].run_id == before[node].run_id && now[node].restarts == 0)
-        );
+        for node in 1..5 {
+            assert_eq!(now[node].run_id, before[node].run_id);
+            assert_eq!(now[node].restarts, 0);
+        }
         assert_eq!(
             proxy.metric_sum("redlock_node_restarts_total", &cluster.nodes[0].address()).await,
             round as f64
         );
 
         // The restarted node has lost the lease. A renewal restores it.
-        let key = "lock:held".to_owned();
-        assert!(!cluster.nodes[0].keys().contains(&key));
-        let check = client
-            .check(proto::CheckRequest { lock_id: held.lock_id.clone() })
-            .await
-            .unwrap()
-            .into_inner();
-        assert!(
-            matches!(check.outcome, Some(proto::check_response::Outcome::Held(_))),
-            "{check:?}"
-        );
+        assert_eq!(cluster.nodes[0].pttl("held"), None);
+        assert!(is_held(&mut client, &held.lock_id).await);
         contended(&mut client, long_lease_request("held")).await;
-        let renewal = proto::RenewRequest {
-            lock_id: held.lock_id.clone(),
-            ttl: seconds(LONG_TTL_SECONDS),
-            ..Default::default()
-        };
-        let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
-        assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
-        until("the key to be back", || async {
-            cluster.nodes[0].keys().contains(&key).then_some(())
-        })
-        .await;
-        let values: Vec<String> =
-            cluster.nodes.iter().map(|node| node.cli(&["GET", &key])).collect();
+
+        assert_renews(&mut client, &held.lock_id).await;
+        let left =
+            until("the key to be restored", || async { cluster.nodes[0].pttl("held") }).await;
+        let values = Vec::from_iter(cluster.nodes.iter().map(|node| node.value("held")));
         assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
-        let left: i64 = cluster.nodes[0].cli(&["PTTL", &key]).parse().unwrap();
         assert!((1..=LONG_TTL_SECONDS as i64 * 1_000).contains(&left), "{left}");
     }
+
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
@@ -126,17 +110,18 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
 /// Operations queued for a broken connection must be dropped, except for releases.
 #[tokio::test]
 async fn only_releases_are_resent_after_a_reconnect() {
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let node = &cluster.nodes[0];
+
     for round in 0..3 {
         let old = granted(&mut client, long_lease_request("old")).await;
         until("the old lease on node 0", || async { (node.keys() == ["lock:old"]).then_some(()) })
             .await;
         let sets = node.lock_set_count();
         proxy.idle().await;
+
         // Queue three SETs and a release behind one in-flight call. The other nodes form the
         // quorum.
         let mut leases = vec![block_queue(&proxy, node, &gates[0]).await];
@@ -161,17 +146,16 @@ async fn only_releases_are_resent_after_a_reconnect() {
             (status.state() == proto::NodeState::Up && status.queued == 0).then_some(())
         })
         .await;
+
         let sentinel = granted(&mut client, long_lease_request("sentinel")).await;
-        until("an operation after that", || async {
-            node.keys().contains(&"lock:sentinel".to_owned()).then_some(())
-        })
-        .await;
+        until("the sentinel on node 0", || async { node.pttl("sentinel") }).await;
         assert_eq!(
             node.lock_set_count(),
             sets + 2,
             "the plug's and the sentinel's in round {round}"
         );
         assert_eq!(cluster.nodes[1].keys().len(), 5);
+
         leases.push(sentinel);
         for lease in leases {
             assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
@@ -183,5 +167,6 @@ async fn only_releases_are_resent_after_a_reconnect() {
             "a new connection to the same server is no restart"
         );
     }
+
     proxy.idle().await;
 }

@@ -35,7 +35,7 @@ fn numbered_attempt(name: &str, request_id: &[u8], attempt: u32) -> proto::Acqui
 
 struct RetryFixture {
     cluster: Cluster,
-    gates: std::sync::Arc<Vec<FaultGate>>,
+    gates: Arc<Vec<FaultGate>>,
     /// The proxy for the first attempt, which reaches the nodes through the gates.
     first: Proxy,
     second: Proxy,
@@ -43,11 +43,9 @@ struct RetryFixture {
 
 impl RetryFixture {
     async fn set_up() -> Self {
-        let cluster = Cluster::start(5);
-        let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-        let first = proxy_behind(&gates, &NO_TIMEOUTS).await;
-        let second = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-        warm_up(&second).await;
+        let (cluster, gates) = gated_cluster(5).await;
+        let first = proxy_behind(&cluster, &gates, &NO_TIMEOUTS).await;
+        let second = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
         Self { cluster, gates, first, second }
     }
 
@@ -63,48 +61,48 @@ impl RetryFixture {
     /// because it had ended or a gate had stalled one of the proxy's background commands.
     async fn abandon_first_attempt(
         &self,
-        held_up: StallPoint,
+        stall: StallPoint,
         name: &str,
         request_id: &[u8],
     ) -> bool {
         let before = self.sets();
         for (node, gate) in self.gates.iter().enumerate() {
-            if held_up.holds_request(node) { gate.hold_requests() } else { gate.hold_replies() }
+            if stall.holds_request(node) { gate.hold_requests() } else { gate.hold_replies() }
         }
+
         let mut client = self.first.client().await;
         let request = numbered_attempt(name, request_id, 1);
         let attempt = tokio::spawn(async move { client.acquire(request).await });
         let is_stalled = until("the first attempt to reach its stall point", || async {
-            let requests = self.first.metric("redlock_tasks").await;
+            let tasks = self.first.metric("redlock_tasks").await;
             let arrived = self
                 .sets()
                 .iter()
                 .zip(&before)
                 .enumerate()
-                .all(|(node, (now, then))| held_up.holds_request(node) || now > then);
+                .all(|(node, (now, then))| stall.holds_request(node) || now > then);
             // The attempt has started, and none of its SETs is still queued, where cancellation
             // would withdraw it.
             let nodes = self.first.nodes().await.nodes;
-            let is_stalled = requests > 0.0 && arrived && nodes.iter().all(|node| node.queued == 0);
+            let is_stalled = tasks > 0.0 && arrived && nodes.iter().all(|node| node.queued == 0);
             let is_blocked = nodes.iter().any(|node| node.queued > 0 && node.in_flight > 0);
             (is_stalled || is_blocked || attempt.is_finished()).then_some(is_stalled)
         })
         .await;
+
         if !is_stalled {
             attempt.abort();
-            until("the attempt to end", || async {
-                (self.first.metric("redlock_tasks").await == 0.0).then_some(())
-            })
-            .await;
+            self.first.wait_for_metric("redlock_tasks", 0).await;
             self.gates.iter().for_each(FaultGate::open);
             self.first.idle().await;
             self.cluster.wait_for_no_keys().await;
             return false;
         }
-        let abandoned = self.first.metric("redlock_attempts_total{outcome=\"abandoned\"}").await;
+
+        let abandoned = self.first.metric(ABANDONED_ATTEMPTS).await;
         attempt.abort();
-        until("the first try to be abandoned", || async {
-            let now = self.first.metric("redlock_attempts_total{outcome=\"abandoned\"}").await;
+        until("the first attempt to be abandoned", || async {
+            let now = self.first.metric(ABANDONED_ATTEMPTS).await;
             (now > abandoned && self.first.metric("redlock_tasks").await == 0.0).then_some(())
         })
         .await;
@@ -114,12 +112,7 @@ impl RetryFixture {
 
     /// Acquires the lock with a retry at the second proxy, then lets the first attempt and its
     /// cleanup reach the nodes. Asserts that they do not affect the lease.
-    async fn assert_retry_keeps_its_lease(
-        &self,
-        held_up: StallPoint,
-        name: &str,
-        request_id: &[u8],
-    ) {
+    async fn assert_retry_keeps_its_lease(&self, stall: StallPoint, name: &str, request_id: &[u8]) {
         let key = format!("lock:{name}");
         let mut client = self.second.client().await;
         let grant = granted(&mut client, numbered_attempt(name, request_id, 2)).await;
@@ -127,19 +120,22 @@ impl RetryFixture {
             self.values(&key).iter().all(|value| !value.is_empty()).then_some(())
         })
         .await;
+
         let values = self.values(&key);
         let value = &values[0];
-        assert!(values.iter().all(|other| other == value) && value.contains(".2."), "{values:?}");
+        assert!(values.iter().all(|other| other == value), "{values:?}");
+        assert_contains(value, &[".2."]);
+
         // So far, the first attempt has reached only the nodes whose requests were not held back.
         let sets = self.sets();
         let gets: Vec<u64> =
             self.cluster.nodes.iter().map(|node| node.command_count("mget")).collect();
 
         self.gates.iter().for_each(FaultGate::open);
-        until("the first try and its clean-up to arrive", || async {
-            let arrived = |(node, redis): (usize, &Redis)| match held_up.holds_request(node) {
+        until("the first attempt and its cleanup to arrive", || async {
+            let arrived = |(node, redis): (usize, &Redis)| match stall.holds_request(node) {
                 true => redis.lock_set_count() > sets[node],
-                // The values are compared, and found to be another's.
+                // The cleanup reads the value, which belongs to the retry.
                 false => redis.command_count("mget") > gets[node],
             };
             self.cluster.nodes.iter().enumerate().all(arrived).then_some(())
@@ -147,32 +143,19 @@ impl RetryFixture {
         .await;
         self.first.idle().await;
 
-        assert_eq!(self.values(&key), values, "the late try changed nothing");
-        let check = proto::CheckRequest { lock_id: grant.lock_id.clone() };
+        assert_eq!(self.values(&key), values, "the late attempt changed nothing");
         for proxy in [&self.first, &self.second] {
-            let answer = proxy
-                .client()
-                .await
-                .check(check.clone())
-                .await
-                .unwrap()
-                .into_inner()
-                .outcome
-                .unwrap();
-            assert!(matches!(answer, proto::check_response::Outcome::Held(_)), "{answer:?}");
+            let response = check(&mut proxy.client().await, &grant.lock_id).await;
+            assert!(matches!(response, proto::check_response::Outcome::Held(_)), "{response:?}");
         }
+
         // Neither a repeat of the older attempt nor another request can take the lock.
         let mut other = self.first.client().await;
         contended(&mut other, numbered_attempt(name, request_id, 1)).await;
         contended(&mut other, long_lease_request(name)).await;
         assert_eq!(self.values(&key), values);
-        let renewal = proto::RenewRequest {
-            lock_id: grant.lock_id.clone(),
-            ttl: seconds(LONG_TTL_SECONDS),
-            ..Default::default()
-        };
-        let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
-        assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+
+        assert_renews(&mut client, &grant.lock_id).await;
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
         self.cluster.wait_for_no_keys().await;
     }
@@ -180,16 +163,18 @@ impl RetryFixture {
 
 #[tokio::test]
 async fn late_first_attempt_does_not_affect_a_retry_at_another_proxy() {
-    let scene = RetryFixture::set_up().await;
+    let fixture = RetryFixture::set_up().await;
+
     let mut rounds = 0..40_u8;
-    for held_up in
+    for stall in
         [StallPoint::BeforeAll, StallPoint::AfterAll, StallPoint::BetweenTwoAndThree].repeat(4)
     {
         loop {
             let round = rounds.next().expect("too few attempts reached their stall point");
-            let (name, request_id) = (format!("orders/{held_up:?}/{round}"), [round; 16]);
-            if scene.abandon_first_attempt(held_up, &name, &request_id).await {
-                scene.assert_retry_keeps_its_lease(held_up, &name, &request_id).await;
+            let name = format!("orders/{stall:?}/{round}");
+            let request_id = [round; 16];
+            if fixture.abandon_first_attempt(stall, &name, &request_id).await {
+                fixture.assert_retry_keeps_its_lease(stall, &name, &request_id).await;
                 break;
             }
         }
@@ -200,34 +185,25 @@ async fn late_first_attempt_does_not_affect_a_retry_at_another_proxy() {
 /// different request ID.
 #[tokio::test]
 async fn only_the_highest_attempt_of_a_request_holds_the_lock() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-    warm_up(&proxy).await;
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let proxy = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
     let mut client = proxy.client().await;
-    let request = |attempt| proto::AcquireRequest {
-        request_id: vec![7; 16].into(),
-        attempt,
-        ..long_lease_request("orders/42")
-    };
+    let request = |attempt| numbered_attempt("orders/42", &[7; 16], attempt);
+
     let mut leases = Vec::new();
     for attempt in 1..=5 {
         leases.push(granted(&mut client, request(attempt)).await);
     }
+
     let newest = leases.pop().unwrap();
     for (older, newer) in leases.iter().zip(leases.iter().skip(1).chain([&newest])) {
         assert!(token(newer) > token(older));
         assert_eq!(release(&mut client, &older.lock_id).await, ReleaseOutcome::NotHeld);
     }
-    contended(
-        &mut client,
-        proto::AcquireRequest {
-            request_id: vec![8; 16].into(),
-            attempt: 9,
-            ..long_lease_request("orders/42")
-        },
-    )
-    .await;
+
+    contended(&mut client, numbered_attempt("orders/42", &[8; 16], 9)).await;
     contended(&mut client, request(4)).await;
+
     assert_eq!(release(&mut client, &newest.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
 }

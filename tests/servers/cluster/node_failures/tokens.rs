@@ -52,6 +52,7 @@ impl TokenOutcomes {
             "token {token} for a request that was sent when {before} had been received"
         );
         self.highest = self.highest.max(token);
+
         // A response delayed past its lease can arrive after a later grant. Its holder can detect
         // that it has expired.
         if still_valid {
@@ -79,11 +80,12 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
         token: token.into(),
         ..request_for(&format!("orders/{name}"))
     };
+
     let before = history.lock().unwrap().highest;
     let sent = Instant::now();
-    let answer = client.acquire(request).await;
-    let grant = match answer {
-        Ok(answer) => match answer.into_inner().outcome.unwrap() {
+    let response = client.acquire(request).await;
+    let grant = match response {
+        Ok(response) => match response.into_inner().outcome.unwrap() {
             acquire_response::Outcome::Granted(grant) => grant,
             acquire_response::Outcome::Contended(_) => {
                 history.lock().unwrap().contended += 1;
@@ -97,16 +99,17 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
             {
                 let mut history = history.lock().unwrap();
                 // Either the proxy returned the error, or the proxy was gone.
-                *if status.code() == Code::Unavailable && is_from_proxy {
-                    &mut history.unavailable
+                if status.code() == Code::Unavailable && is_from_proxy {
+                    history.unavailable += 1;
                 } else {
-                    &mut history.lost
-                } += 1;
+                    history.lost += 1;
+                }
             }
             sleep(Duration::from_millis(rng.random_range(1..20))).await;
             return;
         }
     };
+
     let ends = sent + std_duration(grant.served_for) + std_duration(grant.validity);
     {
         let mut history = history.lock().unwrap();
@@ -114,20 +117,21 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
             Fencing::FencingToken(token) => {
                 history.granted(name, *token, before, ends > Instant::now())
             }
-            Fencing::NoToken(why) => {
+            Fencing::NoToken(no_token) => {
                 assert!(
                     !required,
                     "granted without a token ({}) where one was required",
-                    why.reason
+                    no_token.reason
                 );
                 history.without_token += 1;
             }
         }
     }
+
     // Some are left to expire.
     if rng.random_ratio(199, 200) {
         let request = proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
-        // Through any proxy. One that is not there is no matter: the lease expires.
+        // Release through any proxy. If that proxy is down, the lease expires.
         let mut client = clients.lock().unwrap()[rng.random_range(0..PROXIES)].clone();
         let _ = client.release(request).await;
     }
@@ -147,7 +151,8 @@ async fn replace_proxy(
     } else {
         proxies[index].process.kill();
     }
-    proxies[index] = Proxy::start(cluster, &[]).await;
+
+    proxies[index] = cluster.proxy().start().await;
     clients.lock().unwrap()[index] = lazy_client(&proxies[index]);
 }
 
@@ -165,19 +170,21 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
     let wanted: usize =
         std::env::var("GRANTS").ok().map_or(2_000, |grants| grants.parse().unwrap());
     let mut rng = seeded_rng();
-    let mut cluster = Cluster::start(5).with_counter_server();
+    let mut cluster = Deployment::nodes(5).counter_server().patient().bootstrap().await;
     let mut proxies = Vec::new();
     for _ in 0..PROXIES {
-        proxies.push(Proxy::start(&cluster, &[]).await);
+        proxies.push(cluster.proxy().start().await);
     }
+
     let clients: ProxyClients = Arc::new(Mutex::new(proxies.iter().map(lazy_client).collect()));
     let history = Arc::new(Mutex::new(TokenOutcomes::default()));
     let started = Instant::now();
 
     let callers: Vec<_> = (0..CALLERS)
         .map(|_| {
-            let (clients, history, mut rng) =
-                (clients.clone(), history.clone(), StdRng::seed_from_u64(rng.random()));
+            let clients = clients.clone();
+            let history = history.clone();
+            let mut rng = StdRng::seed_from_u64(rng.random());
             tokio::spawn(async move {
                 while history.lock().unwrap().grants() < wanted {
                     run_one_cycle(&mut rng, &clients, &history).await;
@@ -188,7 +195,8 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
 
     // Spread over the whole run: each follows when there has been some progress since the last one.
     let events = (wanted / 500).clamp(16, 100);
-    let (mut counter_restarts, mut proxy_restarts) = (0, 0);
+    let mut counter_restarts = 0;
+    let mut proxy_restarts = 0;
     for event in 1..events {
         until("progress", || async {
             let failed = callers
@@ -197,6 +205,7 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
             (failed || history.lock().unwrap().grants() >= wanted * event / events).then_some(())
         })
         .await;
+
         if event % 2 == 0 {
             restart_counter(&mut rng, &mut cluster).await;
             counter_restarts += 1;
@@ -205,6 +214,7 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
             proxy_restarts += 1;
         }
     }
+
     for caller in callers {
         caller.await.unwrap();
     }
@@ -220,9 +230,11 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
         history.contended,
         history.highest,
     );
+
     assert!(history.grants() >= wanted);
-    assert!(history.unavailable > 0, "the counter was missed");
+    assert!(history.unavailable > 0, "no request failed during a counter outage");
     assert!(history.newest.len() > NAMES / 2);
+
     // Compare with the value that the counter has stored.
     let stored = cluster.counter().cli(&["GET", "redlockd:fence:counter"]);
     let counter: u64 = stored

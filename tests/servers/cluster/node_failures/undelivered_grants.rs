@@ -24,15 +24,16 @@ async fn connect(proxy: &Proxy) -> ZeroWindowConnection {
     let stream = TcpStream::connect(proxy.grpc).await.unwrap();
     let (requests, mut connection) =
         h2::client::Builder::new().initial_window_size(0).handshake(stream).await.unwrap();
-    let (room, asked) = oneshot::channel();
+
+    let (open_window, opened) = oneshot::channel();
     let connection = tokio::spawn(async move {
         tokio::select! {
             ended = &mut connection => return ended,
-            asked = asked => if asked.is_ok() { connection.set_initial_window_size(65_535)? },
+            opened = opened => if opened.is_ok() { connection.set_initial_window_size(65_535)? },
         }
         connection.await
     });
-    ZeroWindowConnection { requests, connection, open_window: room }
+    ZeroWindowConnection { requests, connection, open_window }
 }
 
 /// Sends an `Acquire` request on a new stream.
@@ -46,11 +47,13 @@ async fn send(
         .header("te", "trailers")
         .body(())
         .unwrap();
+
     let message = long_lease_request(name).encode_to_vec();
     let mut body = BytesMut::new();
     body.put_u8(0);
     body.put_u32(u32::try_from(message.len()).unwrap());
     body.put_slice(&message);
+
     let (response, mut sender) =
         requests.clone().ready().await.unwrap().send_request(head, false).unwrap();
     sender.send_data(body.freeze(), true).unwrap();
@@ -64,14 +67,13 @@ struct DeliveryFixture {
 
 impl DeliveryFixture {
     async fn set_up() -> Self {
-        let cluster = Cluster::start(5);
-        let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-        warm_up(&proxy).await;
+        let cluster = Deployment::nodes(5).patient().bootstrap().await;
+        let proxy = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
         Self { cluster, proxy }
     }
 
     async fn abandoned(&self) -> f64 {
-        self.proxy.metric("redlock_attempts_total{outcome=\"abandoned\"}").await
+        self.proxy.metric(ABANDONED_ATTEMPTS).await
     }
 
     fn leases(&self) -> usize {
@@ -93,6 +95,7 @@ impl DeliveryFixture {
             assert!(!response.headers().contains_key("grpc-status"), "{response:?}");
             streams.push((response.into_body(), sender));
         }
+
         self.proxy.idle().await;
         until("the leases to be stored", || async { (self.leases() == count).then_some(()) }).await;
         streams
@@ -101,71 +104,79 @@ impl DeliveryFixture {
 
 #[tokio::test]
 async fn unsent_grants_are_released_when_the_stream_is_reset() {
-    let scene = DeliveryFixture::set_up().await;
-    let narrow = connect(&scene.proxy).await;
-    let mut streams = scene.acquire_undelivered(&narrow.requests, 50).await;
+    let fixture = DeliveryFixture::set_up().await;
+    let stalled = connect(&fixture.proxy).await;
+    let mut streams = fixture.acquire_undelivered(&stalled.requests, 50).await;
+
     // Reset half of the streams. The other leases must remain.
     for (_, sender) in &mut streams[..25] {
         sender.send_reset(Reason::CANCEL);
     }
-    until("25 to be taken back", || async {
-        (scene.abandoned().await == 25.0 && scene.leases() == 25).then_some(())
+    until("25 leases to be released", || async {
+        (fixture.abandoned().await == 25.0 && fixture.leases() == 25).then_some(())
     })
     .await;
-    scene.proxy.idle().await;
-    let kept = scene.cluster.nodes[0].keys();
+    fixture.proxy.idle().await;
+    let kept = fixture.cluster.nodes[0].keys();
     assert!((25..50).all(|number| kept.contains(&format!("lock:orders/{number}"))), "{kept:?}");
+
     drop(streams);
-    until("the others too", || async { (scene.abandoned().await == 50.0).then_some(()) }).await;
-    scene.cluster.wait_for_no_keys().await;
+    fixture.proxy.wait_for_metric(ABANDONED_ATTEMPTS, 50).await;
+    fixture.cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn unsent_grants_are_released_when_the_connection_closes() {
-    let scene = DeliveryFixture::set_up().await;
-    let narrow = connect(&scene.proxy).await;
-    let streams = scene.acquire_undelivered(&narrow.requests, 20).await;
+    let fixture = DeliveryFixture::set_up().await;
+    let stalled = connect(&fixture.proxy).await;
+    let streams = fixture.acquire_undelivered(&stalled.requests, 20).await;
+
     // Aborting the task drops the socket without a GOAWAY.
-    narrow.connection.abort();
-    let _ = narrow.connection.await;
-    until("all to be taken back", || async { (scene.abandoned().await == 20.0).then_some(()) })
-        .await;
-    scene.cluster.wait_for_no_keys().await;
-    scene.proxy.idle().await;
+    stalled.connection.abort();
+    let _ = stalled.connection.await;
+
+    fixture.proxy.wait_for_metric(ABANDONED_ATTEMPTS, 20).await;
+    fixture.cluster.wait_for_no_keys().await;
+    fixture.proxy.idle().await;
     drop(streams);
 }
 
 #[tokio::test]
 async fn grants_that_are_sent_late_stay_held() {
-    let scene = DeliveryFixture::set_up().await;
-    let narrow = connect(&scene.proxy).await;
-    let streams = scene.acquire_undelivered(&narrow.requests, 20).await;
-    narrow.open_window.send(()).unwrap();
+    let fixture = DeliveryFixture::set_up().await;
+    let stalled = connect(&fixture.proxy).await;
+    let streams = fixture.acquire_undelivered(&stalled.requests, 20).await;
+
+    stalled.open_window.send(()).unwrap();
     let mut leases = Vec::new();
     for (mut body, sender) in streams {
-        let mut answer = BytesMut::new();
+        let mut response = BytesMut::new();
         while let Some(data) = body.data().await {
             let data = data.unwrap();
             body.flow_control().release_capacity(data.len()).unwrap();
-            answer.put(data);
+            response.put(data);
         }
         let trailers = body.trailers().await.unwrap().unwrap();
         assert_eq!(trailers["grpc-status"], "0");
-        let answer = proto::AcquireResponse::decode(&answer[5..]).unwrap();
-        let Some(acquire_response::Outcome::Granted(grant)) = answer.outcome else {
-            panic!("{answer:?}")
+
+        let response = proto::AcquireResponse::decode(&response[5..]).unwrap();
+        let Some(acquire_response::Outcome::Granted(grant)) = response.outcome else {
+            panic!("{response:?}")
         };
         leases.push(grant.lock_id);
         drop(sender);
     }
+
     // Once a grant has been sent, a disconnect must not release it.
-    narrow.connection.abort();
-    let _ = narrow.connection.await;
-    scene.proxy.idle().await;
-    assert_eq!((scene.abandoned().await, scene.leases()), (0.0, 20));
-    let mut client = scene.proxy.client().await;
+    stalled.connection.abort();
+    let _ = stalled.connection.await;
+    fixture.proxy.idle().await;
+    assert_eq!(fixture.abandoned().await, 0.0);
+    assert_eq!(fixture.leases(), 20);
+
+    let mut client = fixture.proxy.client().await;
     for lock_id in leases {
         assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released);
     }
-    scene.cluster.wait_for_no_keys().await;
+    fixture.cluster.wait_for_no_keys().await;
 }

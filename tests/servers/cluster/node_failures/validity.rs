@@ -65,10 +65,11 @@ fn margins(cluster: &Cluster, samples: &[LeaseSample]) -> Vec<f64> {
         .iter()
         .map(|node| node.cli(&args).lines().map(|line| line.parse().unwrap()).collect())
         .collect();
+
     let quorum = cluster.nodes.len() / 2 + 1;
     let mut margins: Vec<f64> = (0..samples.len())
         .map(|index| {
-            // -2: not there.
+            // A missing key has the expiry time -2.
             let mut on_nodes: Vec<f64> = ends.iter().map(|node| node[index]).collect();
             on_nodes.sort_by(|a, b| b.total_cmp(a));
             on_nodes[quorum - 1] - samples[index].lease_ends
@@ -79,14 +80,15 @@ fn margins(cluster: &Cluster, samples: &[LeaseSample]) -> Vec<f64> {
 }
 
 fn assert_margins(what: &str, margins: &[f64]) {
-    let (least, median, most) =
-        (margins[0], margins[margins.len() / 2], margins[margins.len() - 1]);
+    let least = margins[0];
+    let median = margins[margins.len() / 2];
+    let most = margins[margins.len() - 1];
     println!(
         "{what}: keys outlive {} leases by {least:.2} ms at least, {median:.2} in the middle, {most:.2} at most",
         margins.len()
     );
-    // A millisecond for the servers' rounding to whole ones is what the drift allowance covers
-    // twice.
+
+    // The drift allowance covers the servers' rounding to whole milliseconds.
     assert!(least >= 0.0, "a lease ends {} ms after its keys", -least);
 }
 
@@ -99,14 +101,9 @@ async fn check_all(
     let mut checked = Vec::new();
     for sample in samples {
         let sent = Instant::now();
-        let answer = client
-            .check(proto::CheckRequest { lock_id: sample.lock_id.clone() })
-            .await
-            .unwrap()
-            .into_inner();
-        let Some(proto::check_response::Outcome::Held(held)) = answer.outcome else {
-            panic!("{answer:?}")
-        };
+        let outcome = check(client, &sample.lock_id).await;
+        let proto::check_response::Outcome::Held(held) = outcome else { panic!("{outcome:?}") };
+
         let name = sample.key.strip_prefix("lock:").unwrap();
         checked.push(LeaseSample::new(
             name,
@@ -131,15 +128,9 @@ async fn renew_all(
     for sample in samples {
         let sent = Instant::now();
         let ttl = rng.random_range(1_000..280_000);
-        let request = proto::RenewRequest {
-            lock_id: sample.lock_id.clone(),
-            ttl: millis(ttl),
-            ..Default::default()
-        };
-        let answer = client.renew(request).await.unwrap().into_inner();
-        let Some(proto::renew_response::Outcome::Renewed(lease)) = answer.outcome else {
-            panic!("{answer:?}")
-        };
+        let outcome = renew(client, &sample.lock_id, millis(ttl)).await;
+        let proto::renew_response::Outcome::Renewed(lease) = outcome else { panic!("{outcome:?}") };
+
         let name = sample.key.strip_prefix("lock:").unwrap();
         renewed.push(LeaseSample::new(
             name,
@@ -156,16 +147,17 @@ async fn renew_all(
 #[tokio::test]
 async fn validity_ends_before_the_keys_expire() {
     let mut rng = seeded_rng();
-    let cluster = Cluster::start(5);
-    let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = proxy_behind(&gates, &NO_TIMEOUTS).await;
+    let (cluster, gates) = gated_cluster(5).await;
+    let proxy = proxy_behind(&cluster, &gates, &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let clocks = ClockAnchor::read();
 
     // Delay some votes, so that the validity has elapsed time to account for.
-    let (mut samples, mut held_back) = (Vec::new(), 0);
+    let mut samples = Vec::new();
+    let mut held_back = 0;
     for number in 0..300 {
-        let (name, ttl) = (format!("orders/{number}"), rng.random_range(200_000..280_000));
+        let name = format!("orders/{number}");
+        let ttl = rng.random_range(200_000..280_000);
         if rng.random_ratio(1, 3) {
             held_back += 1;
             let hold =
@@ -178,6 +170,7 @@ async fn validity_ends_before_the_keys_expire() {
                 gates.iter().for_each(FaultGate::open);
             });
         }
+
         let request = proto::AcquireRequest { ttl: millis(ttl), ..request_for(&name) };
         let sent = Instant::now();
         let grant = granted(&mut client, request).await;
@@ -190,6 +183,7 @@ async fn validity_ends_before_the_keys_expire() {
             grant.lock_id,
         ));
     }
+
     assert!(held_back > 50);
     // The unsent SETs of the last grants are no part of any quorum that counted.
     assert_margins("granted", &margins(&cluster, &samples));
@@ -202,8 +196,9 @@ async fn validity_ends_before_the_keys_expire() {
     let renewed = renew_all(&mut client, &samples, clocks, &mut rng).await;
     assert_margins("renewed", &margins(&cluster, &renewed));
     for (before, after) in samples.iter().zip(&renewed) {
-        assert!(after.key == before.key);
+        assert_eq!(after.key, before.key);
     }
+
     for sample in samples {
         assert_eq!(release(&mut client, &sample.lock_id).await, ReleaseOutcome::Released);
     }
@@ -213,15 +208,16 @@ async fn validity_ends_before_the_keys_expire() {
 /// Repeats the check as an operator would, by running `PTTL` right after each grant.
 #[tokio::test]
 async fn redis_cli_sees_keys_that_live_longer_than_their_leases() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
-    warm_up(&proxy).await;
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let proxy = start_warm(cluster.proxy().flags(&NO_TIMEOUTS)).await;
     let mut client = proxy.client().await;
+
     for number in 0..20 {
         let name = format!("orders/{number}");
         let sent = Instant::now();
         let grant = granted(&mut client, long_lease_request(&name)).await;
         let ends = sent + std_duration(grant.served_for) + std_duration(grant.validity);
+
         let outlive = cluster.nodes.iter().filter(|node| {
             let left: i64 = node.cli(&["PTTL", &format!("lock:{name}")]).parse().unwrap();
             // The key had this left at some moment before now.
