@@ -14,9 +14,9 @@ async fn wait_for_resync(proxy: &Proxy, node: usize) {
 #[tokio::test]
 async fn a_resync_neither_creates_nor_deletes_foreign_keys() {
     for nodes in [3, 5] {
-        let mut cluster = Cluster::start(nodes);
+        let mut cluster = Deployment::nodes(nodes).patient().bootstrap().await;
         let mut expected = Vec::from_iter(cluster.nodes.iter().map(ForeignKeys::write));
-        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let proxy = cluster.proxy().start().await;
 
         cluster.nodes[0].restart_empty();
         expected[0] = ForeignKeys::default();
@@ -34,16 +34,17 @@ async fn a_resync_neither_creates_nor_deletes_foreign_keys() {
 
 #[tokio::test]
 async fn foreign_keys_are_neither_listed_nor_revoked() {
-    let cluster = Cluster::start(1);
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
     let keys = ForeignKeys::write(&cluster.nodes[0]);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let proxy = cluster.proxy().start().await;
     assert_eq!(run(&proxy, &["acquire", "orders", "--ttl", "5m"]).code, 0);
 
     let page = until("the status page to show the lock", || async {
         Some(proxy.http_get("/locks.json").await.1).filter(|page| page.contains("orders"))
     });
     for listing in [page.await, run(&proxy, &["list"]).stdout] {
-        assert!(listing.contains("orders") && !listing.contains(MARK), "{listing}");
+        assert_contains(&listing, &["orders"]);
+        assert!(!listing.contains(MARK), "{listing}");
     }
 
     for name in ["application/hex", "application/hex/permanent"] {
@@ -57,8 +58,8 @@ async fn foreign_keys_are_neither_listed_nor_revoked() {
 async fn check_counts_foreign_keys_without_their_names() {
     let node = Redis::start(&DURABLE);
     let check = || {
-        let args = ["check", "--nodes-urls", &node.url(), "--nodes-on-data-loss", "resume"];
-        CommandOutput::from(redlockd().args(args).args(["-o", "json"]).output().unwrap())
+        let args = ["check", "--nodes-urls", &node.url(), "-o", "json"];
+        CommandOutput::from(redlockd().args(args).args(RESUME).output().unwrap())
     };
     assert!(!check().stdout.contains("foreign-keys"));
 
@@ -68,6 +69,7 @@ async fn check_counts_foreign_keys_without_their_names() {
         Some(check()).filter(|it| it.stdout.contains("foreign-keys"))
     })
     .await;
+
     assert_contains(&checked.stdout, &["at least 20 of the keys"]);
     assert!(!checked.stdout.contains(MARK), "{}", checked.stdout);
     assert_eq!(checked.code, 0, "{}", checked.stdout);

@@ -1,4 +1,5 @@
 //! Tests of the ways to connect to a node: TLS, ACL users, passwords, Unix sockets and databases.
+
 use crate::support::certificates::Certificates;
 use crate::support::*;
 use redlockd::proto::{self, AcquireRequest, LockMode, NodeState, ReleaseOutcome, WatchEventKind};
@@ -37,7 +38,7 @@ const LOCK_ACL: [&str; 31] = [
     "+pubsub|numsub",
     "+scan",
 ];
-const FENCE_ACL: [&str; 11] = [
+const COUNTER_ACL: [&str; 11] = [
     "on",
     ">hush",
     "resetkeys",
@@ -51,64 +52,55 @@ const FENCE_ACL: [&str; 11] = [
     "+set",
 ];
 
+/// Applies ACL `rules` to the user `proxy`.
+fn set_acl(server: &Redis, rules: &[&str]) {
+    assert_eq!(server.cli(&[&["ACL", "SETUSER", "proxy"], rules].concat()), "OK");
+}
+
+/// Returns the URL that logs in to `server` as the user `proxy`.
+fn acl_url(server: &Redis) -> String {
+    format!("redis://proxy:hush@{}", server.address())
+}
+
 /// Exercises acquire, renew, get, list, release, shared locks, waiting and watching through the
 /// proxy.
 async fn exercise_all_operations(proxy: &Proxy) {
     let mut client = proxy.client().await;
     let first = granted(&mut client, request_for("a")).await;
     contended(&mut client, request_for("a")).await;
-    let lock_id = first.lock_id.clone();
-    let renewal = redlockd::proto::RenewRequest {
-        lock_id: lock_id.clone(),
-        ttl: seconds(20),
-        ..Default::default()
-    };
-    let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
-    assert!(matches!(renewed, redlockd::proto::renew_response::Outcome::Renewed(_)));
-    let held = client
-        .get(redlockd::proto::GetRequest { name: "a".to_owned(), ..Default::default() })
-        .await
-        .unwrap()
-        .into_inner();
-    assert!(matches!(held.state, Some(redlockd::proto::get_response::State::Held(_))), "{held:?}");
-    let listed = client.list(redlockd::proto::ListRequest::default()).await.unwrap().into_inner();
+    let renewed = renew(&mut client, &first.lock_id, seconds(20)).await;
+    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)));
+
+    let held = get(&mut client, "a").await;
+    assert!(matches!(held.state, Some(proto::get_response::State::Held(_))), "{held:?}");
+    let listed = client.list(proto::ListRequest::default()).await.unwrap().into_inner();
     assert_eq!(listed.locks.iter().map(|lock| lock.name.as_str()).collect::<Vec<_>>(), ["a"]);
-    assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released);
-    let shared = granted(
-        &mut client,
-        redlockd::proto::AcquireRequest { mode: LockMode::Shared.into(), ..request_for("a") },
-    )
-    .await;
+    assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::Released);
+
+    let request = AcquireRequest { mode: LockMode::Shared.into(), ..request_for("a") };
+    let shared = granted(&mut client, request).await;
     contended(&mut client, request_for("a")).await;
-    let renewal = redlockd::proto::RenewRequest {
-        lock_id: shared.lock_id.clone(),
-        ttl: seconds(20),
-        ..Default::default()
-    };
-    let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
-    assert!(matches!(renewed, redlockd::proto::renew_response::Outcome::Renewed(_)));
+    let renewed = renew(&mut client, &shared.lock_id, seconds(20)).await;
+    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)));
     assert_eq!(release(&mut client, &shared.lock_id).await, ReleaseOutcome::Released);
+
     let second = granted(&mut client, request_for("a")).await;
     assert!(token(&second) > token(&first));
-    let mut events =
-        client.watch(redlockd::proto::WatchRequest::default()).await.unwrap().into_inner();
+    let mut events = client.watch(proto::WatchRequest::default()).await.unwrap().into_inner();
     let mut event = async || events.message().await.unwrap().unwrap().kind();
     while event().await != WatchEventKind::Complete {}
+
     let waiter = tokio::spawn({
         let mut client = client.clone();
-        async move {
-            granted(
-                &mut client,
-                redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("a") },
-            )
-            .await
-        }
+        let request = AcquireRequest { wait: seconds(60), ..request_for("a") };
+        async move { granted(&mut client, request).await }
     });
-    until("every node to be listened to", || async {
+    until("a subscription on every node", || async {
         let nodes = proxy.nodes().await.nodes.len() - 1;
         (proxy.metric_sum("redlock_node_listening", "").await == nodes as f64).then_some(())
     })
     .await;
+
     assert_eq!(release(&mut client, &second.lock_id).await, ReleaseOutcome::Released);
     waiter.await.unwrap();
     // The lock is granted, not handed over, if the waiter had an attempt in flight at the release.
@@ -118,42 +110,39 @@ async fn exercise_all_operations(proxy: &Proxy) {
 
 #[tokio::test]
 async fn the_documented_acl_permissions_are_sufficient() {
-    let cluster = Cluster::start(3).with_counter_server();
+    let cluster = Deployment::nodes(3).counter_server().patient().without_bootstrap();
     for node in &cluster.nodes {
-        node.cli(&[&["ACL", "SETUSER", "proxy"], LOCK_ACL.as_slice(), &["+time"]].concat());
+        set_acl(node, &[LOCK_ACL.as_slice(), &["+time"]].concat());
     }
-    cluster
-        .counter()
-        .cli(&[&["ACL", "SETUSER", "proxy"], FENCE_ACL.as_slice(), &["+time"]].concat());
-    let urls: Vec<String> =
-        cluster.nodes.iter().map(|node| format!("redis://proxy:hush@{}", node.address())).collect();
-    let fence = format!("redis://proxy:hush@{}", cluster.counter().address());
-    let proxy = Proxy::start_unready(&urls, &fence, &[]).await;
-    proxy.ready().await;
+    set_acl(cluster.counter(), &[COUNTER_ACL.as_slice(), &["+time"]].concat());
+
+    let urls = Vec::from_iter(cluster.nodes.iter().map(acl_url));
+    let builder = cluster.proxy().urls(&urls).counter_url(&acl_url(cluster.counter()));
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
     exercise_all_operations(&proxy).await;
+
     assert!(!proxy.log().contains("hush"), "{}", proxy.log());
-    assert!(
-        proxy
-            .nodes()
-            .await
-            .nodes
-            .iter()
-            .all(|node| !node.node.contains("hush") && node.state() == NodeState::Up)
-    );
+    for node in proxy.nodes().await.nodes {
+        assert!(!node.node.contains("hush"), "{node:?}");
+        assert_eq!(node.state(), NodeState::Up, "{node:?}");
+    }
 }
 
 #[tokio::test]
 async fn a_missing_permission_returns_unavailable_and_names_the_node() {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
     for node in &cluster.nodes[..2] {
         node.cli(&["ACL", "SETUSER", "default", "-set"]);
     }
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
+    let proxy = cluster.proxy().spawn().await;
+
     let status = until("both nodes to refuse the command", || async {
         let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
         (status.message().matches("error from the server").count() == 2).then_some(status)
     })
     .await;
+
     assert_eq!(status.code(), tonic::Code::Unavailable);
     for node in &cluster.nodes[..2] {
         let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
@@ -163,6 +152,7 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
             "{line}"
         );
     }
+
     cluster.wait_for_no_keys().await;
 }
 
@@ -176,22 +166,20 @@ async fn readiness_follows_permissions(
     let mut client = proxy.client().await;
     for (index, removal) in removals.iter().enumerate() {
         proxy.ready().await;
-        server.cli(&[&["ACL", "SETUSER", "proxy"], *removal].concat());
+        set_acl(server, removal);
         // A new name makes the quorum counter initialize a bucket.
         acquire_error(&mut client, request_for(&format!("refused/{index}"))).await;
         until(&format!("{removal:?} to fail the readiness"), || async {
             (proxy.http_get("/readyz").await.0 == 503).then_some(())
         })
         .await;
-        server.cli(&[&["ACL", "SETUSER", "proxy"], rules].concat());
+
+        set_acl(server, rules);
     }
+
     proxy.ready().await;
     // A counter that could not store its token blocks may have to wait for the next one.
-    granted(
-        &mut client,
-        redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("granted") },
-    )
-    .await;
+    granted(&mut client, AcquireRequest { wait: seconds(60), ..request_for("granted") }).await;
 }
 
 const FREQUENT_PROBES: [&str; 2] = ["--nodes-probe-interval", "50ms"];
@@ -200,14 +188,11 @@ const FREQUENT_PROBES: [&str; 2] = ["--nodes-probe-interval", "50ms"];
 async fn readiness_needs_the_lock_prefix_and_the_commands_of_the_quorum_counter() {
     let node = Redis::start(&[]);
     let rules = [LOCK_ACL.as_slice(), &["+time", "+hget", "+hset", "+hincrby", "+hscan"]].concat();
-    node.cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
-    let flags = [["--fencing-counter", "quorum"], FREQUENT_PROBES].concat();
-    let proxy = Proxy::start_without_counter_server(
-        &[format!("redis://proxy:hush@{}", node.address())],
-        &flags,
-    )
-    .await;
-    proxy.ready().await;
+    set_acl(&node, &rules);
+    let builder = Proxy::builder().urls(&[acl_url(&node)]).patient().flags(&FREQUENT_PROBES);
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
+
     let base = || node.cli(&["HGET", "redlockd:fence:buckets", "base"]);
     let before = base();
     readiness_follows_permissions(
@@ -217,17 +202,19 @@ async fn readiness_needs_the_lock_prefix_and_the_commands_of_the_quorum_counter(
         &[&["-hget"], &["-hincrby"], &["-hset"], &["resetkeys", "~redlockd:*"]],
     )
     .await;
+
     assert_eq!(base(), before);
     assert_eq!(node.cli(&["KEYS", "*trial"]).trim(), "");
 }
 
 #[tokio::test]
 async fn readiness_needs_the_commands_of_the_designated_counter() {
-    let (cluster, rules) =
-        (Cluster::start(1).with_counter_server(), [FENCE_ACL.as_slice(), &["+time"]].concat());
-    cluster.counter().cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
-    let fence = format!("redis://proxy:hush@{}", cluster.counter().address());
-    let proxy = Proxy::start_unready(&cluster.urls(), &fence, &FREQUENT_PROBES).await;
+    let cluster = Deployment::nodes(1).counter_server().patient().bootstrap().await;
+    let rules = [COUNTER_ACL.as_slice(), &["+time"]].concat();
+    set_acl(cluster.counter(), &rules);
+    let counter_url = acl_url(cluster.counter());
+    let proxy = cluster.proxy().counter_url(&counter_url).flags(&FREQUENT_PROBES).start().await;
+
     readiness_follows_permissions(&proxy, cluster.counter(), &rules, &[&["-set"], &["-get"]]).await;
 }
 
@@ -236,25 +223,30 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
     let options = ["--requirepass", "hush"];
     let nodes: Vec<Redis> =
         (0..3).map(|_| Redis::start_with_client(&options, &["-a", "hush"])).collect();
-    let fence = Redis::start_with_client(&options, &["-a", "hush"]);
-    let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
+    let counter = Redis::start_with_client(&options, &["-a", "hush"]);
+
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "hush\n").unwrap();
     let path = file.path().to_str().unwrap();
     let flags = ["--nodes-password-file", path, "--fencing-password-file", path];
-    let proxy = Proxy::start_unready(&urls, &fence.url(), &flags).await;
-    proxy.ready().await;
+    let Deployment { cluster, proxy } = Deployment::on(nodes)
+        .patient()
+        .flags(&["--fencing-url", &counter.url()])
+        .flags(&flags)
+        .start()
+        .await;
     exercise_all_operations(&proxy).await;
 
     std::fs::write(file.path(), "hush \n").unwrap();
-    let proxy = Proxy::start_unready(&urls, &fence.url(), &flags).await;
+    let proxy = cluster.proxy().spawn().await;
     let status = until("the nodes to refuse the password", || async {
         let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
         (!status.message().contains("not connected yet")).then_some(status)
     })
     .await;
+
     assert_eq!(status.code(), tonic::Code::Unavailable);
-    for node in &nodes {
+    for node in &cluster.nodes {
         let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
         assert_contains(line, &["auth", "whitespace"]);
         assert!(!line.contains("hush"), "{line}");
@@ -264,19 +256,21 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
 /// Follows "Rotating a password" in `docs/operations.md`.
 #[tokio::test]
 async fn a_password_rotation_loses_no_lease() {
-    let cluster = Cluster::start(3).with_counter_server();
+    let cluster = Deployment::nodes(3).counter_server().patient().bootstrap().await;
     let servers = || cluster.nodes.iter().chain([cluster.counter()]);
     let on_all = |command: &str| {
         let words: Vec<&str> = command.split(' ').collect();
         servers().map(|server| server.cli(&words)).collect::<Vec<_>>()
     };
     assert_eq!(on_all("ACL SETUSER proxy on >old ~* &* +@all"), ["OK"; 4]);
+
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "old\n").unwrap();
     let path = file.path().to_str().unwrap();
     let users = ["--nodes-username", "proxy", "--fencing-username", "proxy"];
     let files = ["--nodes-password-file", path, "--fencing-password-file", path];
-    let proxy = Proxy::start_all_voting(&cluster, &[users, files].concat()).await;
+    let proxy = cluster.proxy().flags(&users).flags(&files).start().await;
+
     let mut client = proxy.client().await;
     let request = AcquireRequest { ttl: seconds(200), ..request_for("held") };
     let held = granted(&mut client, request).await;
@@ -290,7 +284,7 @@ async fn a_password_rotation_loses_no_lease() {
         client.clone().acquire(request_for("other")).await.ok()
     })
     .await;
-    wait_for_voting(&proxy, 3).await;
+    proxy.wait_for_voting(3).await;
     let renewed = renew(&mut client, &held.lock_id, seconds(200)).await;
     assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
 }
@@ -299,18 +293,22 @@ async fn a_password_rotation_loses_no_lease() {
 async fn unix_sockets_and_database_numbers_work() {
     let nodes: Vec<Redis> =
         (0..3).map(|_| Redis::start(&["--unixsocket", "s", "--unixsocketperm", "700"])).collect();
-    let fence = Redis::start(&[]);
+    let counter = Redis::start(&[]);
     let urls: Vec<String> = nodes
         .iter()
         .map(|node| format!("redis+unix://{}?db=3", node.directory().join("s").display()))
         .collect();
-    let proxy = Proxy::start_unready(&urls, &format!("{}/2", fence.url()), &[]).await;
-    proxy.ready().await;
+
+    let builder =
+        Proxy::builder().urls(&urls).counter_url(&format!("{}/2", counter.url())).patient();
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
     exercise_all_operations(&proxy).await;
+
     let held =
         nodes.iter().filter(|node| node.cli(&["-n", "3", "KEYS", "lock:*"]) == "lock:a").count();
     assert!(held >= 2, "the lock is in database 3 of {held} nodes");
-    assert!(fence.cli(&["-n", "2", "KEYS", "*"]).contains("redlockd:fence:counter"));
+    assert!(counter.cli(&["-n", "2", "KEYS", "*"]).contains("redlockd:fence:counter"));
 }
 
 /// An extension trait that starts a TLS-only Redis server with the test certificates.
@@ -335,20 +333,23 @@ async fn tls_works_with_a_private_ca_and_a_client_certificate() {
     let files = Certificates::new();
     // The last server requires a client certificate.
     let servers: Vec<Redis> = ["no", "no", "yes"].map(|clients| files.server(clients)).into();
-    let fence = files.server("yes");
+    let counter = files.server("yes");
     let tls_url = |server: &Redis| format!("rediss://{}", server.address());
     let urls: Vec<String> = servers.iter().map(tls_url).collect();
+    let without_ca = Proxy::builder().urls(&urls).counter_url(&tls_url(&counter)).patient();
+
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.to_str().unwrap());
     let flags =
         ["--nodes-tls-ca-file", ca, "--nodes-tls-cert-file", cert, "--nodes-tls-key-file", key];
-    let proxy = Proxy::start_unready(&urls, &tls_url(&fence), &flags).await;
-    proxy.ready().await;
+    let with_ca = without_ca.clone().flags(&flags);
+    with_ca.bootstrap().await;
+    let proxy = with_ca.start().await;
     exercise_all_operations(&proxy).await;
     assert_eq!(proxy.nodes().await.voting, 3);
 
     // Without the CA, every server is rejected, and each node's status gives the reason.
-    let proxy = Proxy::start_unready(&urls, &tls_url(&fence), &[]).await;
-    let detail = until("the nodes to be refused", || async {
+    let proxy = without_ca.spawn().await;
+    let details = until("the nodes to be refused", || async {
         let nodes = proxy.nodes().await.nodes;
         let details: Vec<String> = nodes.into_iter().map(|node| node.detail).collect();
         details
@@ -357,5 +358,5 @@ async fn tls_works_with_a_private_ca_and_a_client_certificate() {
             .then_some(details)
     })
     .await;
-    assert_eq!(detail.len(), 4);
+    assert_eq!(details.len(), 4);
 }

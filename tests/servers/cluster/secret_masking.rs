@@ -43,6 +43,7 @@ async fn check_masks_a_truncated_password() {
 
         let CommandOutput { stdout, stderr, .. } = output.into();
         let text = stdout + &stderr;
-        assert!(text.contains("'***") && !text.contains("Tr0ub"), "{url}: {text}");
+        assert!(text.contains("'***"), "{url}: {text}");
+        assert!(!text.contains("Tr0ub"), "{url}: {text}");
     }
 }

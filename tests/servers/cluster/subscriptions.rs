@@ -10,12 +10,10 @@ use crate::support::*;
 
 type Events = Streaming<WatchResponse>;
 
+/// Starts a proxy for one empty server, which needs no bootstrap with [`RESUME`].
 async fn start_proxy(url: String, flags: &[&str]) -> Proxy {
-    let resume = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap", "wait"];
-    let flags = [&resume, flags, &["--nodes-timeout", "10s"]].concat();
-    let proxy = Proxy::start_without_counter_server(&[url], &flags).await;
-    proxy.ready().await;
-    proxy
+    let builder = Proxy::builder().urls(&[url]).patient().flags(&RESUME);
+    builder.flags(&["--nodes-timeout", "10s"]).flags(flags).start().await
 }
 
 async fn watch(proxy: &Proxy) -> Events {
@@ -44,6 +42,7 @@ async fn a_watch_reports_a_gap_and_follows_a_failover_behind_a_load_balancer() {
     let new = Redis::start(&["--replicaof", "127.0.0.1", &old.port.to_string()]);
     let balancer = FaultGate::in_front_of(old.port).await;
     until("the replica", || async { (new.info("master_link_status") == "up").then_some(()) }).await;
+
     let proxy = start_proxy(balancer.url(), &[]).await;
     let mut events = watch(&proxy).await;
     wait_for(&mut events, Kind::Complete).await;
@@ -57,7 +56,8 @@ async fn a_watch_reports_a_gap_and_follows_a_failover_behind_a_load_balancer() {
 
 #[tokio::test]
 async fn a_killed_subscription_does_not_move_to_another_server() {
-    let [primary, other] = [(); 2].map(|()| Redis::start(&[]));
+    let primary = Redis::start(&[]);
+    let other = Redis::start(&[]);
     let balancer = FaultGate::in_front_of(primary.port).await;
     let proxy = start_proxy(balancer.url(), &[]).await;
     let mut events = watch(&proxy).await;
@@ -66,7 +66,7 @@ async fn a_killed_subscription_does_not_move_to_another_server() {
     balancer.redirect_new_connections_to(other.port);
     primary.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     wait_for(&mut events, Kind::Gap).await;
-    until("the refusal", || async { proxy.log().find("reached another Redis server") }).await;
+    proxy.wait_for_log("reached another Redis server").await;
     assert_eq!(other.command_count("subscribe"), 0);
 
     balancer.redirect_new_connections_to(primary.port);
@@ -79,6 +79,7 @@ async fn a_subscription_does_not_resolve_the_hostname_again() {
     let redis = Redis::start(&[]);
     let resolver = FakeResolver::new();
     let mut proxy = start_proxy(format!("redis://localhost:{}", redis.port), &[]).await;
+
     proxy.process.kill();
     resolver.set_address("127.0.0.1");
     proxy.environment = resolver.environment();
@@ -96,6 +97,7 @@ async fn a_subscription_survives_rotations_to_odd_passwords_without_hello() {
     redis.cli(&["ACL", "SETUSER", "proxy", "on", ">first", "~*", "&*", "+@all"]);
     let file = redis.directory().join("password");
     std::fs::write(&file, "first").unwrap();
+
     let flags = ["--nodes-username", "proxy", "--nodes-password-file", file.to_str().unwrap()];
     let proxy = start_proxy(format!("{}/3", redis.url()), &flags).await;
     let mut events = watch(&proxy).await;
@@ -125,8 +127,9 @@ async fn a_refused_subscription_logs_no_password_at_any_level() {
 
     balancer.redirect_new_connections_to(quoting.port);
     let _events = watch(&proxy).await;
-    until("the refusal", || async { proxy.log().find("unknown command") }).await;
+    proxy.wait_for_log("unknown command").await;
 
     let log = proxy.log();
-    assert!(!log.contains("Tr0ub") && !log.contains(" fred::"), "{log}");
+    assert!(!log.contains("Tr0ub"), "{log}");
+    assert!(!log.contains(" fred::"), "{log}");
 }
