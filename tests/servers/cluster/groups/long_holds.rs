@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 
-const FLAGS: [&str; 4] = ["--limits-max-ttl", "3s", "--limits-default-ttl", "3s"];
+const THREE_SECOND_TTL: [&str; 4] = ["--limits-max-ttl", "3s", "--limits-default-ttl", "3s"];
 
 fn short_request() -> proto::AcquireRequest {
     proto::AcquireRequest { ttl: seconds(3), ..request_for("eu/report") }
@@ -22,6 +22,7 @@ async fn assert_hold_is_in_force(proxy: &Proxy) {
         }
     })
     .await;
+
     assert!(
         (22 * 3_600..=23 * 3_600).contains(&std_duration(refusal.hold_left).as_secs()),
         "{refusal:?}"
@@ -30,8 +31,10 @@ async fn assert_hold_is_in_force(proxy: &Proxy) {
 
 #[tokio::test]
 async fn a_hold_of_23_hours_survives_maintenance() {
-    let mut world = TwoGroups::new("");
-    let proxy = world.proxy(&FLAGS).await;
+    let flags = [&THREE_SECOND_TTL[..], &["--nodes-names", "n1,n2,n3"]].concat();
+    let mut groups = TwoGroups::bootstrap("", &flags).await;
+    let proxy = groups.start_proxy(&[]).await;
+
     let job = [
         "run",
         "eu/report",
@@ -46,13 +49,13 @@ async fn a_hold_of_23_hours_survives_maintenance() {
         "--",
         "true",
     ];
-    let ran: CommandOutput =
+    let output: CommandOutput =
         redlockd().env("REDLOCKD_SERVER", proxy.url()).args(job).output().unwrap().into();
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    assert_eq!(output.code, 0, "{}", output.stderr);
 
     for index in 0..3 {
-        world.home.nodes[index].restart_empty();
-        let node = &world.home.nodes[index];
+        groups.default.nodes[index].restart_empty();
+        let node = &groups.default.nodes[index];
         until("the node to store the hold", || async {
             node.pttl("eu/report").filter(|ms| *ms > 0)
         })
@@ -68,48 +71,46 @@ async fn a_hold_of_23_hours_survives_maintenance() {
         let changed = run(&proxy, &["nodes", "set", list]);
         assert_eq!(changed.code, 0, "{}", changed.stderr);
     }
-    world.home.nodes[0].kill();
+    groups.default.nodes[0].kill();
     assert_hold_is_in_force(&proxy).await;
 
     until("the migration", || async {
         (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(())
     })
     .await;
-    world.home.nodes[1..].iter().for_each(|node| drop(node.cli(&["DEL", "lock:eu/report"])));
+    groups.default.nodes[1..].iter().for_each(|node| drop(node.cli(&["DEL", "lock:eu/report"])));
     assert_hold_is_in_force(&proxy).await;
 
     assert_eq!(run(&proxy, &["revoke", "eu/report", "--now", "--reason", "run again"]).code, 0);
-    granted(
-        &mut proxy.client().await,
-        proto::AcquireRequest { wait: seconds(120), ..short_request() },
-    )
-    .await;
+    let request = proto::AcquireRequest { wait: seconds(120), ..short_request() };
+    granted(&mut proxy.client().await, request).await;
 }
 
 #[tokio::test]
 async fn a_migration_moves_the_holds_of_another_key_prefix() {
-    let world = TwoGroups::new("");
-    let other = world.proxy(&[&FLAGS[..], &["--nodes-key-prefix", "billing:"]].concat()).await;
-    granted(
-        &mut other.client().await,
-        proto::AcquireRequest {
-            mode: proto::LockMode::Hold.into(),
-            hold_for: seconds(3_600),
-            ..short_request()
-        },
-    )
-    .await;
+    let flags = [&THREE_SECOND_TTL[..], &["--nodes-key-prefix", "billing:"]].concat();
+    let groups = TwoGroups::bootstrap("", &flags).await;
+    let other = groups.start_proxy(&[]).await;
+
+    let request = proto::AcquireRequest {
+        mode: proto::LockMode::Hold.into(),
+        hold_for: seconds(3_600),
+        ..short_request()
+    };
+    granted(&mut other.client().await, request).await;
     let lists_prefix = |node: &Redis| node.cli(&["GET", "redlockd:member"]).contains("billing:");
     until("the prefix to be stored", || async {
-        world.home.nodes.iter().all(lists_prefix).then_some(())
+        groups.default.nodes.iter().all(lists_prefix).then_some(())
     })
     .await;
     drop(other);
-    let proxy = world.proxy(&FLAGS).await;
+
+    let proxy = groups.start_proxy(&["--nodes-key-prefix", "lock:"]).await;
     until("the migration", || async {
         (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(())
     })
     .await;
+
     let has_hold = |node: &&Redis| node.cli(&["EXISTS", "billing:eu/report"]) == "1";
-    assert!(world.eu.nodes.iter().filter(has_hold).count() >= 2);
+    assert!(groups.eu.nodes.iter().filter(has_hold).count() >= 2);
 }

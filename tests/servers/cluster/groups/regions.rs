@@ -26,34 +26,26 @@ struct RegionalProxy {
     here: char,
     regions: Vec<char>,
     gates: Arc<Vec<FaultGate>>,
-    _cluster: Cluster,
+    _servers: Vec<Redis>,
 }
 
 impl RegionalProxy {
     async fn start(layout: &str, here: char, counter: &str) -> Self {
-        let cluster = Cluster {
-            nodes: layout.chars().map(|_| Redis::start(&[])).collect(),
-            counter_server: Some(Redis::start(&[])),
-        };
-        let gates = fault_gate::in_front_of_all(
-            cluster.nodes.iter().chain([cluster.counter()]).map(|server| server.port),
-        )
-        .await;
-        let mut urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
-        let fence = urls.pop().unwrap();
-        let flags = if counter == "quorum" {
-            ["--fencing-counter", "quorum"]
-        } else {
-            ["--fencing-url", &fence]
-        };
-        let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
-        let site = Self {
-            proxy,
-            here,
-            regions: layout.chars().chain(['A']).collect(),
-            gates,
-            _cluster: cluster,
-        };
+        // The last server is the counter server. It has no persistence, which would add latency.
+        let regions = Vec::from_iter(layout.chars().chain(['A']));
+        let servers = Vec::from_iter(regions.iter().map(|_| Redis::start(&[])));
+        let gates = fault_gate::in_front_of_all(servers.iter().map(|server| server.port)).await;
+
+        let mut urls = Vec::from_iter(gates.iter().map(FaultGate::url));
+        let counter_url = urls.pop().unwrap();
+        let mut builder = Proxy::builder().urls(&urls).patient();
+        if counter == "designated" {
+            builder = builder.counter_url(&counter_url);
+        }
+        builder.bootstrap().await;
+        let proxy = builder.start().await;
+
+        let site = Self { proxy, here, regions, gates, _servers: servers };
         site.cut_off(None).await;
         site
     }
@@ -70,7 +62,8 @@ impl RegionalProxy {
                 ..GateFaults::default()
             });
         }
-        until("the proxy to know", || async {
+
+        until("the node states to match the partition", || async {
             let nodes = self.proxy.nodes().await.nodes;
             nodes
                 .iter()
@@ -84,21 +77,24 @@ impl RegionalProxy {
     /// Returns the median acquire and release latency over `pairs` cycles, or `None` if the proxy
     /// cannot grant locks.
     async fn median_latencies(&self, pairs: usize) -> Option<[Duration; 2]> {
-        let (mut client, mut times) = (self.proxy.client().await, [Vec::new(), Vec::new()]);
+        let mut client = self.proxy.client().await;
         if self.proxy.http_get("/readyz").await.0 != 200 {
             assert_unavailable(&acquire_error(&mut client, request_for("cut")).await, &[]);
             return None;
         }
+
+        let mut times = [Vec::new(), Vec::new()];
         for _ in 0..pairs {
             let began = Instant::now();
             let lease =
                 granted(&mut client, waiting_request(&format!("job/{}", rand::random::<u64>())))
                     .await;
-            let got = Instant::now();
+            let granted_at = Instant::now();
             assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
-            times[0].push(got - began);
-            times[1].push(got.elapsed());
+            times[0].push(granted_at - began);
+            times[1].push(granted_at.elapsed());
         }
+
         Some(times.map(|mut times| *times.select_nth_unstable(pairs / 2).1))
     }
 }
@@ -106,13 +102,12 @@ impl RegionalProxy {
 #[tokio::test]
 async fn three_regions_tolerate_one_partition_and_the_isolated_region_cannot_grant() {
     let site = RegionalProxy::start("AABBC", 'B', "quorum").await;
+
     for (region, least) in [(None, Some(30)), (Some('A'), Some(80)), (Some('B'), None)] {
         site.cut_off(region).await;
         let acquire = site.median_latencies(3).await.map(|[acquire, _]| acquire.as_millis());
-        assert!(
-            acquire >= least && acquire.is_some() == least.is_some(),
-            "without {region:?}: {acquire:?} ms"
-        );
+        assert_eq!(acquire.is_some(), least.is_some(), "without {region:?}: {acquire:?} ms");
+        assert!(acquire >= least, "without {region:?}: {acquire:?} ms");
     }
 }
 
@@ -123,11 +118,13 @@ async fn measure_latency_per_region_layout() {
         "| nodes | proxy in | counter | all is well | A cut off | B cut off | C cut off |\n|{}",
         " --- |".repeat(7)
     );
+
     for layout in LAYOUTS {
         for (here, counter) in
             "ABC".chars().flat_map(|here| [(here, "designated"), (here, "quorum")])
         {
-            let (site, mut cells) = (RegionalProxy::start(layout, here, counter).await, Vec::new());
+            let site = RegionalProxy::start(layout, here, counter).await;
+            let mut cells = Vec::new();
             for region in [None, Some('A'), Some('B'), Some('C')] {
                 site.cut_off(region).await;
                 let cell = |[acquire, release]: [Duration; 2]| {

@@ -7,62 +7,52 @@ const THREADS: [&str; 2] = ["--threads", "3"];
 
 #[tokio::test]
 async fn shards_have_separate_connections_but_share_lock_state() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &THREADS).await;
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(3).patient().flags(&THREADS).start().await;
+
     // Expect one connection per thread, plus that of `redis-cli`.
-    until("a connection for each", || async {
+    until("a connection per thread", || async {
         (cluster.nodes[0].info("connected_clients") == "4").then_some(())
     })
     .await;
+
     let mut tokens = Vec::new();
     for number in 10..30 {
         let request =
             proto::AcquireRequest { ttl: seconds(280), ..request_for(&format!("job/{number}")) };
         tokens.push(Some(token(&granted(&mut proxy.client().await, request).await)));
     }
+
     let listed =
         proxy.client().await.list(ListRequest::default()).await.unwrap().into_inner().locks;
     assert_eq!(listed.iter().map(|lock| lock.fencing_token).collect::<Vec<_>>(), tokens);
-    assert_eq!(
-        run(&proxy, &["history", "--prefix", "job/", "-o", "json"])
-            .stdout
-            .matches("granted")
-            .count(),
-        20
-    );
+    let history = run(&proxy, &["history", "--prefix", "job/", "-o", "json"]).stdout;
+    assert_eq!(history.matches("granted").count(), 20);
     assert_eq!(proxy.nodes().await.nodes.len(), 3);
 }
 
 #[tokio::test]
 async fn shards_share_one_wait_queue_and_its_limit() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(
-        &cluster,
-        &[&THREADS[..], &["--limits-max-waiters-per-name", "6"]].concat(),
-    )
-    .await;
-    let mut held = granted(
-        &mut proxy.client().await,
-        proto::AcquireRequest { ttl: seconds(280), ..request_for("a") },
-    )
-    .await;
+    let limit = ["--limits-max-waiters-per-name", "6"];
+    let deployment = Deployment::nodes(3).patient().flags(&THREADS).flags(&limit).start().await;
+    let proxy = &deployment.proxy;
+    let request = proto::AcquireRequest { ttl: seconds(280), ..request_for("a") };
+    let mut held = granted(&mut proxy.client().await, request).await;
+
     let mut waiters = Vec::new();
     for count in 1..=6 {
         let mut client = proxy.client().await;
         waiters.push(tokio::spawn(async move { granted(&mut client, waiting_request("a")).await }));
-        until("it to wait", || async {
-            (proxy.metric("redlock_waiters").await == f64::from(count)).then_some(())
-        })
-        .await;
+        proxy.wait_for_metric("redlock_waiters", count).await;
     }
-    assert_eq!(
-        acquire_error(&mut proxy.client().await, waiting_request("a")).await.code(),
-        Code::ResourceExhausted
-    );
+
+    let refused = acquire_error(&mut proxy.client().await, waiting_request("a")).await;
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+
     for waiter in waiters {
         release(&mut proxy.client().await, &held.lock_id).await;
         let next = waiter.await.unwrap();
-        assert!(token(&next) > token(&held), "in the order in which they came");
+        assert!(token(&next) > token(&held), "waiters are granted in arrival order");
         held = next;
     }
 }
