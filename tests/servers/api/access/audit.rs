@@ -5,10 +5,11 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 use redlockd::proto;
+use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use serde_json::Value;
 
-use super::permissions::AccessFixture;
+use super::permissions::{AccessFixture, token_channel};
 use crate::support::*;
 
 fn read_entries(path: &Path) -> Vec<Value> {
@@ -19,21 +20,18 @@ fn read_entries(path: &Path) -> Vec<Value> {
 }
 
 /// Waits for an audit entry with this event and lock name. An empty name matches any lock.
-async fn line(path: &Path, event: &str, name: &str) -> Value {
+async fn wait_for_entry(path: &Path, event: &str, name: &str) -> Value {
     let find_entry = || async {
         read_entries(path)
             .into_iter()
-            .find(|line| line["event"] == event && (name.is_empty() || line["name"] == name))
+            .find(|entry| entry["event"] == event && (name.is_empty() || entry["name"] == name))
     };
     until(&format!("{event} {name}"), find_entry).await
 }
 
 /// Acquires and releases a lock with unary calls, checks both entries and returns the grant.
 async fn assert_unary_lease_is_logged(proxy: &Proxy, path: &Path) -> proto::Granted {
-    let mut client = proto::lock_service_client::LockServiceClient::new(super::permissions::calls(
-        &proxy.channel().await,
-        "worker",
-    ));
+    let mut client = LockServiceClient::new(token_channel(&proxy.channel().await, "worker"));
     let request = proto::AcquireRequest {
         name: "orders/1".to_owned(),
         owner: "ann \"\u{1f512}\"".to_owned(),
@@ -41,89 +39,86 @@ async fn assert_unary_lease_is_logged(proxy: &Proxy, path: &Path) -> proto::Gran
         request_id: b"a planted request id".to_vec().into(),
         ..Default::default()
     };
-    let answer = client.acquire(request).await.unwrap().into_inner().outcome.unwrap();
-    let proto::acquire_response::Outcome::Granted(granted) = answer else { panic!("{answer:?}") };
-    let granted_entry = line(path, "granted", "orders/1").await;
-    assert_eq!(
-        (&granted_entry["identity"], &granted_entry["by"]),
-        (&"worker".into(), &"token".into())
-    );
-    assert_eq!(
-        (&granted_entry["owner"], &granted_entry["ttl_ms"]),
-        (&"ann \"\u{1f512}\"".into(), &60_000.into())
-    );
-    assert!(
-        granted_entry["token"].as_u64().unwrap() > 0
-            && granted_entry["peer"].as_str().unwrap().starts_with("127.0.0.1:"),
-        "{granted_entry}"
-    );
-    assert!(
-        granted_entry["time"].as_str().unwrap().ends_with('Z')
-            && granted_entry["proxy"].as_str().unwrap().contains(&proxy.grpc.port().to_string())
-    );
-    client
-        .release(proto::ReleaseRequest { lock_id: granted.lock_id.clone(), ..Default::default() })
-        .await
-        .unwrap();
-    assert_eq!(line(path, "released", "orders/1").await["lease"], granted_entry["lease"]);
+    let outcome = client.acquire(request).await.unwrap().into_inner().outcome.unwrap();
+    let proto::acquire_response::Outcome::Granted(granted) = outcome else { panic!("{outcome:?}") };
+
+    let entry = wait_for_entry(path, "granted", "orders/1").await;
+    assert_eq!(entry["identity"], "worker");
+    assert_eq!(entry["by"], "token");
+    assert_eq!(entry["owner"], "ann \"\u{1f512}\"");
+    assert_eq!(entry["ttl_ms"], 60_000);
+    assert!(entry["token"].as_u64().unwrap() > 0, "{entry}");
+    assert!(entry["peer"].as_str().unwrap().starts_with("127.0.0.1:"), "{entry}");
+    assert!(entry["time"].as_str().unwrap().ends_with('Z'), "{entry}");
+    assert_contains(entry["proxy"].as_str().unwrap(), &[&proxy.grpc.port().to_string()]);
+
+    let request = proto::ReleaseRequest { lock_id: granted.lock_id.clone(), ..Default::default() };
+    client.release(request).await.unwrap();
+    assert_eq!(wait_for_entry(path, "released", "orders/1").await["lease"], entry["lease"]);
     granted
 }
 
 #[tokio::test]
 async fn audit_log_records_events_without_secrets() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    let (path, moved) = (access.token("audit.log"), access.token("audit.1"));
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    let path = access.token("audit.log");
+    let rotated = access.token("audit.1");
     let flags =
         ["--audit-file", path.to_str().unwrap(), "--audit-leases", "true", "--log-level", "trace"];
     let mut proxy = access.proxy(&cluster, &flags).await;
-    assert_eq!(line(&path, "start", "").await["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(wait_for_entry(&path, "start", "").await["version"], env!("CARGO_PKG_VERSION"));
+
     let granted = assert_unary_lease_is_logged(&proxy, &path).await;
 
     // In a session.
-    let ran = access.run_as(&proxy, "worker", &["run", "orders/2", "--", "true"]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    let lease = line(&path, "granted", "orders/2").await["lease"].clone();
-    assert_eq!(line(&path, "released", "orders/2").await["lease"], lease);
+    let output = access.run_as(&proxy, "worker", &["run", "orders/2", "--", "true"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    let lease = wait_for_entry(&path, "granted", "orders/2").await["lease"].clone();
+    assert_eq!(wait_for_entry(&path, "released", "orders/2").await["lease"], lease);
 
     for _ in 0..3 {
         assert_eq!(access.run_as(&proxy, "public", &["get", "orders/1"]).code, 77);
     }
-    let denied = line(&path, "denied", "orders/1").await;
-    assert_eq!(
-        (&denied["identity"], &denied["right"], &denied["count"]),
-        (&"public".into(), &"see".into(), &1.into())
-    );
+    let denied = wait_for_entry(&path, "denied", "orders/1").await;
+    assert_eq!(denied["identity"], "public");
+    assert_eq!(denied["right"], "see");
+    assert_eq!(denied["count"], 1);
+
     assert_eq!(access.run_as(&proxy, "unknown", &["get", "orders/3"]).code, 77);
-    assert_contains(line(&path, "denied", "orders/3").await["why"].as_str().unwrap(), &["token"]);
+    let denied = wait_for_entry(&path, "denied", "orders/3").await;
+    assert_contains(denied["why"].as_str().unwrap(), &["token"]);
 
     assert_eq!(access.run_as(&proxy, "worker", &["acquire", "orders/4", "--ttl", "1m"]).code, 0);
-    assert_eq!(
-        access.run_as(&proxy, "oncall", &["revoke", "orders/4", "--reason", "hangs"]).code,
-        0
-    );
-    let revoked = line(&path, "revoked", "orders/4").await;
-    assert_eq!(revoked["lease"], line(&path, "granted", "orders/4").await["lease"]);
-    assert_eq!(
-        (&revoked["identity"], &revoked["reason"], &revoked["now"]),
-        (&"oncall".into(), &"hangs".into(), &false.into())
-    );
+    let revoke = ["revoke", "orders/4", "--reason", "hangs"];
+    assert_eq!(access.run_as(&proxy, "oncall", &revoke).code, 0);
+
+    let revoked = wait_for_entry(&path, "revoked", "orders/4").await;
+    assert_eq!(revoked["lease"], wait_for_entry(&path, "granted", "orders/4").await["lease"]);
+    assert_eq!(revoked["identity"], "oncall");
+    assert_eq!(revoked["reason"], "hangs");
+    assert_eq!(revoked["now"], false);
 
     // Rotate the file as logrotate does.
-    std::fs::rename(&path, &moved).unwrap();
+    std::fs::rename(&path, &rotated).unwrap();
     access.write(&[("worker", "lock = [\"orders/*\"]")]);
     proxy.process.signal(Signal::SIGHUP);
-    assert_eq!(line(&path, "reload", "").await["outcome"], "in force");
+    assert_eq!(wait_for_entry(&path, "reload", "").await["outcome"], "in force");
+
     proxy.process.signal(Signal::SIGTERM);
     proxy.process.wait_for_exit().await;
-    let all = [read_entries(&moved), read_entries(&path)].concat();
-    assert_eq!(all.last().unwrap()["event"], "end");
-    let refused: u64 = all
+
+    let entries = [read_entries(&rotated), read_entries(&path)].concat();
+    assert_eq!(entries.last().unwrap()["event"], "end");
+    let refused: u64 = entries
         .iter()
-        .filter(|line| line["event"] == "denied" && line["name"] == "orders/1")
-        .map(|line| line["count"].as_u64().unwrap())
+        .filter(|entry| entry["event"] == "denied" && entry["name"] == "orders/1")
+        .map(|entry| entry["count"].as_u64().unwrap())
         .sum();
     assert_eq!(refused, 3, "each is counted");
-    let events: BTreeSet<&str> = all.iter().map(|line| line["event"].as_str().unwrap()).collect();
+
+    let events: BTreeSet<&str> =
+        entries.iter().map(|entry| entry["event"].as_str().unwrap()).collect();
     assert_eq!(
         events,
         ["denied", "end", "granted", "released", "reload", "revoke", "revoked", "start"].into()
@@ -131,9 +126,10 @@ async fn audit_log_records_events_without_secrets() {
 
     let secret = LockId::decode(&granted.lock_id).unwrap().value.as_str().to_owned();
     let nonce = secret.split(';').next().unwrap().rsplit('.').next().unwrap();
-    let written = [&moved, &path].map(|path| std::fs::read_to_string(path).unwrap()).concat();
+    let written = [&rotated, &path].map(|path| std::fs::read_to_string(path).unwrap()).concat();
     for secret in [&granted.lock_id, nonce, "rlt_", "sha256:", "a planted request id"] {
-        assert!(!written.contains(secret) && !proxy.log().contains(secret), "{secret}");
+        assert!(!written.contains(secret), "{secret}");
+        assert!(!proxy.log().contains(secret), "{secret}");
     }
 }
 
@@ -142,36 +138,26 @@ async fn audit_log_records_events_without_secrets() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
-    let (cluster, access) = (Cluster::start(3).with_counter_server(), AccessFixture::new());
+    let cluster = Deployment::nodes(3).counter_server().patient().bootstrap().await;
+    let access = AccessFixture::new();
     let proxy =
         access.proxy(&cluster, &["--audit-file", "/dev/full", "--audit-leases", "true"]).await;
-    let ran = access.run_as(&proxy, "worker", &["acquire", "orders/1", "-q", "--ttl", "1m"]);
-    assert_eq!(ran.code, 0, "locks do not wait for a disk: {}", ran.stderr);
+    let output = access.run_as(&proxy, "worker", &["acquire", "orders/1", "-q", "--ttl", "1m"]);
+    assert_eq!(output.code, 0, "locks do not wait for a disk: {}", output.stderr);
+
     let refused = access.run_as(&proxy, "oncall", &["revoke", "orders/1", "--reason", "hangs"]);
     assert_eq!(refused.code, 69, "{}", refused.stderr);
     assert_contains(&refused.stderr, &["audit file", "No space left", "nothing was done"]);
-    assert_eq!(access.run_as(&proxy, "worker", &["renew", ran.stdout.trim()]).code, 0);
+
+    assert_eq!(access.run_as(&proxy, "worker", &["renew", output.stdout.trim()]).code, 0);
     assert!(proxy.metric("redlock_audit_dropped_total").await >= 2.0);
     assert_contains(&proxy.log(), &["cannot write to the audit file"]);
 
     let serve: CommandOutput = redlockd()
-        .args([
-            "serve",
-            "--listen",
-            "127.0.0.1:0",
-            "--metrics-listen",
-            "127.0.0.1:0",
-            "--nodes-urls",
-            &cluster.urls().join(","),
-        ])
-        .args([
-            "--fencing-url",
-            &cluster.counter().url(),
-            "--audit-file",
-            "/nowhere/audit.log",
-            "--nodes-names",
-            "n1,n2,n3",
-        ])
+        .args(["serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"])
+        .args(["--nodes-urls", &cluster.urls().join(",")])
+        .args(["--fencing-url", &cluster.counter().url()])
+        .args(["--audit-file", "/nowhere/audit.log"])
         .output()
         .unwrap()
         .into();
@@ -181,7 +167,7 @@ async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
 
 #[tokio::test]
 async fn get_hides_an_ancestor_without_auditing_a_denial() {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
     let access = AccessFixture::new();
     access.write(&[
         ("worker", "lock = ['//stock', '//stock/*']"),
@@ -189,18 +175,22 @@ async fn get_hides_an_ancestor_without_auditing_a_denial() {
     ]);
     let path = access.token("audit.log");
     let mut proxy = access.proxy(&cluster, &["--audit-file", path.to_str().unwrap()]).await;
+
     let acquire = ["acquire", "//stock", "--subtree", "--ttl", "200s", "--owner", "stocktaker"];
-    let ran = access.run_as(&proxy, "worker", &acquire);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    let output = access.run_as(&proxy, "worker", &acquire);
+    assert_eq!(output.code, 0, "{}", output.stderr);
 
     let get_as = |caller: &str| access.run_as(&proxy, caller, &["get", "//stock/eu"]).stdout;
     until("the ancestor", async || get_as("worker").contains("stocktaker").then_some(())).await;
+
     let shown = get_as("public");
-    assert!(shown.contains("free") && !shown.contains("stocktaker"), "{shown}");
+    assert_contains(&shown, &["free"]);
+    assert!(!shown.contains("stocktaker"), "{shown}");
 
     // A shutdown flushes the audit log.
     proxy.process.signal(Signal::SIGTERM);
     proxy.process.wait_for_exit().await;
+
     let entries = read_entries(&path);
     assert_eq!(entries.last().unwrap()["event"], "end");
     assert!(entries.iter().all(|entry| entry["name"] != "//stock"), "{entries:?}");

@@ -36,18 +36,17 @@ fn tls_flags(files: &Certificates) -> [&str; 4] {
 /// Waits until the metrics report that `file` is rejected, or that it is not.
 async fn wait_for_rejected(proxy: &Proxy, file: &str, is_rejected: bool) {
     let series = format!("redlock_file_rejected{{file=\"{file}\"}}");
-    until(&series, || async {
-        (proxy.metric(&series).await == f64::from(is_rejected)).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric(&series, u32::from(is_rejected)).await;
 }
 
 #[tokio::test]
 async fn a_rejected_access_file_is_reported_in_the_metrics() {
-    let (cluster, file) = (Cluster::start(1), tempfile::NamedTempFile::new().unwrap());
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
     let valid = "[worker]\nusers = [\"1000\"]\nlock = [\"a\"]";
     std::fs::write(&file, valid).unwrap();
-    let proxy = Proxy::start(&cluster, &["--access-file", path_str(file.path())]).await;
+    let proxy = cluster.proxy().flags(&["--access-file", path_str(file.path())]).start().await;
+
     for (text, is_rejected) in [("[worker", true), (valid, false)] {
         std::fs::write(&file, text).unwrap();
         proxy.process.signal(Signal::SIGHUP);
@@ -61,11 +60,19 @@ fn acquire(server: &str, args: &[&str]) -> CommandOutput {
     redlockd().args(command).args(args).args(["--", "true"]).output().unwrap().into()
 }
 
+/// Reads a lock with `redlockd get`.
+fn get_lock(server: &str, args: &[&str]) -> CommandOutput {
+    redlockd().args(["get", "a", "--server", server]).args(args).output().unwrap().into()
+}
+
 #[tokio::test]
 async fn stalled_tls_handshakes_do_not_block_other_clients() {
     use std::io::Write;
-    let (cluster, files) = (Cluster::start(3), Certificates::new());
-    let proxy = Proxy::start(&cluster, &tls_flags(&files)).await;
+
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let files = Certificates::new();
+    let proxy = cluster.proxy().flags(&tls_flags(&files)).start().await;
+
     let stall = |_| {
         let mut connection = std::net::TcpStream::connect(proxy.grpc).unwrap();
         // The first byte of a ClientHello.
@@ -73,26 +80,29 @@ async fn stalled_tls_handshakes_do_not_block_other_clients() {
         connection
     };
     let _stalled: Vec<_> = (0..16).map(stall).collect();
-    let ran = acquire(&format!("https://{}", proxy.grpc), &["--ca-file", path_str(&files.ca)]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+
+    let output = acquire(&format!("https://{}", proxy.grpc), &["--ca-file", path_str(&files.ca)]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
 }
 
 #[tokio::test]
 async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
-    let (cluster, files, others) = (Cluster::start(3), Certificates::new(), Certificates::new());
-    let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let files = Certificates::new();
+    let other_files = Certificates::new();
+    let cert = files.file("client.pem");
+    let key = files.file("client-key.pem");
     files.sign("worker", &cert, &key);
-    let proxy = Proxy::start(
-        &cluster,
-        &[&tls_flags(&files)[..], &["--tls-client-ca-file", path_str(&files.ca)]].concat(),
-    )
-    .await;
+    let tls_proxy = || cluster.proxy().flags(&tls_flags(&files));
+    let proxy = tls_proxy().flags(&["--tls-client-ca-file", path_str(&files.ca)]).start().await;
     let url = format!("https://{}", proxy.grpc);
+
     let ca = ["--ca-file", path_str(&files.ca)];
     for identity in [&[][..], &["--cert-file", path_str(&cert), "--key-file", path_str(&key)]] {
-        let ran = acquire(&url, &[&ca[..], identity].concat());
-        assert_eq!(ran.code, 0, "{}", ran.stderr);
+        let output = acquire(&url, &[&ca[..], identity].concat());
+        assert_eq!(output.code, 0, "{}", output.stderr);
     }
+
     let client = Client::builder([url.clone()])
         .ca_file(&files.ca)
         .identity_files(&cert, &key)
@@ -103,7 +113,7 @@ async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
     client.shutdown().await;
 
     let refusals: [(&str, &[&str], &[&str]); 5] = [
-        (&url, &["--ca-file", path_str(&others.ca)], &["certificate"]),
+        (&url, &["--ca-file", path_str(&other_files.ca)], &["certificate"]),
         (&url, &["--ca-file", path_str(&files.key)], &[]),
         (&url, &["--ca-file", "/nowhere"], &["/nowhere", "No such file"]),
         (
@@ -113,52 +123,45 @@ async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
         ),
         (&proxy.url(), &[], &["https://"]),
     ];
-    for (server, args, words) in refusals {
-        let ran: CommandOutput =
-            redlockd().args(["get", "a", "--server", server]).args(args).output().unwrap().into();
-        assert_eq!(ran.code, 69, "{args:?}: {}", ran.stderr);
-        assert_contains(&ran.stderr, words);
+    for (server, args, fragments) in refusals {
+        let output = get_lock(server, args);
+        assert_eq!(output.code, 69, "{args:?}: {}", output.stderr);
+        assert_contains(&output.stderr, fragments);
     }
+
     assert_contains(&proxy.log(), &["the client uses plaintext, but this port requires TLS"]);
     assert!(proxy.metric("redlock_tls_handshakes_total{outcome=\"ok\"}").await >= 3.0);
     assert!(proxy.metric("redlock_tls_handshakes_total{outcome=\"plaintext\"}").await >= 1.0);
     assert!(proxy.metric("redlock_tls_handshakes_total{outcome=\"failed\"}").await >= 1.0);
 
-    let both =
-        Proxy::start(&cluster, &[&tls_flags(&files)[..], &["--tls-plaintext", "true"]].concat())
-            .await;
-    assert_eq!(
-        [acquire(&both.url(), &[]).code, acquire(&format!("https://{}", both.grpc), &ca).code],
-        [0, 0]
-    );
-    let plain = Proxy::start(&cluster, &[]).await;
-    assert_eq!(
-        redlockd()
-            .args(["get", "a", "--server", &format!("https://{}", plain.grpc)])
-            .args(ca)
-            .output()
-            .unwrap()
-            .status
-            .code(),
-        Some(69)
-    );
+    let both = tls_proxy().flags(&["--tls-plaintext", "true"]).start().await;
+    assert_eq!(acquire(&both.url(), &[]).code, 0);
+    assert_eq!(acquire(&format!("https://{}", both.grpc), &ca).code, 0);
+
+    let plain = cluster.proxy().start().await;
+    assert_eq!(get_lock(&format!("https://{}", plain.grpc), &ca).code, 69);
     assert_contains(&plain.log(), &["the client uses TLS, but this port has no certificate"]);
 }
 
 /// The load opens a new connection for every lock, and trusts both the old and the new CA.
 #[tokio::test]
 async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
-    let (cluster, files, later) = (Cluster::start(3), Certificates::new(), Certificates::new());
-    let proxy = Proxy::start(&cluster, &tls_flags(&files)).await;
-    let (url, both) = (format!("https://{}", proxy.grpc), files.file("both.pem"));
-    std::fs::write(
-        &both,
-        [&files.ca, &later.ca].map(|ca| std::fs::read_to_string(ca).unwrap()).concat(),
-    )
-    .unwrap();
-    let (stop, pairs) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let files = Certificates::new();
+    let new_files = Certificates::new();
+    let proxy = cluster.proxy().flags(&tls_flags(&files)).start().await;
+
+    let url = format!("https://{}", proxy.grpc);
+    let both = files.file("both.pem");
+    let authorities = [&files.ca, &new_files.ca].map(|ca| std::fs::read_to_string(ca).unwrap());
+    std::fs::write(&both, authorities.concat()).unwrap();
+
+    let stop = Arc::new(AtomicBool::new(false));
+    let cycles = Arc::new(AtomicUsize::new(0));
     let load = tokio::spawn({
-        let (url, stop, pairs) = (url.clone(), stop.clone(), pairs.clone());
+        let url = url.clone();
+        let stop = stop.clone();
+        let cycles = cycles.clone();
         async move {
             while !stop.load(Ordering::Relaxed) {
                 let client = Client::builder([url.clone()])
@@ -166,36 +169,32 @@ async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
                     .connect()
                     .await
                     .expect("every connection succeeds");
-                client
-                    .lock("a")
-                    .acquire()
-                    .await
-                    .expect("every acquire succeeds")
-                    .release()
-                    .await
-                    .expect("every release succeeds");
+                let lease = client.lock("a").acquire().await.expect("every acquire succeeds");
+                lease.release().await.expect("every release succeeds");
                 client.shutdown().await;
-                pairs.fetch_add(1, Ordering::Relaxed);
+                cycles.fetch_add(1, Ordering::Relaxed);
             }
         }
     });
-    let goes_on = async || {
-        let before = pairs.load(Ordering::Relaxed);
+
+    let wait_for_progress = async || {
+        let before = cycles.load(Ordering::Relaxed);
         until("the load to go on", || async {
-            (pairs.load(Ordering::Relaxed) > before + 3).then_some(())
+            (cycles.load(Ordering::Relaxed) > before + 3).then_some(())
         })
         .await;
     };
-    let shows = |ca: &Path| {
-        let ran = redlockd()
+    let is_trusted_by = |ca: &Path| {
+        let output = redlockd()
             .args(["nodes", "--server", &url, "--ca-file", path_str(ca)])
             .output()
             .unwrap();
-        ran.status.success()
+        output.status.success()
     };
-    goes_on().await;
+    wait_for_progress().await;
+
     // Replace the certificate but not its key. The old certificate must stay in use.
-    std::fs::write(&files.cert, std::fs::read(&later.cert).unwrap()).unwrap();
+    std::fs::write(&files.cert, std::fs::read(&new_files.cert).unwrap()).unwrap();
     until("the reload error to be reported", || async {
         proxy.process.signal(Signal::SIGHUP);
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -205,31 +204,39 @@ async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
             .then_some(())
     })
     .await;
-    goes_on().await;
-    assert!(shows(&files.ca) && !shows(&later.ca));
+    wait_for_progress().await;
+    assert!(is_trusted_by(&files.ca));
+    assert!(!is_trusted_by(&new_files.ca));
     wait_for_rejected(&proxy, "tls", true).await;
-    std::fs::write(&files.key, std::fs::read(&later.key).unwrap()).unwrap();
+
+    std::fs::write(&files.key, std::fs::read(&new_files.key).unwrap()).unwrap();
     proxy.process.signal(Signal::SIGHUP);
-    until("the new certificate", || async { shows(&later.ca).then_some(()) }).await;
-    assert!(!shows(&files.ca));
+    until("the new certificate", || async { is_trusted_by(&new_files.ca).then_some(()) }).await;
+    assert!(!is_trusted_by(&files.ca));
     wait_for_rejected(&proxy, "tls", false).await;
-    goes_on().await;
+
+    wait_for_progress().await;
     stop.store(true, Ordering::Relaxed);
     load.await.unwrap();
 }
 
 #[tokio::test]
 async fn reloaded_client_ca_applies_to_new_connections() {
-    let (cluster, files, later) = (Cluster::start(3), Certificates::new(), Certificates::new());
-    let (client_ca, access) = (files.file("client-ca.pem"), files.file("access.toml"));
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let files = Certificates::new();
+    let new_files = Certificates::new();
+    let client_ca = files.file("client-ca.pem");
+    let access = files.file("access.toml");
     std::fs::copy(&files.ca, &client_ca).unwrap();
     std::fs::write(&access, "[worker]\ncertificates = [\"dns:worker\"]\nlock = [\"*\"]\n").unwrap();
+
     let more = ["--tls-client-ca-file", path_str(&client_ca), "--access-file", path_str(&access)];
-    let proxy =
-        Proxy::start_measured(None, &cluster, &[&tls_flags(&files)[..], &more].concat()).await;
-    let known = |by: &Certificates| {
-        let (cert, key) = (by.file("client.pem"), by.file("client-key.pem"));
-        by.sign("worker", &cert, &key);
+    let proxy = cluster.proxy().flags(&tls_flags(&files)).flags(&more).start().await;
+
+    let accepts_client_of = |issuer: &Certificates| {
+        let cert = issuer.file("client.pem");
+        let key = issuer.file("client-key.pem");
+        issuer.sign("worker", &cert, &key);
         let args = [
             "--ca-file",
             path_str(&files.ca),
@@ -238,63 +245,66 @@ async fn reloaded_client_ca_applies_to_new_connections() {
             "--key-file",
             path_str(&key),
         ];
-        let server = format!("https://{}", proxy.grpc);
-        redlockd()
-            .args(["get", "a", "--server", &server])
-            .args(args)
-            .output()
-            .unwrap()
-            .status
-            .success()
+        get_lock(&format!("https://{}", proxy.grpc), &args).code == 0
     };
-    assert!(known(&files) && !known(&later));
-    std::fs::copy(&later.ca, &client_ca).unwrap();
+
+    assert!(accepts_client_of(&files));
+    assert!(!accepts_client_of(&new_files));
+
+    std::fs::copy(&new_files.ca, &client_ca).unwrap();
     proxy.process.signal(Signal::SIGHUP);
-    until("the other CA", || async { known(&later).then_some(()) }).await;
-    assert!(!known(&files));
+    until("the other CA", || async { accepts_client_of(&new_files).then_some(()) }).await;
+    assert!(!accepts_client_of(&files));
 }
 
 #[tokio::test]
 async fn unix_socket_serves_local_clients() {
-    let (cluster, folder) = (Cluster::start(3), tempfile::tempdir().unwrap());
-    let path = folder.path().join("s");
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("s");
+
     // Leave a stale socket file, as a killed proxy would.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    let mut proxy = Proxy::start(&cluster, &["--socket", path_str(&path)]).await;
+    let mut proxy = cluster.proxy().flags(&["--socket", path_str(&path)]).start().await;
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
-    let url = format!("unix:{}", path.display());
-    let ran = acquire(&url, &[]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    let ran: CommandOutput =
-        redlockd().args(["run", "--server", &url, "job", "--", "true"]).output().unwrap().into();
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
 
-    let second = |socket: &str| -> CommandOutput {
-        let any =
-            ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--socket", socket];
-        let names = ["--nodes-names", "n1,n2,n3"];
-        let servers = ["--nodes-urls", &cluster.urls().join(",")].map(str::to_owned);
-        redlockd().arg("serve").args(any).args(names).args(servers).output().unwrap().into()
+    let url = format!("unix:{}", path.display());
+    let output = acquire(&url, &[]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    let output: CommandOutput =
+        redlockd().args(["run", "--server", &url, "job", "--", "true"]).output().unwrap().into();
+    assert_eq!(output.code, 0, "{}", output.stderr);
+
+    let serve_on = |socket: &str| -> CommandOutput {
+        redlockd()
+            .args(["serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"])
+            .args(["--socket", socket, "--nodes-urls", &cluster.urls().join(",")])
+            .output()
+            .unwrap()
+            .into()
     };
-    let file = folder.path().join("no socket");
+
+    let file = directory.path().join("no socket");
     std::fs::write(&file, "precious").unwrap();
     for taken in [&path, &file] {
-        let ran = second(path_str(taken));
-        assert_eq!(ran.code, 69, "{}", ran.stderr);
-        assert_contains(&ran.stderr, &[path_str(taken), "in use"]);
+        let output = serve_on(path_str(taken));
+        assert_eq!(output.code, 69, "{}", output.stderr);
+        assert_contains(&output.stderr, &[path_str(taken), "in use"]);
     }
+
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "precious");
-    assert_eq!(acquire(&url, &[]).code, 0, "the first one goes on");
+    assert_eq!(acquire(&url, &[]).code, 0, "the first proxy still serves");
+
     proxy.process.signal(Signal::SIGTERM);
     proxy.process.wait_for_exit().await;
-    assert!(!path.exists(), "it takes its socket along");
+    assert!(!path.exists(), "the proxy removes its socket");
 }
 
 /// Uses a datagram socket to cause the error, because file permissions do not restrict root.
 #[tokio::test]
 async fn a_live_unix_socket_is_kept_if_connecting_to_it_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("s");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("s");
     let _live = UnixDatagram::bind(&path).unwrap();
 
     let Err(error) = UnixSocketListener::bind(&path) else { panic!("the socket was replaced") };
@@ -305,9 +315,11 @@ async fn a_live_unix_socket_is_kept_if_connecting_to_it_fails() {
 /// Prometheus and health probes use HTTP/1.1, so this test does too.
 #[tokio::test]
 async fn metrics_and_probes_use_tls_when_configured() {
-    let (cluster, files) = (Cluster::start(3), Certificates::new());
-    let flags = [&tls_flags(&files)[..], &["--tls-metrics", "true"]].concat();
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &flags).await;
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let files = Certificates::new();
+    let proxy =
+        cluster.proxy().flags(&tls_flags(&files)).flags(&["--tls-metrics", "true"]).spawn().await;
+
     let get = |path: &str| {
         let url = format!("https://{}{path}", proxy.http);
         std::process::Command::new("curl")
@@ -318,6 +330,7 @@ async fn metrics_and_probes_use_tls_when_configured() {
     };
     until("the proxy to be ready", || async { get("/readyz").status.success().then_some(()) })
         .await;
+
     assert_contains(
         &String::from_utf8_lossy(&get("/metrics").stdout),
         &["redlock_build_info", "redlock_tls_handshakes_total"],

@@ -1,7 +1,7 @@
 //! Tests the permission checks of every RPC and session message, for authorized, unauthorized and
 //! unauthenticated clients.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::{path_str, tls_flags};
 use crate::support::certificates::Certificates;
 use crate::support::*;
 
@@ -106,53 +107,52 @@ const CALLERS: [(&str, &str, &[RequiredAccess]); 5] = [
 
 /// A temporary access file, with a token file for each test identity.
 pub struct AccessFixture {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl AccessFixture {
     pub fn new() -> Self {
-        let access = Self { folder: tempfile::tempdir().unwrap() };
+        let access = Self { directory: tempfile::tempdir().unwrap() };
         CALLERS.iter().for_each(|(name, ..)| {
             std::fs::write(access.token(name), format!("rlt_{name}\n")).unwrap()
         });
-        access.write(&CALLERS.map(|(name, rights, _)| (name, rights)));
+        access.write(&CALLERS.map(|(name, permissions, _)| (name, permissions)));
         access
     }
 
     /// Replaces the access file with one table per `(identity, permissions)` entry.
     pub fn write(&self, callers: &[(&str, &str)]) {
-        let table = |(name, rights): &(&str, &str)| {
+        let table = |(name, permissions): &(&str, &str)| {
             let hash: String = Sha256::digest(format!("rlt_{name}"))
                 .iter()
                 .map(|byte| format!("{byte:02x}"))
                 .collect();
-            format!("[{name}]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\n{rights}\n")
+            format!("[{name}]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\n{permissions}\n")
         };
         let text: String =
-            callers.iter().filter(|(_, rights)| !rights.is_empty()).map(table).collect();
+            callers.iter().filter(|(_, permissions)| !permissions.is_empty()).map(table).collect();
+
         // Replace the file atomically, as Kubernetes does.
-        let new = self.folder.path().join("new");
+        let new = self.directory.path().join("new");
         std::fs::write(&new, text).unwrap();
         std::fs::rename(&new, self.file()).unwrap();
     }
 
     pub fn file(&self) -> PathBuf {
-        self.folder.path().join("access.toml")
+        self.directory.path().join("access.toml")
     }
 
     pub fn token(&self, name: &str) -> PathBuf {
-        self.folder.path().join(format!("{name}.token"))
+        self.directory.path().join(format!("{name}.token"))
     }
 
-    fn flags(&self) -> [String; 2] {
-        ["--access-file".to_owned(), self.file().to_str().unwrap().to_owned()]
+    fn proxy_builder(&self, cluster: &Cluster) -> ProxyBuilder {
+        cluster.proxy().flags(&["--access-file", path_str(&self.file())])
     }
 
-    pub async fn proxy(&self, cluster: &Cluster, more: &[&str]) -> Proxy {
-        let flags = self.flags();
-        let flags: Vec<&str> =
-            flags.iter().map(String::as_str).chain(more.iter().copied()).collect();
-        Proxy::start(cluster, &flags).await
+    /// Starts a proxy with this access file and `flags`, and waits until every node can vote.
+    pub async fn proxy(&self, cluster: &Cluster, flags: &[&str]) -> Proxy {
+        self.proxy_builder(cluster).flags(flags).start().await
     }
 
     /// Runs a client command with the token of `caller`, or without a token if `caller` is empty.
@@ -178,7 +178,7 @@ pub type TokenChannel = InterceptedService<
     Box<dyn FnMut(Request<()>) -> Result<Request<()>, Status> + Send + Sync>,
 >;
 
-pub fn calls(channel: &Channel, caller: &'static str) -> TokenChannel {
+pub fn token_channel(channel: &Channel, caller: &'static str) -> TokenChannel {
     let add_token = move |mut request: Request<()>| {
         if !caller.is_empty() {
             request
@@ -198,12 +198,13 @@ fn batch_error(code: u32, message: String) -> Status {
     Status::new((code as i32).into(), message)
 }
 
-async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), Status> {
-    let (name, lock_id) = (NAME.to_owned(), lock_id.to_owned());
+async fn call(channel: TokenChannel, method: &str, lock_id: &str) -> Result<(), Status> {
+    let name = NAME.to_owned();
+    let lock_id = lock_id.to_owned();
     if method == "RenewBatch" {
         let renewals =
             vec![proto::RenewRequest { lock_id, ttl: seconds(60), ..Default::default() }];
-        let response = proto::batch_service_client::BatchServiceClient::new(calls)
+        let response = proto::batch_service_client::BatchServiceClient::new(channel)
             .renew_batch(proto::RenewBatchRequest { renewals })
             .await?;
         return match response.into_inner().results.remove(0).outcome {
@@ -213,6 +214,7 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             _ => Ok(()),
         };
     }
+
     if method == "CallBatch" {
         // A request for several names gets `must_queue` without an attempt, but not before its
         // permissions are checked.
@@ -223,7 +225,7 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             ..request_for(&name)
         };
         let call = proto::Call { request: Some(proto::call::Request::Acquire(acquire)) };
-        let response = proto::call_batch_service_client::CallBatchServiceClient::new(calls)
+        let response = proto::call_batch_service_client::CallBatchServiceClient::new(channel)
             .call_batch(proto::CallBatchRequest { calls: vec![call] })
             .await?;
         return match response.into_inner().results.remove(0).outcome {
@@ -233,23 +235,26 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             _ => Ok(()),
         };
     }
+
     if method == "ChangeHold" {
         let request = proto::ChangeHoldRequest { name, hold_for: seconds(1), ..Default::default() };
-        return proto::hold_service_client::HoldServiceClient::new(calls)
+        return proto::hold_service_client::HoldServiceClient::new(channel)
             .change_hold(request)
             .await
             .map(drop);
     }
+
     if method == "ConfirmStopped" {
         let request = proto::ConfirmStoppedRequest { node: "n1".to_owned(), ..Default::default() };
-        return proto::recovery_service_client::RecoveryServiceClient::new(calls)
+        return proto::recovery_service_client::RecoveryServiceClient::new(channel)
             .confirm_stopped(request)
             .await
             .map(drop);
     }
+
     if method.starts_with("Set") {
-        let (mut client, dry_run) =
-            (proto::settings_service_client::SettingsServiceClient::new(calls), true);
+        let mut client = proto::settings_service_client::SettingsServiceClient::new(channel);
+        let dry_run = true;
         let nodes = vec!["n1".to_owned()];
         return match method {
             "SetNodes" => client
@@ -266,17 +271,19 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
                 .map(drop),
         };
     }
+
     if ["ListNodes", "WhoAmI", "Revoke", "ListWaits", "History", "Overview", "MoveNames"]
         .contains(&method)
     {
-        return call_operator_service(calls, method).await;
+        return call_operator_service(channel, method).await;
     }
-    call_lock_service(calls, method, lock_id).await
+    call_lock_service(channel, method, lock_id).await
 }
 
-async fn call_operator_service(calls: TokenChannel, method: &str) -> Result<(), Status> {
+async fn call_operator_service(channel: TokenChannel, method: &str) -> Result<(), Status> {
     let name = NAME.to_owned();
-    let mut client = proto::operator_service_client::OperatorServiceClient::new(calls);
+    let mut client = proto::operator_service_client::OperatorServiceClient::new(channel);
+
     match method {
         "ListWaits" => {
             let request =
@@ -295,7 +302,8 @@ async fn call_operator_service(calls: TokenChannel, method: &str) -> Result<(), 
         }
         // The prefix is already in this group, so nothing migrates.
         "MoveNames" => {
-            let (prefix, group) = ("orders/".to_owned(), "default".to_owned());
+            let prefix = "orders/".to_owned();
+            let group = "default".to_owned();
             client
                 .move_names(proto::MoveNamesRequest { prefix, group, ..Default::default() })
                 .await
@@ -311,12 +319,13 @@ async fn call_operator_service(calls: TokenChannel, method: &str) -> Result<(), 
 }
 
 async fn call_lock_service(
-    calls: TokenChannel,
+    channel: TokenChannel,
     method: &str,
     lock_id: String,
 ) -> Result<(), Status> {
     let name = NAME.to_owned();
-    let mut client = proto::lock_service_client::LockServiceClient::new(calls);
+    let mut client = proto::lock_service_client::LockServiceClient::new(channel);
+
     match method {
         "Acquire" => client
             .acquire(proto::AcquireRequest { name, ttl: seconds(60), ..Default::default() })
@@ -340,20 +349,20 @@ async fn call_lock_service(
             client.watch(proto::WatchRequest { scope }).await.map(drop)
         }
         "Session" => client.session(futures::stream::pending()).await.map(drop),
-        other => panic!("{other} is not tried"),
+        other => panic!("{other} has no test request"),
     }
 }
 
 /// Sends one session message and converts a failure response to a gRPC status. `NOT_FOUND` counts
 /// as success.
 async fn send_session_message(
-    calls: TokenChannel,
+    channel: TokenChannel,
     message: &str,
     lock_id: &str,
 ) -> Result<(), Status> {
     let request =
         proto::AcquireRequest { name: NAME.to_owned(), ttl: seconds(60), ..Default::default() };
-    let what = match message {
+    let message = match message {
         "open" => ClientMessage::Open(proto::SessionOpen::default()),
         "acquire" => {
             ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), max_hold: None })
@@ -372,21 +381,18 @@ async fn send_session_message(
         "cancel" => ClientMessage::Cancel(proto::SessionCancel { acquire: 7 }),
         "keep_alive" => ClientMessage::KeepAlive(proto::SessionKeepAlive {}),
         "close" => ClientMessage::Close(proto::SessionClose {}),
-        other => panic!("{other} is not tried"),
+        other => panic!("{other} has no test request"),
     };
+
     // Some messages get no response, so follow up with one that always does.
-    let messages = [
-        (8, what),
-        (
-            9,
-            ClientMessage::Renew(proto::SessionRenew { lease: 7, ttl: None, ..Default::default() }),
-        ),
-    ];
+    let renewal = ClientMessage::Renew(proto::SessionRenew { lease: 7, ..Default::default() });
+    let messages = [(8, message), (9, renewal)];
     let messages = messages.map(|(seq, message)| SessionRequest { seq, message: Some(message) });
     let requests = futures::stream::iter(messages).chain(futures::stream::pending());
-    let mut client = proto::lock_service_client::LockServiceClient::new(calls);
-    let mut answers = client.session(requests).await?.into_inner();
-    match answers.message().await?.and_then(|answer| answer.message) {
+
+    let mut client = proto::lock_service_client::LockServiceClient::new(channel);
+    let mut responses = client.session(requests).await?.into_inner();
+    match responses.message().await?.and_then(|response| response.message) {
         Some(ProxyMessage::Failed(failed)) if failed.code != Code::NotFound as u32 => {
             Err(Status::new((failed.code as i32).into(), failed.message))
         }
@@ -397,22 +403,23 @@ async fn send_session_message(
 fn assert_access_decision(
     caller: &str,
     what: &str,
-    has: &[RequiredAccess],
-    needs: RequiredAccess,
-    answer: Result<(), Status>,
+    permitted: &[RequiredAccess],
+    required: RequiredAccess,
+    response: Result<(), Status>,
 ) {
-    let code = answer.as_ref().map_or_else(Status::code, |()| Code::Ok);
-    let expected = match has {
-        _ if has.contains(&needs) => Code::Ok,
+    let code = response.as_ref().map_or_else(Status::code, |()| Code::Ok);
+    let expected = match permitted {
+        _ if permitted.contains(&required) => Code::Ok,
         [RequiredAccess::Nothing] => Code::Unauthenticated,
         _ => Code::PermissionDenied,
     };
-    assert_eq!(code, expected, "{what} by {caller:?}: {answer:?}");
-    if let (Code::PermissionDenied, Err(status)) = (code, answer) {
-        let right = format!("{needs:?}").to_lowercase();
+    assert_eq!(code, expected, "{what} by {caller:?}: {response:?}");
+
+    if let (Code::PermissionDenied, Err(status)) = (code, response) {
+        let right = format!("{required:?}").to_lowercase();
         assert_contains(status.message(), &[caller, &right]);
         assert!(
-            needs == RequiredAccess::Operate || status.message().contains("orders/"),
+            required == RequiredAccess::Operate || status.message().contains("orders/"),
             "{status:?}"
         );
         assert!(
@@ -424,58 +431,50 @@ fn assert_access_decision(
 
 #[tokio::test]
 async fn every_rpc_and_session_message_checks_permissions() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).named_nodes().patient().bootstrap().await;
+    let access = AccessFixture::new();
     let proxy = access.proxy(&cluster, &[]).await;
+
     let (methods, messages) = rpc_and_message_names();
     assert_eq!(
         methods,
         RPC_REQUIREMENTS.map(|(name, _)| name.to_owned()).into(),
-        "each has its line"
+        "each needs an entry in the table"
     );
     assert_eq!(
         messages,
         SESSION_MESSAGE_REQUIREMENTS.map(|(name, _)| name.to_owned()).into(),
-        "each has its line"
+        "each needs an entry in the table"
     );
 
     let channel = proxy.channel().await;
-    let ran = access.run_as(&proxy, "worker", &["acquire", NAME, "-q", "--ttl", "1m"]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    let lock_id = ran.stdout.trim();
-    for (caller, _, has) in CALLERS {
-        for (method, needs) in RPC_REQUIREMENTS {
-            assert_access_decision(
-                caller,
-                method,
-                has,
-                needs,
-                call(calls(&channel, caller), method, lock_id).await,
-            );
+    let output = access.run_as(&proxy, "worker", &["acquire", NAME, "-q", "--ttl", "1m"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    let lock_id = output.stdout.trim();
+
+    for (caller, _, permitted) in CALLERS {
+        for (method, required) in RPC_REQUIREMENTS {
+            let response = call(token_channel(&channel, caller), method, lock_id).await;
+            assert_access_decision(caller, method, permitted, required, response);
         }
-        for (message, needs) in SESSION_MESSAGE_REQUIREMENTS {
-            assert_access_decision(
-                caller,
-                message,
-                has,
-                needs,
-                send_session_message(calls(&channel, caller), message, lock_id).await,
-            );
+        for (message, required) in SESSION_MESSAGE_REQUIREMENTS {
+            let response =
+                send_session_message(token_channel(&channel, caller), message, lock_id).await;
+            assert_access_decision(caller, message, permitted, required, response);
         }
     }
+
     assert!(proxy.metric("redlock_access_refusals_total{enforced=\"true\"}").await >= 20.0);
     assert!(proxy.metric("redlock_access_version").await > 0.0);
     assert_eq!(proxy.http_get("/readyz").await.0, 200, "probes show nothing");
     for secret in ["rlt_", "sha256:"] {
-        assert!(
-            !proxy.log().contains(secret) && !proxy.scrape().await.contains(secret),
-            "{secret}"
-        );
+        assert!(!proxy.log().contains(secret), "{secret}");
+        assert!(!proxy.scrape().await.contains(secret), "{secret}");
     }
 }
 
 /// Returns the names of all RPCs and all session messages in the protobuf schema.
-fn rpc_and_message_names()
--> (std::collections::BTreeSet<String>, std::collections::BTreeSet<String>) {
+fn rpc_and_message_names() -> (BTreeSet<String>, BTreeSet<String>) {
     let files = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file;
     let methods = files.iter().flat_map(|file| &file.service).flat_map(|service| &service.method);
     let session = files
@@ -492,62 +491,58 @@ fn rpc_and_message_names()
 
 #[tokio::test]
 async fn removed_permission_applies_on_reload_without_affecting_others() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     let proxy = access.proxy(&cluster, &["--log-level", "trace"]).await;
     let client = |caller| Client::builder([proxy.url()]).token_file(access.token(caller)).connect();
-    let (worker, other) = (client("worker").await.unwrap(), client("public").await.unwrap());
+    let worker = client("worker").await.unwrap();
+    let other = client("public").await.unwrap();
+
     let stop = Arc::new(AtomicBool::new(false));
     let load = tokio::spawn({
         let stop = stop.clone();
         async move {
-            let mut pairs = 0;
+            let mut cycles = 0;
             while !stop.load(Ordering::Relaxed) {
-                other
-                    .lock("orders")
-                    .acquire()
-                    .await
-                    .expect("every acquire succeeds")
-                    .release()
-                    .await
-                    .expect("every release succeeds");
-                pairs += 1;
+                let lease = other.lock("orders").acquire().await.expect("every acquire succeeds");
+                lease.release().await.expect("every release succeeds");
+                cycles += 1;
             }
             other.shutdown().await;
-            pairs
+            cycles
         }
     });
+
     let lease = worker.lock(NAME).ttl(Duration::from_secs(10)).acquire().await.unwrap();
-    let changed = |word: &'static str| {
+    let reload_until_logged = |text: &'static str| {
         let proxy = &proxy;
-        until(word, move || async move {
+        until(text, move || async move {
             proxy.process.signal(Signal::SIGHUP);
             tokio::time::sleep(Duration::from_millis(50)).await;
-            proxy.log().contains(word).then_some(())
+            proxy.log().contains(text).then_some(())
         })
     };
+
     std::fs::write(access.file(), "[worker]\nlock = [\"orders/*\"").unwrap();
-    changed("cannot reload the access file").await;
-    worker
-        .lock("orders/2")
-        .acquire()
-        .await
-        .expect("the one from before is in force")
-        .release()
-        .await
-        .unwrap();
+    reload_until_logged("cannot reload the access file").await;
+    let second =
+        worker.lock("orders/2").acquire().await.expect("the previous access file still applies");
+    second.release().await.unwrap();
 
     access.write(&[("worker", "lock = [\"orders/2\"]"), ("public", "lock = [\"orders\"]")]);
-    changed("reloaded the access file").await;
+    reload_until_logged("reloaded the access file").await;
     let refusal = worker.lock(NAME).acquire().await;
     assert!(
         matches!(&refusal, Err(AcquireError::NotAllowed(why)) if why.contains(NAME)),
         "{refusal:?}"
     );
+
     let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost())
         .await
         .expect("the holder is notified of the loss");
     assert_eq!(lost.reason, LossReason::Refused, "{lost}");
     assert_contains(&lost.detail, &["no longer permits this client"]);
+
     stop.store(true, Ordering::Relaxed);
     assert!(load.await.unwrap() > 3);
     worker.shutdown().await;
@@ -556,19 +551,23 @@ async fn removed_permission_applies_on_reload_without_affecting_others() {
 
 #[tokio::test]
 async fn list_watch_and_history_show_only_visible_locks() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[
         ("worker", "lock = [\"*\"]"),
         ("public", "see = [\"b/*\", \"d\"]"),
         ("oncall", "operate = true"),
     ]);
     let proxy = access.proxy(&cluster, &[]).await;
+
     let channel = proxy.channel().await;
-    let mut public = proto::lock_service_client::LockServiceClient::new(calls(&channel, "public"));
+    let mut public =
+        proto::lock_service_client::LockServiceClient::new(token_channel(&channel, "public"));
     let mut events = public.watch(proto::WatchRequest::default()).await.unwrap().into_inner();
     let first = events.message().await.unwrap().unwrap();
     assert_eq!(first.kind(), proto::WatchEventKind::Complete);
     assert_contains(&first.detail, &["permission to see"]);
+
     for name in ["a", "b/1", "b/2", "c", "d"] {
         assert_eq!(access.run_as(&proxy, "worker", &["acquire", name, "--ttl", "1m"]).code, 0);
     }
@@ -578,7 +577,8 @@ async fn list_watch_and_history_show_only_visible_locks() {
     }
     assert_eq!(seen, ["b/1", "b/2", "d"]);
 
-    let (mut listed, mut page_token) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut page_token = String::new();
     loop {
         let page = public
             .list(proto::ListRequest { page_size: 1, page_token, ..Default::default() })
@@ -593,31 +593,35 @@ async fn list_watch_and_history_show_only_visible_locks() {
         }
     }
     assert_eq!(listed, ["b/1", "b/2", "d"]);
-    let mut operator =
-        proto::operator_service_client::OperatorServiceClient::new(calls(&channel, "public"));
-    let past = operator.history(proto::HistoryRequest::default()).await.unwrap().into_inner();
-    assert!(past.restricted);
+
+    let mut operator = proto::operator_service_client::OperatorServiceClient::new(token_channel(
+        &channel, "public",
+    ));
+    let history = operator.history(proto::HistoryRequest::default()).await.unwrap().into_inner();
+    assert!(history.restricted);
     assert_eq!(
-        past.events.into_iter().map(|event| event.name).collect::<Vec<_>>(),
+        history.events.into_iter().map(|event| event.name).collect::<Vec<_>>(),
         ["b/1", "b/2", "d"]
     );
+
     let all = access.run_as(&proxy, "worker", &["list"]);
-    assert_eq!(
-        (all.stdout.matches("b/").count(), all.stderr.contains("permission to see")),
-        (2, false),
-        "{}",
-        all.stdout
-    );
-    let some = access.run_as(&proxy, "public", &["list"]);
-    assert_eq!(some.code, 0);
-    assert_contains(&some.stderr, &["permission to see"]);
+    assert_eq!(all.stdout.matches("b/").count(), 2, "{}", all.stdout);
+    assert!(!all.stderr.contains("permission to see"), "{}", all.stderr);
+
+    let restricted = access.run_as(&proxy, "public", &["list"]);
+    assert_eq!(restricted.code, 0);
+    assert_contains(&restricted.stderr, &["permission to see"]);
     assert_eq!(access.run_as(&proxy, "oncall", &["list"]).code, 77);
 }
 
 #[tokio::test]
 async fn protected_metrics_require_the_operate_permission() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    let proxy = access.proxy(&cluster, &["--access-protect-metrics", "true"]).await;
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    let proxy =
+        access.proxy_builder(&cluster).flags(&["--access-protect-metrics", "true"]).spawn().await;
+    proxy.ready().await;
+
     let get = |path: &str, caller: &str| -> (String, String) {
         let url = format!("http://{}{path}", proxy.http);
         let mut curl = Command::new("curl");
@@ -625,23 +629,29 @@ async fn protected_metrics_require_the_operate_permission() {
         if !caller.is_empty() {
             curl.args(["-H", &format!("Authorization: Bearer rlt_{caller}")]);
         }
-        let ran: CommandOutput = curl.output().unwrap().into();
-        let (text, code) = ran.stdout.rsplit_once('\n').unwrap();
+        let output: CommandOutput = curl.output().unwrap().into();
+        let (text, code) = output.stdout.rsplit_once('\n').unwrap();
         (code.to_owned(), text.to_owned())
     };
+
     for path in ["/metrics", "/readyz?verbose"] {
         let codes = ["", "unknown", "worker", "oncall"].map(|caller| get(path, caller).0);
         assert_eq!(codes, ["401", "401", "403", "200"], "{path}");
         assert_contains(&get(path, "worker").1, &["worker lacks the `operate` permission"]);
     }
-    assert_eq!([get("/livez", "").0, get("/readyz", "").0], ["200", "200"], "probes show nothing");
+
+    for probe in ["/livez", "/readyz"] {
+        assert_eq!(get(probe, "").0, "200", "{probe} needs no credentials");
+    }
     assert_contains(&get("/metrics", "oncall").1, &["redlock_build_info"]);
 }
 
 #[tokio::test]
 async fn commands_report_the_identity_and_the_missing_permission() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     let proxy = access.proxy(&cluster, &[]).await;
+
     let cases: [(&str, &[&str], i32, &[&str]); 8] = [
         ("worker", &["whoami"], 0, &["worker", "orders/*"]),
         ("unknown", &["whoami"], 77, &["unknown", "token"]),
@@ -652,31 +662,32 @@ async fn commands_report_the_identity_and_the_missing_permission() {
         ("unknown", &["get", NAME], 77, &["UNAUTHENTICATED", "token"]),
         ("worker", &["nodes"], 77, &["`operate`"]),
     ];
-    for (caller, args, code, words) in cases {
-        let ran = access.run_as(&proxy, caller, args);
-        assert_eq!(ran.code, code, "{caller} {args:?}: {}", ran.stderr);
-        assert_contains(&format!("{}{}", ran.stdout, ran.stderr), words);
+    for (caller, args, code, fragments) in cases {
+        let output = access.run_as(&proxy, caller, args);
+        assert_eq!(output.code, code, "{caller} {args:?}: {}", output.stderr);
+        assert_contains(&format!("{}{}", output.stdout, output.stderr), fragments);
     }
 
-    let dry = access.proxy(&cluster, &["--access-enforce", "false"]).await;
-    assert_eq!(access.run_as(&dry, "", &["acquire", "x", "--ttl", "1m"]).code, 0);
-    assert_contains(&dry.log(), &["access.enforce is false", "authentication required"]);
-    assert!(dry.metric("redlock_access_refusals_total{enforced=\"false\"}").await >= 1.0);
+    let unenforced = access.proxy(&cluster, &["--access-enforce", "false"]).await;
+    assert_eq!(access.run_as(&unenforced, "", &["acquire", "x", "--ttl", "1m"]).code, 0);
+    assert_contains(&unenforced.log(), &["access.enforce is false", "authentication required"]);
+    assert!(unenforced.metric("redlock_access_refusals_total{enforced=\"false\"}").await >= 1.0);
 
     let can = |args: &[&str]| -> CommandOutput {
         redlockd().arg("can").args(args).arg("--access").arg(access.file()).output().unwrap().into()
     };
-    for (args, code, words) in [
+    for (args, code, fragments) in [
         (&["worker", "lock", NAME][..], 0, &["worker may lock", "orders/*"][..]),
         (&["worker", "lock", "order"], 1, &["may not", "closest pattern", "orders/*"]),
         (&["oncall", "operate"], 0, &["may operate"]),
         (&["nobody", "lock", "a"], 64, &["no identity", "nobody"]),
         (&["worker", "lock"], 64, &["a lock name is required"]),
     ] {
-        let ran = can(args);
-        assert_eq!(ran.code, code, "{args:?}: {}", ran.stderr);
-        assert_contains(&format!("{}{}", ran.stdout, ran.stderr), words);
+        let output = can(args);
+        assert_eq!(output.code, code, "{args:?}: {}", output.stderr);
+        assert_contains(&format!("{}{}", output.stdout, output.stderr), fragments);
     }
+
     let token: CommandOutput =
         redlockd().args(["token", "ci \"runners\""]).output().unwrap().into();
     let line = token.stderr.lines().find(|line| line.starts_with("tokens")).unwrap();
@@ -689,29 +700,32 @@ async fn commands_report_the_identity_and_the_missing_permission() {
 /// The proxy must report the error and exit before it serves any request.
 #[tokio::test]
 async fn invalid_access_file_is_rejected_at_startup() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
+
     let serve = |args: &[&str]| -> CommandOutput {
-        let servers = ["--nodes-urls", &cluster.urls().join(",")].map(str::to_owned);
         redlockd()
             .arg("serve")
             .args(["--metrics-listen", "127.0.0.1:0"])
-            .args(servers)
-            .args(access.flags())
+            .args(["--nodes-urls", &cluster.urls().join(",")])
+            .args(["--access-file", path_str(&access.file())])
             .args(args)
             .output()
             .unwrap()
             .into()
     };
     assert_eq!(serve(&["--check-config"]).code, 0);
+
     // This address is reserved for documentation, and `--check-config` does not bind it.
     let plain = serve(&["--check-config", "--listen", "192.0.2.1:50051"]);
     assert_eq!(plain.code, 64, "{}", plain.stderr);
     assert_contains(&plain.stderr, &["tokens", "plaintext connections", "plaintext-tokens"]);
+
     std::fs::write(access.file(), "[worker]\nlocks = []").unwrap();
     for args in [&["--check-config"][..], &["--listen", "127.0.0.1:0"]] {
-        let ran = serve(args);
-        assert_eq!(ran.code, 64, "{}", ran.stderr);
-        assert_contains(&ran.stderr, &["access.toml", "[worker] locks", "unknown key"]);
+        let output = serve(args);
+        assert_eq!(output.code, 64, "{}", output.stderr);
+        assert_contains(&output.stderr, &["access.toml", "[worker] locks", "unknown key"]);
     }
 }
 
@@ -724,57 +738,49 @@ async fn python_client_authenticates_with_a_certificate_or_a_token() {
         return;
     }
 
-    let (cluster, access, files) = (Cluster::start(3), AccessFixture::new(), Certificates::new());
-    let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
+    let files = Certificates::new();
+    let cert = files.file("client.pem");
+    let key = files.file("client-key.pem");
     files.sign("worker.internal", &cert, &key);
+
     let mut text = std::fs::read_to_string(access.file()).unwrap();
     text.push_str("[machine]\ncertificates = [\"dns:worker.internal\"]\nlock = [\"machines/*\"]\n");
     std::fs::write(access.file(), text).unwrap();
-    let path = |path: &Path| path.to_str().unwrap().to_owned();
-    let tls = [
-        "--tls-cert-file",
-        &path(&files.cert),
-        "--tls-key-file",
-        &path(&files.key),
-        "--tls-client-ca-file",
-        &path(&files.ca),
-    ]
-    .map(str::to_owned);
-    let proxy = access.proxy(&cluster, &tls.each_ref().map(String::as_str)).await;
+    let proxy = access
+        .proxy_builder(&cluster)
+        .flags(&tls_flags(&files))
+        .flags(&["--tls-client-ca-file", path_str(&files.ca)])
+        .start()
+        .await;
+
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/api/access/caller.py");
-    let acquire = |name: &str, args: &[String]| -> CommandOutput {
-        let always = [proxy.grpc.to_string(), path(&files.ca), name.to_owned()];
+    let acquire = |name: &str, args: &[&str]| -> CommandOutput {
         Command::new(toolchains::VENV_PYTHON)
             .arg(&script)
-            .args(always)
+            .args([&proxy.grpc.to_string(), path_str(&files.ca), name])
             .args(args)
             .output()
             .unwrap()
             .into()
     };
-    let certificate = ["--cert".to_owned(), path(&cert), "--key".to_owned(), path(&key)];
-    let token = |token: &str| ["--token".to_owned(), token.to_owned()];
-    let cases: BTreeMap<&str, (&str, Vec<String>)> = [
-        ("1 certificate", ("machines/1", certificate.to_vec())),
-        ("2 token", ("orders/1", token("rlt_worker").to_vec())),
-        (
-            "3 token before certificate",
-            ("machines/2", [&certificate[..], &token("rlt_worker")].concat()),
-        ),
-        ("4 wrong token", ("orders/2", token("rlt_x").to_vec())),
-        ("5 nothing", ("orders/3", Vec::new())),
-    ]
-    .into();
-    let codes: Vec<String> = cases
-        .values()
-        .map(|(name, args)| {
-            let ran = acquire(name, args);
-            assert_eq!(ran.code, 0, "{}", ran.stderr);
-            ran.stdout.trim().to_owned()
-        })
-        .collect();
-    assert_eq!(
-        codes,
-        ["granted", "granted", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNAUTHENTICATED"]
-    );
+
+    let certificate = ["--cert", path_str(&cert), "--key", path_str(&key)];
+    let token = ["--token", "rlt_worker"];
+    let both = [&certificate[..], &token].concat();
+    let cases: [(&str, &[&str], &str); 5] = [
+        ("machines/1", &certificate, "granted"),
+        ("orders/1", &token, "granted"),
+        // A token takes precedence over a certificate.
+        ("machines/2", &both, "PERMISSION_DENIED"),
+        ("orders/2", &["--token", "rlt_x"], "UNAUTHENTICATED"),
+        ("orders/3", &[], "UNAUTHENTICATED"),
+    ];
+
+    for (name, args, expected) in cases {
+        let output = acquire(name, args);
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        assert_eq!(output.stdout.trim(), expected, "{args:?}");
+    }
 }

@@ -6,24 +6,32 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{AcquireRequest, LockMode, RevokeRequest, acquire_response};
 use tonic::Code;
 
-use super::permissions::{AccessFixture, calls};
+use super::permissions::{AccessFixture, token_channel};
 use crate::support::*;
 
 fn subtree_request() -> AcquireRequest {
-    let (mode, reason) = (LockMode::All.into(), "stocktaking".to_owned());
-    AcquireRequest { mode, subtree: true, reason, ttl: seconds(200), ..request_for("//stock/eu") }
+    AcquireRequest {
+        mode: LockMode::All.into(),
+        subtree: true,
+        reason: "stocktaking".to_owned(),
+        ttl: seconds(200),
+        ..request_for("//stock/eu")
+    }
 }
 
 #[tokio::test]
 async fn force_on_a_path_ends_no_subtree_lease_below_it() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[
         ("worker", "lock = ['//stock']\nforce = ['//stock']"),
         ("oncall", "force = ['//stock', '//stock/*']"),
     ]);
-    let (proxy, open) =
-        (access.proxy(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
-    let (channel, mut client) = (proxy.channel().await, open.client().await);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let open_proxy = cluster.proxy().start().await;
+
+    let channel = proxy.channel().await;
+    let mut client = open_proxy.client().await;
     let revoke = async |caller, if_lease: &str, now| {
         let request = RevokeRequest {
             name: "//stock".to_owned(),
@@ -31,15 +39,14 @@ async fn force_on_a_path_ends_no_subtree_lease_below_it() {
             if_lease: if_lease.to_owned(),
             now,
         };
-        OperatorServiceClient::new(calls(&channel, caller)).revoke(request).await
+        OperatorServiceClient::new(token_channel(&channel, caller)).revoke(request).await
     };
 
     let exclusive =
         granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("//stock") }).await;
-    assert_eq!(
-        revoke("worker", "0123456789abcdef", false).await.unwrap_err().code(),
-        Code::FailedPrecondition
-    );
+    let error = revoke("worker", "0123456789abcdef", false).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+
     revoke("worker", "", false).await.unwrap();
     assert!(!is_held(&mut client, &exclusive.lock_id).await);
     release(&mut client, &exclusive.lock_id).await;
@@ -51,8 +58,9 @@ async fn force_on_a_path_ends_no_subtree_lease_below_it() {
         assert_eq!(error.code(), Code::PermissionDenied);
         assert_contains(error.message(), &["child paths", "//stock/*"]);
     }
+
     let take_over = AcquireRequest { take_over: true, wait: millis(100), ..request_for("//stock") };
-    let response = LockServiceClient::new(calls(&channel, "worker"))
+    let response = LockServiceClient::new(token_channel(&channel, "worker"))
         .acquire(take_over)
         .await
         .unwrap()
@@ -69,13 +77,15 @@ async fn force_on_a_path_ends_no_subtree_lease_below_it() {
 
 #[tokio::test]
 async fn an_ancestor_shows_neither_reason_nor_address_of_a_subtree_lease() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut client = proxy.client().await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut client = deployment.proxy.client().await;
     granted(&mut client, subtree_request()).await;
-    proxy.idle().await;
+    deployment.proxy.idle().await;
+
     let holder = get(&mut client, "//stock").await.holders.remove(0);
-    assert_eq!((&*holder.reason, &*holder.peer), ("", ""));
+    assert_eq!(holder.reason, "");
+    assert_eq!(holder.peer, "");
+
     let locks =
         client.list(redlockd::proto::ListRequest::default()).await.unwrap().into_inner().locks;
     let reasons: Vec<_> = locks.iter().map(|lock| (&*lock.name, &*lock.reason)).collect();

@@ -23,8 +23,8 @@ fn assert_explained(text: &str, fragments: &[&str]) {
 
 /// Replaces the server certificate with a self-signed CA, as `openssl req -x509` creates it.
 fn use_ca_as_server_certificate(files: &Certificates) {
-    let (mut params, key) =
-        (CertificateParams::new(["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    let key = KeyPair::generate().unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     std::fs::write(&files.cert, params.self_signed(&key).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
@@ -32,42 +32,41 @@ fn use_ca_as_server_certificate(files: &Certificates) {
 
 #[tokio::test]
 async fn client_errors_name_the_flag_to_set() {
-    let (cluster, files, others) = (Cluster::start(1), Certificates::new(), Certificates::new());
-    let proxy = Proxy::start(
-        &cluster,
-        &[&tls_flags(&files)[..], &["--tls-client-ca-file", path_str(&files.ca)]].concat(),
-    )
-    .await;
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let files = Certificates::new();
+    let other_files = Certificates::new();
+    let proxy = cluster
+        .proxy()
+        .flags(&tls_flags(&files))
+        .flags(&["--tls-client-ca-file", path_str(&files.ca)])
+        .start()
+        .await;
     let error = |flags: &[&str]| {
-        let server = format!("https://{}", proxy.grpc);
-        let ran: CommandOutput =
-            redlockd().args(["get", "a", "--server", &server]).args(flags).output().unwrap().into();
-        assert_eq!(ran.code, 69, "{}", ran.stderr);
-        ran.stderr
+        let output = get_lock(&format!("https://{}", proxy.grpc), flags);
+        assert_eq!(output.code, 69, "{}", output.stderr);
+        output.stderr
     };
+
     assert_explained(
-        &error(&["--ca-file", path_str(&others.ca)]),
+        &error(&["--ca-file", path_str(&other_files.ca)]),
         &["not signed by a trusted CA", "--ca-file"],
     );
+
     let ca = ["--ca-file", path_str(&files.ca)];
     assert_explained(
         &error(&[&ca[..], &["--server-name", "b"]].concat()),
         &["only valid for 127.0.0.1", "--server-name"],
     );
+
     // The client may see the proxy's alert, or only that the connection has closed.
-    let untrusted = ["--cert-file", path_str(&others.cert), "--key-file", path_str(&others.key)];
+    let untrusted =
+        ["--cert-file", path_str(&other_files.cert), "--key-file", path_str(&other_files.key)];
     assert_explained(&error(&[&ca[..], &untrusted].concat()), &[]);
-    until("the proxy to log the cause", || async {
-        proxy.log().contains("the peer rejected the presented").then_some(())
-    })
-    .await;
+    proxy.wait_for_log("the peer rejected the presented").await;
 
     use_ca_as_server_certificate(&files);
     proxy.process.signal(Signal::SIGHUP);
-    until("the reload", || async {
-        proxy.log().contains("reloaded the TLS certificates").then_some(())
-    })
-    .await;
+    proxy.wait_for_log("reloaded the TLS certificates").await;
     assert_explained(
         &error(&["--ca-file", path_str(&files.cert)]),
         &["a CA certificate is used as a server", "CA:FALSE"],
@@ -76,7 +75,8 @@ async fn client_errors_name_the_flag_to_set() {
 
 #[test]
 fn redis_errors_name_the_key_to_set() {
-    let (files, others) = (Certificates::new(), Certificates::new());
+    let files = Certificates::new();
+    let other_files = Certificates::new();
     let redis = files.server("yes");
     let check = |flags: &[&str]| {
         let mut check = redlockd();
@@ -87,18 +87,20 @@ fn redis_errors_name_the_key_to_set() {
             "--fencing-counter",
             "quorum",
         ]);
-        let ran: CommandOutput = check.args(flags).output().unwrap().into();
-        (ran.stdout + &ran.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
+        let output: CommandOutput = check.args(flags).output().unwrap().into();
+        (output.stdout + &output.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
     };
+
     assert_explained(
-        &check(&["--nodes-tls-ca-file", path_str(&others.ca)]),
+        &check(&["--nodes-tls-ca-file", path_str(&other_files.ca)]),
         &["trusted CA", "nodes.tls_ca_file"],
     );
+
     let mismatched = [
         "--nodes-tls-cert-file",
         path_str(&files.cert),
         "--nodes-tls-key-file",
-        path_str(&others.key),
+        path_str(&other_files.key),
     ];
     assert_explained(&check(&mismatched), &["the private key does not belong to the certificate"]);
 }

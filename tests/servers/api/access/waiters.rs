@@ -5,54 +5,55 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{AcquireRequest, DeadlockPolicy, ListWaitsRequest};
 use tonic::Code;
 
-use super::permissions::{AccessFixture, calls};
+use super::permissions::{AccessFixture, token_channel};
 use crate::support::*;
 
 #[tokio::test]
 async fn hidden_names_that_a_waiter_holds_are_left_out() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[("worker", r#"lock = ["*"]"#), ("public", r#"lock = ["public/*"]"#)]);
-    let (proxy, open) = (access.proxy(&cluster, &[]).await, Proxy::start(&cluster, &[]).await);
-    let (channel, mut client) = (proxy.channel().await, open.client().await);
-    let mut take = async |name| {
+    let proxy = access.proxy(&cluster, &[]).await;
+    let open_proxy = cluster.proxy().start().await;
+    let channel = proxy.channel().await;
+    let mut client = open_proxy.client().await;
+
+    let mut acquire_lock = async |name| {
         granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for(name) })
             .await
             .lock_id
     };
-    let [a, b, hidden] = [take("public/a").await, take("public/b").await, take("merger").await];
+    let a = acquire_lock("public/a").await;
+    let b = acquire_lock("public/b").await;
+    let hidden = acquire_lock("merger").await;
+
     let waiting = |name, while_holding| AcquireRequest {
         wait: seconds(200),
         while_holding,
         ..request_for(name)
     };
-    let [_first, second] =
-        [waiting("public/a", vec![b, hidden]), waiting("public/b", vec![a.clone()])].map(
-            |request| {
-                let mut client = client.clone();
-                tokio::spawn(async move { client.acquire(request).await })
-            },
-        );
+    let spawn_acquire = |request: AcquireRequest| {
+        let mut client = client.clone();
+        tokio::spawn(async move { client.acquire(request).await })
+    };
+    let _first = spawn_acquire(waiting("public/a", vec![b, hidden]));
+    let second = spawn_acquire(waiting("public/b", vec![a.clone()]));
 
     for (caller, may_see) in [("worker", true), ("public", false)] {
         let waits = until("the deadlock to be reported", || async {
-            let waits = OperatorServiceClient::new(calls(&channel, caller))
+            let waits = OperatorServiceClient::new(token_channel(&channel, caller))
                 .list_waits(ListWaitsRequest::default())
                 .await;
             Some(waits.unwrap().into_inner()).filter(|waits| !waits.deadlocks.is_empty())
         })
         .await;
+
         let page = |path: &str| {
-            let (token, url) = (
-                format!("authorization: Bearer rlt_{caller}"),
-                format!("http://{}{path}", proxy.http),
-            );
-            CommandOutput::from(
-                std::process::Command::new("curl")
-                    .args(["-sf", "-H", &token, &url])
-                    .output()
-                    .unwrap(),
-            )
-            .stdout
+            let token = format!("authorization: Bearer rlt_{caller}");
+            let url = format!("http://{}{path}", proxy.http);
+            let mut curl = std::process::Command::new("curl");
+            curl.args(["-sf", "--noproxy", "*", "-H", &token, &url]);
+            CommandOutput::from(curl.output().unwrap()).stdout
         };
         for text in [
             format!("{:?}", waits.lines),
@@ -69,8 +70,10 @@ async fn hidden_names_that_a_waiter_holds_are_left_out() {
     second.abort();
     let request =
         AcquireRequest { deadlock: DeadlockPolicy::Refuse.into(), ..waiting("public/b", vec![a]) };
-    let error =
-        LockServiceClient::new(calls(&channel, "public")).acquire(request).await.unwrap_err();
+    let error = LockServiceClient::new(token_channel(&channel, "public"))
+        .acquire(request)
+        .await
+        .unwrap_err();
     assert_eq!(error.code(), Code::Aborted);
     assert!(!format!("{error:?}").contains("merger"), "{error:?}");
 }
