@@ -17,23 +17,16 @@ fn waiting(name: &str) -> AcquireRequest {
     AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), wait: seconds(250), ..request_for(name) }
 }
 
-async fn until_waiting(proxy: &Proxy, count: f64) {
-    until("the expected number of waiters", || async {
-        (proxy.metric("redlock_waiters").await == count).then_some(())
-    })
-    .await;
-}
-
 /// Waits until there are no waiters, keys, tasks, in-flight requests or subscriptions.
 async fn wait_for_cleanup(cluster: &Cluster, proxy: &Proxy) {
-    until_waiting(proxy, 0.0).await;
+    proxy.wait_for_metric("redlock_waiters", 0).await;
     proxy.idle().await;
     cluster.wait_for_no_keys().await;
+
     for gauge in ["redlock_tasks", "redlock_inflight_requests"] {
-        until("no work to be left", || async { (proxy.metric(gauge).await == 0.0).then_some(()) })
-            .await;
+        proxy.wait_for_metric(gauge, 0).await;
     }
-    until("nobody to be listened to", || async {
+    until("the subscriptions to end", || async {
         (proxy.metric_sum("redlock_node_listening", "").await == 0.0).then_some(())
     })
     .await;
@@ -55,21 +48,17 @@ fn name(number: usize) -> String {
 async fn cancelled_waiters_leak_no_keys_or_memory() {
     const WAITERS: usize = 5_000;
     const CONNECTIONS: usize = 10;
+
     let mut rng = StdRng::seed_from_u64(rand::random());
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     let mut holder = proxy.client().await;
     let mut held = Vec::new();
     for name in (0..WAITERS).map(name).collect::<std::collections::BTreeSet<_>>() {
-        held.push(
-            granted(
-                &mut holder,
-                AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for(&name) },
-            )
-            .await
-            .lock_id,
-        );
+        let request = AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for(&name) };
+        held.push(granted(&mut holder, request).await.lock_id);
     }
+
     let round = async |rng: &mut StdRng| {
         let mut channels = Vec::new();
         for _ in 0..CONNECTIONS {
@@ -85,12 +74,17 @@ async fn cancelled_waiters_leak_no_keys_or_memory() {
                 })
             })
             .collect();
+
         for waiter in waiters {
-            let answer = waiter.await.unwrap();
-            assert!(answer.is_err(), "the lock is held, and the connection is open: {answer:?}");
+            let response = waiter.await.unwrap();
+            assert!(
+                response.is_err(),
+                "the lock is held, and the connection is open: {response:?}"
+            );
         }
-        until_waiting(&proxy, 0.0).await;
+        proxy.wait_for_metric("redlock_waiters", 0).await;
     };
+
     // Reused allocations stop growing after a few rounds, whereas a leak grows in every round.
     let mut memory: Vec<u64> = Vec::new();
     let has_grown = |memory: &[u64]| match memory {
@@ -99,11 +93,12 @@ async fn cancelled_waiters_leak_no_keys_or_memory() {
         [] => true,
     };
     while has_grown(&memory) {
-        assert!(memory.len() < 6, "it grows and grows: {memory:?} KiB");
+        assert!(memory.len() < 6, "memory grows in every round: {memory:?} KiB");
         round(&mut rng).await;
         memory.push(proxy.resident_kib());
     }
     println!("memory after {WAITERS} waiters, and as many again: {memory:?} KiB");
+
     for lock_id in held {
         release(&mut holder, &lock_id).await;
     }
@@ -113,20 +108,17 @@ async fn cancelled_waiters_leak_no_keys_or_memory() {
 /// Simulates client hosts that disappear: their connections stay open, but no more data arrives.
 #[tokio::test]
 async fn waiters_on_dead_connections_are_removed() {
-    const MACHINES: usize = 20;
-    const WAITERS: usize = 50;
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    const MACHINES: u32 = 20;
+    const WAITERS: u32 = 50;
+
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut holder = proxy.client().await;
-    let held = granted(
-        &mut holder,
-        AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for("orders/42") },
-    )
-    .await;
-    let port = proxy.url().rsplit_once(':').unwrap().1.parse().unwrap();
+    let request = AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for("orders/42") };
+    let held = granted(&mut holder, request).await;
+
     let mut machines = Vec::new();
     for _ in 0..MACHINES {
-        let gate = FaultGate::in_front_of(port).await;
+        let gate = FaultGate::in_front_of(proxy.grpc.port()).await;
         let channel: Channel = Endpoint::from_shared(format!("http://{}", gate.address))
             .unwrap()
             .connect()
@@ -140,19 +132,22 @@ async fn waiters_on_dead_connections_are_removed() {
             .collect();
         machines.push((gate, waiters));
     }
-    let all = (MACHINES * WAITERS) as f64;
-    until_waiting(&proxy, all).await;
+    proxy.wait_for_metric("redlock_waiters", MACHINES * WAITERS).await;
+
     for (gate, _) in &machines {
         gate.set(GateFaults { requests: true, replies: true, ..GateFaults::default() });
     }
+
     // The dead waiters ahead of this one must be removed, so that it is next in the queue.
     let mut alive = proxy.client().await;
     let last = tokio::spawn(async move { granted(&mut alive, waiting("orders/42")).await });
-    until_waiting(&proxy, all + 1.0).await;
-    until_waiting(&proxy, 1.0).await;
+    proxy.wait_for_metric("redlock_waiters", MACHINES * WAITERS + 1).await;
+    proxy.wait_for_metric("redlock_waiters", 1).await;
+
     release(&mut holder, &held.lock_id).await;
     let last = last.await.unwrap();
     release(&mut holder, &last.lock_id).await;
+
     machines.iter().flat_map(|(_, waiters)| waiters).for_each(|waiter| waiter.abort());
     drop(machines);
     wait_for_cleanup(&cluster, &proxy).await;

@@ -21,13 +21,15 @@ async fn start_waiting(
     proxy: &Proxy,
     request: AcquireRequest,
 ) -> tokio::task::JoinHandle<Result<Outcome, Code>> {
-    let (mut client, before) = (proxy.client().await, proxy.metric("redlock_waiters").await);
+    let mut client = proxy.client().await;
+    let before = proxy.metric("redlock_waiters").await;
     let waiting = tokio::spawn(async move {
         let response = client.acquire(AcquireRequest { wait: seconds(240), ..request }).await;
         response
             .map(|response| response.into_inner().outcome.unwrap())
             .map_err(|status| status.code())
     });
+
     until("the waiter", || async {
         (proxy.metric("redlock_waiters").await > before).then_some(())
     })
@@ -37,42 +39,39 @@ async fn start_waiting(
 
 #[tokio::test]
 async fn a_continued_wait_goes_before_those_that_started_later() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
-    let held = granted(
-        &mut client,
-        AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("a") },
-    )
-    .await;
-    let later = start_waiting(&proxy, request_for("a")).await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("a") };
+    let held = granted(&mut client, request).await;
+
+    let later = start_waiting(proxy, request_for("a")).await;
     let continued =
-        start_waiting(&proxy, AcquireRequest { waited: seconds(600), ..attempt(2) }).await;
+        start_waiting(proxy, AcquireRequest { waited: seconds(600), ..attempt(2) }).await;
+
     release(&mut client, &held.lock_id).await;
     let Ok(Outcome::Granted(first)) = continued.await.unwrap() else { panic!("the wait ended") };
+
     release(&mut client, &first.lock_id).await;
-    assert!(
-        matches!(later.await.unwrap(), Ok(Outcome::Granted(second)) if token(&second) > token(&first))
-    );
+    let Ok(Outcome::Granted(second)) = later.await.unwrap() else { panic!("the wait ended") };
+    assert!(token(&second) > token(&first));
 }
 
 #[tokio::test]
 async fn abandon_ends_a_wait_or_returns_the_lease_but_never_takes_a_free_lock() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let mut client = proxy.client().await;
     let abandon = |number| AcquireRequest { abandon: true, ..attempt(number) };
-    let held = granted(
-        &mut client,
-        AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("a") },
-    )
-    .await;
+    let request = AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("a") };
+    let held = granted(&mut client, request).await;
+
     let waiting = start_waiting(&proxy, attempt(1)).await;
     contended(&mut client, abandon(2)).await;
     assert_eq!(
         tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap(),
         Err(Code::DeadlineExceeded)
     );
+
     release(&mut client, &held.lock_id).await;
     cluster.wait_for_no_keys().await;
     contended(&mut client, abandon(3)).await;
@@ -85,41 +84,44 @@ async fn abandon_ends_a_wait_or_returns_the_lease_but_never_takes_a_free_lock() 
 
 #[tokio::test]
 async fn the_attempts_of_one_wait_are_reported_as_one() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
     let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("a") }).await;
+
     let further_wait = seconds(3_600);
     for number in 1..=2 {
         let waited = (number > 1).then(|| seconds(20)).flatten();
         let part = AcquireRequest { wait: millis(50), waited, further_wait, ..attempt(number) };
         contended(&mut client, part).await;
     }
+
     let last = AcquireRequest { waited: seconds(40), further_wait, ..attempt(3) };
-    let last = start_waiting(&proxy, last).await;
+    let last = start_waiting(proxy, last).await;
     let waiter = until("the waiter's report", || async {
         get(&mut proxy.client().await, "a").await.line.pop()
     })
     .await;
     assert!(std_duration(waiter.waits_still) > std_duration(further_wait), "{waiter:?}");
+
     release(&mut client, &held.lock_id).await;
     assert!(matches!(last.await.unwrap(), Ok(Outcome::Granted(_))));
-    assert!(!run(&proxy, &["history", "a"]).stdout.contains("refused"));
-    wait_for_grant_after(&proxy, "a", Duration::from_secs(40)).await;
+
+    assert!(!run(proxy, &["history", "a"]).stdout.contains("refused"));
+    wait_for_grant_after(proxy, "a", Duration::from_secs(40)).await;
     assert_eq!(proxy.metric("redlock_wait_duration_seconds_count").await, 1.0);
     assert!(proxy.metric("redlock_wait_duration_seconds_sum").await >= 40.0);
     assert_eq!(proxy.metric("redlock_waits_given_up_total").await, 0.0);
 
     contended(&mut client, AcquireRequest { wait: millis(50), ..request_for("a") }).await;
-    assert_contains(&run(&proxy, &["history", "a"]).stdout, &["refused"]);
+    assert_contains(&run(proxy, &["history", "a"]).stdout, &["refused"]);
     assert_eq!(proxy.metric("redlock_waits_given_up_total").await, 1.0);
 }
 
 #[tokio::test]
 async fn the_history_shows_the_whole_wait_for_shared_and_multi_name_locks() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut client = proxy.client().await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut client = deployment.proxy.client().await;
     let continued = |name: &str| AcquireRequest {
         name: name.into(),
         request_id: format!("{name:-<16}").into_bytes().into(),
@@ -127,6 +129,7 @@ async fn the_history_shows_the_whole_wait_for_shared_and_multi_name_locks() {
         waited: seconds(3_600),
         ..attempt(2)
     };
+
     for request in [
         AcquireRequest { mode: LockMode::Shared.into(), ..continued("shared") },
         AcquireRequest {
@@ -137,7 +140,7 @@ async fn the_history_shows_the_whole_wait_for_shared_and_multi_name_locks() {
     ] {
         let name = request.name.clone();
         granted(&mut client, request).await;
-        wait_for_grant_after(&proxy, &name, Duration::from_secs(3_600)).await;
+        wait_for_grant_after(&deployment.proxy, &name, Duration::from_secs(3_600)).await;
     }
 }
 

@@ -45,27 +45,27 @@ fn request_by(owner: &str, name: &str, ttl: u64, wait: u64) -> AcquireRequest {
 
 #[tokio::test]
 async fn history_records_grants_refusals_and_revocations() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
+
     let ann = granted(&mut client, request_by("ann", "settle", 60, 0)).await;
     contended(&mut client, request_by("bob", "settle", 60, 200)).await;
     contended(&mut client, request_by("bob", "settle", 60, 0)).await;
     contended(&mut client, request_by("carl", "settle", 60, 200)).await;
+
     let next = tokio::spawn(async move {
         granted(&mut client, request_by("dora", "settle", 60, 30_000)).await
     });
-    until("somebody to wait", || async {
-        (proxy.metric("redlock_waiters").await == 1.0).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric("redlock_waiters", 1).await;
     release(&mut proxy.client().await, &ann.lock_id).await;
     let dora = next.await.unwrap();
-    let ran = run(&proxy, &["revoke", "settle", "--reason", "it hangs"]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
+
+    let output = run(proxy, &["revoke", "settle", "--reason", "it hangs"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
     release(&mut proxy.client().await, &dora.lock_id).await;
 
-    let recorded = events(&proxy, "settle", 6).await;
+    let recorded = events(proxy, "settle", 6).await;
     let kinds = kinds_and_owners(&recorded);
     assert_eq!(
         kinds[..3],
@@ -73,32 +73,34 @@ async fn history_records_grants_refusals_and_revocations() {
     );
     assert!(matches!(kinds[3], (Kind::HandedOver | Kind::Granted, "dora")), "{kinds:?}");
     assert_eq!(kinds[4..], [(Kind::Revoked, "dora"), (Kind::Released, "dora")]);
+
     let [first, refused, released, second, revoked, _] = &recorded[..] else {
         panic!("{recorded:?}")
     };
-    assert_eq!(
-        (first.fencing_token, second.fencing_token),
-        (Some(token(&ann)), Some(token(&dora)))
-    );
-    assert_eq!(
-        (refused.count, &*refused.detail, &*refused.lease),
-        (2, "the lock was held by ann", "")
-    );
+    assert_eq!(first.fencing_token, Some(token(&ann)));
+    assert_eq!(second.fencing_token, Some(token(&dora)));
+
+    assert_eq!(refused.count, 2);
+    assert_eq!(refused.detail, "the lock was held by ann");
+    assert_eq!(refused.lease, "");
     assert!(std_duration(refused.lasted) >= Duration::from_millis(200), "{refused:?}");
-    assert!(
-        first.lease.len() == 16 && first.lease == released.lease && second.lease == revoked.lease
-    );
+
+    assert_eq!(first.lease.len(), 16);
+    assert_eq!(first.lease, released.lease);
+    assert_eq!(second.lease, revoked.lease);
     assert_contains(&revoked.detail, &["an operator", "it hangs"]);
 }
 
 #[tokio::test]
 async fn expiry_is_recorded_before_the_next_grant() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+
     granted(&mut proxy.client().await, request_by("ann", "a", 1, 0)).await;
     let bob = granted(&mut proxy.client().await, request_by("bob", "a", 1, 30_000)).await;
     renew(&mut proxy.client().await, &bob.lock_id, seconds(1)).await;
-    let all = events(&proxy, "a", 4).await;
+
+    let all = events(proxy, "a", 4).await;
     assert_eq!(
         kinds_and_owners(&all),
         [
@@ -108,101 +110,118 @@ async fn expiry_is_recorded_before_the_next_grant() {
             (Kind::Expired, "bob")
         ]
     );
+
     let held = std_duration(all[1].lasted);
     assert!(held >= Duration::from_millis(900) && held < Duration::from_millis(1_200), "{held:?}");
 }
 
 #[tokio::test]
 async fn history_covers_sessions_multi_key_leases_and_adoptions() {
-    let cluster = Cluster::start(3);
-    let (here, there) = (Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await);
-    let both = ["run", "--server", &here.url(), "--and", "c", "b", "--", "true"];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let other = cluster.proxy().start().await;
+
+    let both = ["run", "--server", &proxy.url(), "--and", "c", "b", "--", "true"];
     assert_eq!(redlockd().args(both).status().unwrap().code(), Some(0));
     for name in ["b", "c"] {
         let kinds: Vec<Kind> =
-            events(&here, name, 2).await.iter().map(HistoryEvent::kind).collect();
+            events(&proxy, name, 2).await.iter().map(HistoryEvent::kind).collect();
         assert_eq!(kinds, [Kind::Granted, Kind::Released], "{name}");
     }
 
-    let lease = granted(&mut here.client().await, request_by("ann", "a", 60, 0)).await;
+    let lease = granted(&mut proxy.client().await, request_by("ann", "a", 60, 0)).await;
     for _ in 0..3 {
-        renew(&mut there.client().await, &lease.lock_id, seconds(60)).await;
+        renew(&mut other.client().await, &lease.lock_id, seconds(60)).await;
     }
-    let before = events(&here, "a", 1).await.remove(0).lease;
-    let renewed = events(&there, "a", 1).await;
+
+    let before = events(&proxy, "a", 1).await.remove(0).lease;
+    let renewed = events(&other, "a", 1).await;
     assert_eq!(kinds_and_owners(&renewed), [(Kind::Adopted, "ann")], "once");
-    assert_eq!((&renewed[0].lease, &*renewed[0].detail), (&before, ""));
-    let mut session = RawSession::open(&there).await;
+    assert_eq!(renewed[0].lease, before);
+    assert_eq!(renewed[0].detail, "");
+
+    let mut session = RawSession::open(&other).await;
     session.adopt(&lease.lock_id, 1);
-    let adopted = events(&there, "a", 2).await;
-    assert_eq!((adopted[1].kind(), &adopted[1].detail), (Kind::Adopted, &before));
+    let adopted = events(&other, "a", 2).await;
+    assert_eq!(adopted[1].kind(), Kind::Adopted);
+    assert_eq!(adopted[1].detail, before);
     assert_ne!(adopted[1].lease, before);
+
     assert_eq!(
-        release(&mut here.client().await, &lease.lock_id).await,
+        release(&mut proxy.client().await, &lease.lock_id).await,
         redlockd::proto::ReleaseOutcome::NotHeld
     );
-    let late = events(&here, "a", 2).await;
-    assert_eq!((late[1].kind(), &*late[1].detail), (Kind::Lost, "released too late"));
+    let late = events(&proxy, "a", 2).await;
+    assert_eq!(late[1].kind(), Kind::Lost);
+    assert_eq!(late[1].detail, "released too late");
 }
 
 #[tokio::test]
 async fn history_command_merges_proxies_and_reports_unreachable_ones() {
-    let cluster = Cluster::start(3);
-    let (here, there) = (Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await);
-    let nobody = format!("http://127.0.0.1:{}", free_port());
-    let long = "x".repeat(60);
-    for (proxy, owner) in [(&here, "ann"), (&there, "bob"), (&here, &*long)] {
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let other = cluster.proxy().start().await;
+    let unreachable = format!("http://127.0.0.1:{}", free_port());
+
+    let long_owner = "x".repeat(60);
+    for (proxy, owner) in [(&proxy, "ann"), (&other, "bob"), (&proxy, &*long_owner)] {
         let lease = granted(&mut proxy.client().await, request_by(owner, "a/1", 60, 0)).await;
         release(&mut proxy.client().await, &lease.lock_id).await;
     }
-    let servers = [here.url(), nobody.clone(), there.url()].join(",");
-    let ask = |args: &[&str]| -> CommandOutput {
+
+    let servers = [proxy.url(), unreachable.clone(), other.url()].join(",");
+    let run_history = |args: &[&str]| -> CommandOutput {
         redlockd().arg("history").args(args).args(["--server", &servers]).output().unwrap().into()
     };
-    let ran = ask(&["a/1", "-o", "json"]);
-    assert_eq!(ran.code, 0, "{}", ran.stderr);
-    assert_contains(&ran.stderr, &[&nobody, "are missing"]);
+    let output = run_history(&["a/1", "-o", "json"]);
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    assert_contains(&output.stderr, &[&unreachable, "are missing"]);
+
     let lines: Vec<Value> =
-        ran.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let told: Vec<[&str; 2]> = lines
+        output.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let reported: Vec<[&str; 2]> = lines
         .iter()
         .map(|line| ["kind", "owner"].map(|field| line[field].as_str().unwrap()))
         .collect();
     let both = |owner| [["granted", owner], ["released", owner]];
-    assert_eq!(told, [both("ann"), both("bob"), both(&long)].concat());
-    assert!(lines.iter().all(|line| line["ago_ms"].is_u64()
-        && line["lasted_ms"].is_u64()
-        && line["name"] == "a/1"));
-    assert!(lines[0]["proxy"] != lines[2]["proxy"] && lines[0]["lease"] == lines[1]["lease"]);
+    assert_eq!(reported, [both("ann"), both("bob"), both(&long_owner)].concat());
+
+    for line in &lines {
+        assert!(line["ago_ms"].is_u64(), "{line}");
+        assert!(line["lasted_ms"].is_u64(), "{line}");
+        assert_eq!(line["name"], "a/1");
+    }
+    assert_ne!(lines[0]["proxy"], lines[2]["proxy"]);
+    assert_eq!(lines[0]["lease"], lines[1]["lease"]);
 
     for args in [&["a/1"][..], &["--prefix", "a/"], &[]] {
-        let ran = ask(args);
-        assert_eq!(ran.code, 0, "{}", ran.stderr);
-        assert_contains(&ran.stdout, &["granted", "released", "ann", "bob", &long, "UTC"]);
-        assert!(ran.stdout.lines().all(|line| line.chars().count() <= 80), "{}", ran.stdout);
+        let output = run_history(args);
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        assert_contains(&output.stdout, &["granted", "released", "ann", "bob", &long_owner, "UTC"]);
+        assert!(output.stdout.lines().all(|line| line.chars().count() <= 80), "{}", output.stdout);
     }
-    assert_contains(&ask(&["b"]).stdout, &["no lock events have been recorded"]);
-    let ran: CommandOutput =
-        redlockd().args(["history", "a/1", "--server", &nobody]).output().unwrap().into();
-    assert_eq!(ran.code, 69, "{}", ran.stderr);
-    assert_contains(&ran.stderr, &[&nobody]);
+    assert_contains(&run_history(&["b"]).stdout, &["no lock events have been recorded"]);
+
+    let output: CommandOutput =
+        redlockd().args(["history", "a/1", "--server", &unreachable]).output().unwrap().into();
+    assert_eq!(output.code, 69, "{}", output.stderr);
+    assert_contains(&output.stderr, &[&unreachable]);
 }
 
 #[tokio::test]
 async fn history_since_omits_earlier_events() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
     granted(&mut proxy.client().await, request_by("ann", "settle", 60, 0)).await;
-    events(&proxy, "settle", 1).await;
-    assert_contains(&run(&proxy, &["history", "--since", "1h"]).stdout, &["granted", "ann"]);
-    let ran = until("the grant to leave the period", async || {
-        Some(run(&proxy, &["history", "--since", "0s"]))
-            .filter(|ran| !ran.stdout.contains("granted"))
+    events(proxy, "settle", 1).await;
+
+    assert_contains(&run(proxy, &["history", "--since", "1h"]).stdout, &["granted", "ann"]);
+
+    let output = until("the grant to leave the period", async || {
+        Some(run(proxy, &["history", "--since", "0s"]))
+            .filter(|output| !output.stdout.contains("granted"))
     })
     .await;
-    assert_eq!(
-        (&*ran.stdout, &*ran.stderr),
-        ("no lock events have been recorded since that time\n", "")
-    );
-    assert_contains(&run(&proxy, &["history", "--since", "noon"]).stderr, &["noon", "such as 15m"]);
+    assert_eq!(output.stdout, "no lock events have been recorded since that time\n");
+    assert_eq!(output.stderr, "");
+
+    assert_contains(&run(proxy, &["history", "--since", "noon"]).stderr, &["noon", "such as 15m"]);
 }

@@ -21,37 +21,30 @@ struct WatchFixture {
 
 impl WatchFixture {
     async fn start() -> Self {
-        let cluster = Cluster::start(5);
-        let (acts, watches) = (
-            Proxy::start_all_voting(&cluster, &[]).await,
-            Proxy::start_all_voting(&cluster, &[]).await,
-        );
-        Self { cluster, acting_proxy: acts, watching_proxy: watches }
+        let Deployment { cluster, proxy: acting_proxy } =
+            Deployment::nodes(5).patient().start().await;
+        let watching_proxy = cluster.proxy().start().await;
+        Self { cluster, acting_proxy, watching_proxy }
     }
 
     /// Starts a watch and waits for its `Complete` event, after which no events are missed.
     async fn watch(&self, scope: Option<Scope>) -> WatchStream {
-        let stream = self
-            .watching_proxy
-            .client()
-            .await
-            .watch(WatchRequest { scope })
-            .await
-            .unwrap()
-            .into_inner();
+        let mut client = self.watching_proxy.client().await;
+        let stream = client.watch(WatchRequest { scope }).await.unwrap().into_inner();
         let mut events = WatchStream(stream);
+
         // On a busy machine, a gap can come first if not all subscriptions start within a second.
         while events.next().await.kind() != Kind::Complete {}
         events
     }
 
-    async fn take(&self, name: &str, ttl: u64) -> String {
+    async fn acquire(&self, name: &str, ttl: u64) -> String {
         let request =
             AcquireRequest { ttl: seconds(ttl), owner: "somebody".to_owned(), ..request_for(name) };
         granted(&mut self.acting_proxy.client().await, request).await.lock_id
     }
 
-    async fn release_lock(&self, lock_id: &str) {
+    async fn release(&self, lock_id: &str) {
         release(&mut self.acting_proxy.client().await, lock_id).await;
     }
 }
@@ -80,83 +73,86 @@ fn name(name: &str) -> Option<Scope> {
 
 #[tokio::test]
 async fn watch_reports_grants_handovers_releases_and_expiries() {
-    let watched = WatchFixture::start().await;
-    let mut events = watched.watch(name("orders/42")).await;
-    watched.take("another", LONG_TTL_SECONDS).await;
-    let mut held = watched.take("orders/42", LONG_TTL_SECONDS).await;
-    let event = events.expect_event(Kind::Granted, "orders/42").await;
-    assert_eq!(
-        (&*event.owner, std_duration(event.ttl)),
-        ("somebody", Duration::from_secs(LONG_TTL_SECONDS))
-    );
+    let fixture = WatchFixture::start().await;
+    let mut events = fixture.watch(name("orders/42")).await;
 
-    let waits = AcquireRequest {
+    fixture.acquire("another", LONG_TTL_SECONDS).await;
+    let mut held = fixture.acquire("orders/42", LONG_TTL_SECONDS).await;
+    let event = events.expect_event(Kind::Granted, "orders/42").await;
+    assert_eq!(event.owner, "somebody");
+    assert_eq!(std_duration(event.ttl), Duration::from_secs(LONG_TTL_SECONDS));
+
+    let request = AcquireRequest {
         ttl: seconds(LONG_TTL_SECONDS),
         wait: seconds(60),
-        owner: "heir".to_owned(),
+        owner: "successor".to_owned(),
         ..request_for("orders/42")
     };
-    let mut tries = 0;
-    let heir = loop {
-        let (mut client, waits) = (watched.acting_proxy.client().await, waits.clone());
-        let heir = tokio::spawn(async move { granted(&mut client, waits).await });
-        until("somebody to wait", || async {
-            (watched.acting_proxy.metric("redlock_waiters").await == 1.0).then_some(())
-        })
-        .await;
-        watched.release_lock(&held).await;
-        let (heir, event) = (heir.await.unwrap(), events.next().await);
+    let mut attempts = 0;
+    let successor = loop {
+        let mut client = fixture.acting_proxy.client().await;
+        let request = request.clone();
+        let successor = tokio::spawn(async move { granted(&mut client, request).await });
+        fixture.acting_proxy.wait_for_metric("redlock_waiters", 1).await;
+
+        fixture.release(&held).await;
+        let successor = successor.await.unwrap();
+        let event = events.next().await;
         if event.kind() == Kind::HandedOver {
-            assert_eq!(event.owner, "heir");
-            break heir;
+            assert_eq!(event.owner, "successor");
+            break successor;
         }
+
         // The waiter polled at that moment and found the lock free, so there was no handover.
         // Retry.
-        assert_eq!((event.kind(), tries < 50), (Kind::Released, true), "{event:?}");
+        assert_eq!(event.kind(), Kind::Released, "{event:?}");
+        assert!(attempts < 50, "no release was a handover");
         events.expect_event(Kind::Granted, "orders/42").await;
-        (held, tries) = (heir.lock_id, tries + 1);
+        held = successor.lock_id;
+        attempts += 1;
     };
-    assert_eq!(watched.acting_proxy.metric("redlock_handovers_total").await, 1.0);
-    watched.release_lock(&heir.lock_id).await;
+    assert_eq!(fixture.acting_proxy.metric("redlock_handovers_total").await, 1.0);
+
+    fixture.release(&successor.lock_id).await;
     events.expect_event(Kind::Released, "orders/42").await;
 
-    watched.take("orders/42", 1).await;
+    fixture.acquire("orders/42", 1).await;
     events.expect_event(Kind::Granted, "orders/42").await;
     events.expect_event(Kind::Expired, "orders/42").await;
 
     // Also when somebody else waits for it.
-    watched.take("orders/42", 1).await;
+    fixture.acquire("orders/42", 1).await;
     events.expect_event(Kind::Granted, "orders/42").await;
-    let waits = AcquireRequest {
+    let request = AcquireRequest {
         ttl: seconds(LONG_TTL_SECONDS),
         wait: seconds(60),
         ..request_for("orders/42")
     };
-    granted(&mut watched.acting_proxy.client().await, waits).await;
+    granted(&mut fixture.acting_proxy.client().await, request).await;
     events.expect_event(Kind::Expired, "orders/42").await;
     events.expect_event(Kind::Granted, "orders/42").await;
-    assert_eq!(watched.watching_proxy.metric("redlock_watchers").await, 1.0);
+
+    assert_eq!(fixture.watching_proxy.metric("redlock_watchers").await, 1.0);
     drop(events);
-    until("nobody to watch", || async {
-        (watched.watching_proxy.metric("redlock_watchers").await == 0.0).then_some(())
-    })
-    .await;
-    until("nobody to be listened to", || async {
-        (watched.watching_proxy.metric_sum("redlock_node_listening", "").await == 0.0).then_some(())
+    fixture.watching_proxy.wait_for_metric("redlock_watchers", 0).await;
+    until("the subscriptions to end", || async {
+        (fixture.watching_proxy.metric_sum("redlock_node_listening", "").await == 0.0).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
 async fn prefix_watch_reports_only_matching_locks() {
-    let watched = WatchFixture::start().await;
-    let mut some = watched.watch(Some(Scope::Prefix("orders/".to_owned()))).await;
-    let mut all = watched.watch(None).await;
+    let fixture = WatchFixture::start().await;
+    let mut orders = fixture.watch(Some(Scope::Prefix("orders/".to_owned()))).await;
+    let mut all = fixture.watch(None).await;
+
     for lock in ["orders/1", "invoices/1", "orders/2"] {
-        watched.take(lock, LONG_TTL_SECONDS).await;
+        fixture.acquire(lock, LONG_TTL_SECONDS).await;
     }
+
     for lock in ["orders/1", "orders/2"] {
-        some.expect_event(Kind::Granted, lock).await;
+        orders.expect_event(Kind::Granted, lock).await;
     }
     for lock in ["orders/1", "invoices/1", "orders/2"] {
         all.expect_event(Kind::Granted, lock).await;
@@ -166,52 +162,60 @@ async fn prefix_watch_reports_only_matching_locks() {
 /// The failed attempt briefly sets its key on a minority of the nodes.
 #[tokio::test]
 async fn failed_attempt_is_not_reported() {
-    let watched = WatchFixture::start().await;
-    let mut events = watched.watch(None).await;
-    watched.cluster.nodes[..3]
+    let fixture = WatchFixture::start().await;
+    let mut events = fixture.watch(None).await;
+
+    fixture.cluster.nodes[..3]
         .iter()
         .for_each(|node| assert_eq!(node.cli(&["SET", "lock:lost", "somebody's"]), "OK"));
-    contended(&mut watched.acting_proxy.client().await, request_for("lost")).await;
-    watched.acting_proxy.idle().await;
-    watched.take("won", LONG_TTL_SECONDS).await;
+    contended(&mut fixture.acting_proxy.client().await, request_for("lost")).await;
+    fixture.acting_proxy.idle().await;
+
+    fixture.acquire("won", LONG_TTL_SECONDS).await;
     events.expect_event(Kind::Granted, "won").await;
 }
 
 #[tokio::test]
 async fn earlier_lease_is_reported_as_expired_unless_renewed() {
-    let watched = WatchFixture::start().await;
-    let renewed = watched.take("renewed", 3).await;
-    watched.take("ends", 3).await;
-    let mut events = watched.watch(None).await;
+    let fixture = WatchFixture::start().await;
+    let renewed = fixture.acquire("renewed", 3).await;
+    fixture.acquire("ends", 3).await;
+    let mut events = fixture.watch(None).await;
+
     let outcome =
-        renew(&mut watched.acting_proxy.client().await, &renewed, seconds(LONG_TTL_SECONDS)).await;
+        renew(&mut fixture.acting_proxy.client().await, &renewed, seconds(LONG_TTL_SECONDS)).await;
     assert!(matches!(outcome, redlockd::proto::renew_response::Outcome::Renewed(_)), "{outcome:?}");
     events.expect_event(Kind::Expired, "ends").await;
-    watched.release_lock(&renewed).await;
+
+    fixture.release(&renewed).await;
     events.expect_event(Kind::Released, "renewed").await;
 }
 
 #[tokio::test]
 async fn lost_subscription_is_reported_as_a_gap() {
-    let watched = WatchFixture::start().await;
-    let mut events = watched.watch(name("orders/42")).await;
-    assert_eq!(watched.cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]), "1");
+    let fixture = WatchFixture::start().await;
+    let mut events = fixture.watch(name("orders/42")).await;
+
+    assert_eq!(fixture.cluster.nodes[0].cli(&["CLIENT", "KILL", "TYPE", "pubsub"]), "1");
     let gap = events.next().await;
     assert_eq!(gap.kind(), Kind::Gap);
-    assert!(gap.detail.contains(&watched.cluster.nodes[0].address()), "{gap:?}");
+    assert!(gap.detail.contains(&fixture.cluster.nodes[0].address()), "{gap:?}");
     assert_eq!(events.next().await.kind(), Kind::Complete);
-    watched.take("orders/42", LONG_TTL_SECONDS).await;
+
+    fixture.acquire("orders/42", LONG_TTL_SECONDS).await;
     events.expect_event(Kind::Granted, "orders/42").await;
 }
 
 #[tokio::test]
 async fn invalid_scope_and_shutdown_return_errors() {
-    let watched = WatchFixture::start().await;
-    let mut client = watched.watching_proxy.client().await;
+    let fixture = WatchFixture::start().await;
+    let mut client = fixture.watching_proxy.client().await;
+
     let status = client.watch(WatchRequest { scope: name("") }).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    let mut events = watched.watch(None).await;
-    watched.watching_proxy.process.signal(Signal::SIGTERM);
+
+    let mut events = fixture.watch(None).await;
+    fixture.watching_proxy.process.signal(Signal::SIGTERM);
     let end =
         tokio::time::timeout(TEST_TIMEOUT, events.0.message()).await.expect("an end").unwrap_err();
     assert_eq!(end.code(), Code::Unavailable, "{end:?}");
