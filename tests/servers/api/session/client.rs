@@ -54,13 +54,11 @@ impl RawSession {
     ) -> (Self, redlockd::proto::SessionOpened) {
         let mut session = Self::open_after_seq(proxy, seq).await;
         session.send(ClientMessage::Open(open));
+
         let opened = session
-            .find(|response| {
-                if let ProxyMessage::Opened(opened) = response {
-                    Some(opened.clone())
-                } else {
-                    None
-                }
+            .find(|response| match response {
+                ProxyMessage::Opened(opened) => Some(opened.clone()),
+                _ => None,
             })
             .await;
         (session, opened)
@@ -130,27 +128,28 @@ impl RawSession {
         &mut self,
         select: impl Fn(&ProxyMessage) -> Option<T>,
     ) -> (T, SessionResponse) {
-        if let Some(at) = self
+        if let Some(index) = self
             .unread
             .iter()
             .position(|response| select(response.message.as_ref().unwrap()).is_some())
         {
-            let response = self.unread.remove(at);
+            let response = self.unread.remove(index);
             return (select(response.message.as_ref().unwrap()).unwrap(), response);
         }
-        let began = Instant::now();
+
+        let started = Instant::now();
         loop {
             let next =
                 tokio::time::timeout(Duration::from_millis(100), self.responses.message()).await;
             assert!(
-                began.elapsed() < TEST_TIMEOUT,
-                "it did not come; there were {:?}",
+                started.elapsed() < TEST_TIMEOUT,
+                "timed out waiting for a response; received only {:?}",
                 self.unread
             );
             match next {
                 Err(_) => self.keep_alive(),
                 Ok(response) => {
-                    let response = response.unwrap().expect("no end");
+                    let response = response.unwrap().expect("the stream stays open");
                     if let Some(found) = select(response.message.as_ref().unwrap()) {
                         return (found, response);
                     }
@@ -175,9 +174,10 @@ impl RawSession {
             ProxyMessage::Lost(lost) if lost.lease == lease => panic!("{lost:?}"),
             _ => None,
         };
+
         let (granted, response) = self.find_at(select).await;
-        let end = self.expiry(&response, granted.validity);
-        (granted, end)
+        let expiry = self.expiry(&response, granted.validity);
+        (granted, expiry)
     }
 
     /// Computes a lease's expiry as the send time of the acknowledged message plus `since_ack` and
@@ -220,8 +220,8 @@ impl RawSession {
             _ => None,
         };
         let (lost, response) = self.find_at(select).await;
-        let end = self.expiry(&response, lost.validity);
-        (lost, end)
+        let expiry = self.expiry(&response, lost.validity);
+        (lost, expiry)
     }
 
     pub async fn at_risk(&mut self, lease: u64) -> String {

@@ -17,7 +17,7 @@ const TTL: u64 = 40;
 
 /// A lease's expiry, and when the client received its at-risk and loss notifications.
 struct ObservedLease {
-    end: Instant,
+    expiry: Instant,
     at_risk: Option<Instant>,
     lost: Option<(Instant, SessionLossReason)>,
 }
@@ -30,29 +30,33 @@ async fn hold_until_lost(
     inject_fault: impl FnOnce(),
 ) -> Vec<ObservedLease> {
     let mut session = RawSession::open(proxy).await;
-    let asked: Vec<u64> = (0..count)
+    let acquires: Vec<u64> = (0..count)
         .map(|n| {
             session.acquire(AcquireRequest { ttl: seconds(TTL), ..request_for(&format!("n{n}")) })
         })
         .collect();
     let mut held = BTreeMap::new();
-    for seq in asked {
-        let (granted, end) = session.granted(seq).await;
-        held.insert(granted.lease, ObservedLease { end: end.0, at_risk: None, lost: None });
+    for seq in acquires {
+        let (granted, expiry) = session.granted(seq).await;
+        held.insert(granted.lease, ObservedLease { expiry: expiry.0, at_risk: None, lost: None });
     }
     proxy.idle().await;
+
     inject_fault();
+
     while held.values().any(|lease| lease.lost.is_none()) {
         let Ok(response) = tokio::time::timeout(Duration::from_secs(1), session.next()).await
         else {
             session.keep_alive();
             continue;
         };
-        let (response, now) = (response.unwrap().expect("no end"), Instant::now());
+
+        let response = response.unwrap().expect("the stream stays open");
+        let now = Instant::now();
         match response.message.as_ref().unwrap() {
             // This renewal was in flight when the fault was injected.
             ProxyMessage::Renewed(renewed) => {
-                held.get_mut(&renewed.lease).unwrap().end =
+                held.get_mut(&renewed.lease).unwrap().expiry =
                     session.expiry(&response, renewed.validity).0;
             }
             ProxyMessage::AtRisk(risk) => held.get_mut(&risk.lease).unwrap().at_risk = Some(now),
@@ -73,20 +77,21 @@ fn assert_reported_before_expiry(
     at_risk_first: bool,
 ) -> usize {
     for lease in &leases {
-        let (lost, why) = lease.lost.unwrap();
-        assert_eq!(why, reason);
+        let (lost, reported_reason) = lease.lost.unwrap();
+        assert_eq!(reported_reason, reason);
         assert!(
-            lost < lease.end,
+            lost < lease.expiry,
             "the loss was reported {:?} after the lease ended",
-            lost - lease.end
+            lost - lease.expiry
         );
         if at_risk_first {
-            assert!(lease.at_risk.expect("a word of risk") <= lost);
+            assert!(lease.at_risk.expect("an at-risk notification") <= lost);
         }
     }
-    let least = leases.iter().map(|lease| lease.end - lease.lost.unwrap().0).min().unwrap();
+
+    let min_notice = leases.iter().map(|lease| lease.expiry - lease.lost.unwrap().0).min().unwrap();
     println!(
-        "{} leases lost ({reason:?}): reported at least {least:?} before they ended",
+        "{} leases lost ({reason:?}): reported at least {min_notice:?} before they ended",
         leases.len()
     );
     leases.len()
@@ -96,8 +101,7 @@ fn assert_reported_before_expiry(
 #[ignore = "slow"]
 async fn a_thousand_lost_leases_are_all_reported_before_expiry() {
     let deleted = async {
-        let cluster = Cluster::start(5);
-        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
         let leases = hold_until_lost(&proxy, 334, || {
             for node in &cluster.nodes[..3] {
                 let keys = node.keys();
@@ -108,23 +112,24 @@ async fn a_thousand_lost_leases_are_all_reported_before_expiry() {
         });
         assert_reported_before_expiry(leases.await, SessionLossReason::NotHeld, false)
     };
-    let cut = async {
-        let cluster = Cluster::start(5);
+
+    let partitioned = async {
+        let cluster = Deployment::nodes(5).named_nodes().patient().bootstrap().await;
         let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
         let urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
-        let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
-        proxy.ready().await;
+        let proxy = cluster.proxy().urls(&urls).start().await;
         let leases =
             hold_until_lost(&proxy, 333, || gates[..3].iter().for_each(FaultGate::hold_requests));
         assert_reported_before_expiry(leases.await, SessionLossReason::NoQuorum, true)
     };
+
     let down = async {
-        let mut cluster = Cluster::start(5);
-        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let Deployment { mut cluster, proxy } = Deployment::nodes(5).patient().start().await;
         let leases =
             hold_until_lost(&proxy, 333, || cluster.nodes[..3].iter_mut().for_each(Redis::kill));
         assert_reported_before_expiry(leases.await, SessionLossReason::NoQuorum, true)
     };
-    let (deleted, cut, down) = tokio::join!(deleted, cut, down);
-    assert_eq!(deleted + cut + down, 1_000);
+
+    let (deleted, partitioned, down) = tokio::join!(deleted, partitioned, down);
+    assert_eq!(deleted + partitioned + down, 1_000);
 }

@@ -9,33 +9,31 @@ use crate::support::*;
 /// A TTL whose first regular renewal is due only after `TEST_TIMEOUT`.
 const TTL_MS: u64 = 300_000;
 
-async fn start_proxy(nodes: &[Redis]) -> Proxy {
-    let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
-    let flags = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap", "wait", "--threads", "2"];
-    let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
-    wait_for_voting(&proxy, nodes.len() as u32).await;
-    proxy
+/// Starts empty nodes, which need no bootstrap under the `resume` policy.
+fn start_cluster(nodes: usize) -> Cluster {
+    Deployment::nodes(nodes).patient().flags(&RESUME).flags(&["--threads", "2"]).without_bootstrap()
 }
 
 #[tokio::test]
 async fn a_resumption_ends_only_the_leases_whose_keys_are_lost() {
     for count in [1, 3, 5] {
-        let mut nodes: Vec<Redis> = (0..count).map(|_| Redis::start(&[])).collect();
-        let proxy = start_proxy(&nodes).await;
+        let mut cluster = start_cluster(count);
+        let proxy = cluster.proxy().start().await;
         let mut session = RawSession::open(&proxy).await;
+
         let (saved, _) = session.take("saved", TTL_MS).await;
         proxy.idle().await;
-        for node in &nodes {
+        for node in &cluster.nodes {
             node.cli(&["SAVE"]);
         }
         let (unsaved, _) = session.take("unsaved", TTL_MS).await;
 
-        nodes.iter_mut().for_each(Redis::kill);
-        nodes.iter_mut().for_each(Redis::restart);
+        cluster.nodes.iter_mut().for_each(Redis::kill);
+        cluster.nodes.iter_mut().for_each(Redis::restart);
         assert_eq!(session.lost(unsaved.lease).await.reason(), SessionLossReason::NotHeld);
         session.renewed(saved.lease).await;
 
-        wait_for_voting(&proxy, count).await;
+        proxy.wait_for_all_nodes().await;
         assert!(is_held(&mut proxy.client().await, &saved.lock_id).await, "{count} nodes");
         assert_eq!(proxy.metric("redlock_session_leases").await, 1.0, "{count} nodes");
     }
@@ -43,14 +41,14 @@ async fn a_resumption_ends_only_the_leases_whose_keys_are_lost() {
 
 #[tokio::test]
 async fn a_proxy_that_missed_the_recovery_reports_the_loss() {
-    let nodes = [Redis::start(&[])];
-    let paused = start_proxy(&nodes).await;
-    let other = start_proxy(&nodes).await;
+    let cluster = start_cluster(1);
+    let paused = cluster.proxy().start().await;
+    let other = cluster.proxy().start().await;
     let mut session = RawSession::open(&paused).await;
     let (held, _) = session.take("job", TTL_MS).await;
 
     paused.process.signal(Signal::SIGSTOP);
-    nodes[0].cli(&["FLUSHALL"]);
+    cluster.nodes[0].cli(&["FLUSHALL"]);
     let request = AcquireRequest { wait: seconds(60), ..request_for("job") };
     granted(&mut other.client().await, request).await;
     paused.process.signal(Signal::SIGCONT);

@@ -7,35 +7,29 @@ use tonic::Code;
 use super::client::RawSession;
 use crate::support::*;
 
-async fn wait_for_no_sessions(proxy: &Proxy) {
-    until("the session to be over", || async {
-        (proxy.metric("redlock_sessions").await == 0.0).then_some(())
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn close_releases_and_confirms_every_lease() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut session = RawSession::open(&proxy).await;
     let leases = [session.take("a", 10_000).await.0.lease, session.take("b", 10_000).await.0.lease];
+
     session.close();
     for lease in leases {
         assert_eq!(session.released(lease).await, ReleaseOutcome::Released);
     }
     while session.next().await.expect("an orderly end").is_some() {}
+
     cluster.wait_for_no_keys().await;
-    wait_for_no_sessions(&proxy).await;
+    proxy.wait_for_metric("redlock_sessions", 0).await;
     assert_eq!(proxy.metric(r#"redlock_requests_total{rpc="Session",outcome="ok"}"#).await, 1.0);
 }
 
 #[tokio::test]
 async fn half_close_releases_every_lease() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut session = RawSession::open(&proxy).await;
     session.take("a", 10_000).await;
+
     session.half_close();
     while session.next().await.expect("an orderly end").is_some() {}
     cluster.wait_for_no_keys().await;
@@ -43,17 +37,14 @@ async fn half_close_releases_every_lease() {
 
 #[tokio::test]
 async fn half_close_releases_nothing_with_explicit_close() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut session, _) = RawSession::open_with(
-        &proxy,
-        0,
-        SessionOpen { explicit_close: true, ..SessionOpen::default() },
-    )
-    .await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let open = SessionOpen { explicit_close: true, ..SessionOpen::default() };
+    let (mut session, _) = RawSession::open_with(proxy, 0, open).await;
     let (held, _) = session.take("a", 240_000).await;
+
     session.half_close();
-    wait_for_no_sessions(&proxy).await;
+    proxy.wait_for_metric("redlock_sessions", 0).await;
     assert!(
         is_held(&mut proxy.client().await, &held.lock_id).await,
         "its client may still be using it"
@@ -64,60 +55,60 @@ async fn half_close_releases_nothing_with_explicit_close() {
 /// distinguish the two.
 #[tokio::test]
 async fn a_cancelled_call_releases_nothing_and_renews_nothing() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let mut session = RawSession::open(&proxy).await;
     let (held, _) = session.take("a", 5_000).await;
-    let waits = session.acquire(AcquireRequest { wait: seconds(60), ..request_for("a") });
-    until("somebody to wait", || async {
-        (proxy.metric("redlock_waiters").await == 1.0).then_some(())
-    })
-    .await;
+    let waiting = session.acquire(AcquireRequest { wait: seconds(60), ..request_for("a") });
+    proxy.wait_for_metric("redlock_waiters", 1).await;
+
     drop(session);
-    wait_for_no_sessions(&proxy).await;
-    assert_eq!(proxy.metric("redlock_waiters").await, 0.0, "acquire {waits} is given up");
+    proxy.wait_for_metric("redlock_sessions", 0).await;
+    assert_eq!(proxy.metric("redlock_waiters").await, 0.0, "acquire {waiting} is given up");
     assert!(
         is_held(&mut proxy.client().await, &held.lock_id).await,
         "its client may still be using it"
     );
     assert_eq!(proxy.metric_sum("redlock_requests_total", "rpc=\"Release\"").await, 0.0);
+
     // Without renewals, the lease expires.
-    until("the lease to end", || async {
-        cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(())
-    })
-    .await;
+    cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn release_on_disconnect_releases_leases_when_the_stream_breaks() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(5).patient().start().await;
     let open = SessionOpen { release_on_disconnect: true, ..SessionOpen::default() };
     let (mut session, _) = RawSession::open_with(&proxy, 0, open).await;
     session.take("a", 280_000).await;
+
     drop(session);
     cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn reattached_session_keeps_its_leases() {
-    let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(5).patient().start().await;
+    let proxy = &deployment.proxy;
     let open = SessionOpen { reattach: seconds(120), ..SessionOpen::default() };
-    let (mut session, opened) = RawSession::open_with(&proxy, 0, open.clone()).await;
-    assert!(!opened.resumed && !opened.session_id.is_empty());
-    let (held, end) = session.take("a", 6_000).await;
+    let (mut session, opened) = RawSession::open_with(proxy, 0, open.clone()).await;
+    assert!(!opened.resumed);
+    assert!(!opened.session_id.is_empty());
+
+    let (held, expiry) = session.take("a", 6_000).await;
     let last_seq = session.last_seq();
     drop(session);
+
     // The proxy keeps renewing the lease beyond its TTL while the client is disconnected.
-    tokio::time::sleep_until(end.0 + std::time::Duration::from_secs(1)).await;
+    tokio::time::sleep_until(expiry.0 + std::time::Duration::from_secs(1)).await;
     assert!(is_held(&mut proxy.client().await, &held.lock_id).await);
 
-    let back = SessionOpen { session_id: opened.session_id.clone(), ..open.clone() };
-    let (mut session, resumed) = RawSession::open_with(&proxy, last_seq, back.clone()).await;
+    let reattach = SessionOpen { session_id: opened.session_id.clone(), ..open.clone() };
+    let (mut session, resumed) = RawSession::open_with(proxy, last_seq, reattach.clone()).await;
     assert!(resumed.resumed);
-    assert_eq!((&resumed.session_id, resumed.leases.len()), (&opened.session_id, 1));
-    assert_eq!((resumed.leases[0].lease, &resumed.leases[0].lock_id), (held.lease, &held.lock_id));
+    assert_eq!(resumed.session_id, opened.session_id);
+    assert_eq!(resumed.leases.len(), 1);
+    assert_eq!(resumed.leases[0].lease, held.lease);
+    assert_eq!(resumed.leases[0].lock_id, held.lock_id);
     assert_eq!(
         resumed.leases[0].validity, None,
         "validity is reported only after the next renewal"
@@ -126,7 +117,7 @@ async fn reattached_session_keeps_its_leases() {
 
     // A second stream takes it from the first.
     let (mut second, resumed) =
-        RawSession::open_with(&proxy, session.last_seq() + 1_000, back).await;
+        RawSession::open_with(proxy, session.last_seq() + 1_000, reattach).await;
     assert!(resumed.resumed);
     let status = loop {
         match session.next().await {
@@ -135,36 +126,43 @@ async fn reattached_session_keeps_its_leases() {
         }
     };
     assert_eq!(status.code(), Code::Aborted);
+
     second.release(held.lease);
     assert_eq!(second.released(held.lease).await, ReleaseOutcome::Released);
 
     // An unknown session ID opens a new session.
     let unknown = SessionOpen { session_id: "0".repeat(32), ..open };
-    let (_, opened) = RawSession::open_with(&proxy, 0, unknown).await;
-    assert!(!opened.resumed && opened.leases.is_empty() && opened.session_id != "0".repeat(32));
+    let (_, opened) = RawSession::open_with(proxy, 0, unknown).await;
+    assert!(!opened.resumed);
+    assert!(opened.leases.is_empty());
+    assert_ne!(opened.session_id, "0".repeat(32));
 }
 
 /// The session holds more leases than fit in gRPC's default 4 MB message limit.
 #[tokio::test]
 async fn reattach_splits_a_large_lease_list_across_messages() {
-    const MANY: u64 = 6_000;
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    const LEASES: u64 = 6_000;
+
+    let deployment = Deployment::nodes(1).patient().start().await;
     let open = SessionOpen { reattach: seconds(120), ..SessionOpen::default() };
-    let (mut session, opened) = RawSession::open_with(&proxy, 0, open.clone()).await;
-    for first in (0..MANY).step_by(1_000) {
+    let (mut session, opened) = RawSession::open_with(&deployment.proxy, 0, open.clone()).await;
+
+    for first in (0..LEASES).step_by(1_000) {
         let name = |number| format!("{number}{}", "x".repeat(500));
-        let ask = |number| AcquireRequest { ttl: seconds(240), ..request_for(&name(number)) };
-        let asked: Vec<u64> =
-            (first..first + 1_000).map(|number| session.acquire(ask(number))).collect();
-        for seq in asked {
+        let request = |number| AcquireRequest { ttl: seconds(240), ..request_for(&name(number)) };
+        let acquires: Vec<u64> =
+            (first..first + 1_000).map(|number| session.acquire(request(number))).collect();
+        for seq in acquires {
             session.granted(seq).await;
         }
     }
+
     let last_seq = session.last_seq();
     drop(session);
-    let back = SessionOpen { session_id: opened.session_id, ..open };
-    let (mut session, mut resumed) = RawSession::open_with(&proxy, last_seq, back).await;
+    let reattach = SessionOpen { session_id: opened.session_id, ..open };
+    let (mut session, mut resumed) =
+        RawSession::open_with(&deployment.proxy, last_seq, reattach).await;
+
     let mut listed = resumed.leases.len();
     while resumed.more {
         let response = session.next().await.unwrap().unwrap();
@@ -174,40 +172,36 @@ async fn reattach_splits_a_large_lease_list_across_messages() {
         listed += opened.leases.len();
         resumed = opened;
     }
-    assert_eq!(listed as u64, MANY);
+    assert_eq!(listed as u64, LEASES);
+
     session.close();
     while session.next().await.expect("an orderly end").is_some() {}
 }
 
 #[tokio::test]
 async fn session_ends_when_the_reattach_period_expires() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut session, _) = RawSession::open_with(
-        &proxy,
-        0,
-        SessionOpen { reattach: millis(500), ..SessionOpen::default() },
-    )
-    .await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let open = SessionOpen { reattach: millis(500), ..SessionOpen::default() };
+    let (mut session, _) = RawSession::open_with(&proxy, 0, open).await;
     session.take("a", 2_000).await;
+
     drop(session);
-    wait_for_no_sessions(&proxy).await;
-    until("the lease to end", || async {
-        cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(())
-    })
-    .await;
+    proxy.wait_for_metric("redlock_sessions", 0).await;
+    cluster.wait_for_no_keys().await;
 }
 
 #[tokio::test]
 async fn draining_proxy_notifies_the_session_and_renews_until_adoption() {
-    let cluster = Cluster::start(5);
-    let mut proxy = Proxy::start_all_voting(&cluster, &["--drain-timeout", "60s"]).await;
-    let other = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut session, mut elsewhere) =
-        (RawSession::open(&proxy).await, RawSession::open(&other).await);
+    let cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let mut proxy = cluster.proxy().flags(&["--drain-timeout", "60s"]).start().await;
+    let other = cluster.proxy().start().await;
+    let mut session = RawSession::open(&proxy).await;
+    let mut other_session = RawSession::open(&other).await;
     let (held, _) = session.take("a", 10_000).await;
+
     proxy.process.signal(nix::sys::signal::Signal::SIGTERM);
     session.find(|response| matches!(response, ProxyMessage::Draining(_)).then_some(())).await;
+
     let refused = session.acquire(request_for("b"));
     let failed = session
         .find(|response| match response {
@@ -215,16 +209,19 @@ async fn draining_proxy_notifies_the_session_and_renews_until_adoption() {
             _ => None,
         })
         .await;
-    assert_eq!((failed.code, &*failed.reason), (Code::Unavailable as u32, "SHUTTING_DOWN"));
+    assert_eq!(failed.code, Code::Unavailable as u32);
+    assert_eq!(failed.reason, "SHUTTING_DOWN");
     session.renewed(held.lease).await;
-    let adopted = elsewhere.adopt(&held.lock_id, 1);
-    let (adopted, _) = elsewhere.granted(adopted).await;
+
+    let adopted = other_session.adopt(&held.lock_id, 1);
+    let (adopted, _) = other_session.granted(adopted).await;
     assert_ne!(adopted.lock_id, held.lock_id);
+
     // With no leases left, the draining proxy ends the stream.
     let status = loop {
         match session.next().await {
             Ok(Some(_)) => session.keep_alive(),
-            Ok(None) => panic!("as if it had been closed"),
+            Ok(None) => panic!("the stream ended without an error"),
             Err(status) => break status,
         }
     };
@@ -237,8 +234,8 @@ async fn draining_proxy_notifies_the_session_and_renews_until_adoption() {
 /// that a slow restart cannot fail the test. A test of the configuration bounds that timeout.
 #[tokio::test]
 async fn leases_survive_a_graceful_restart_of_the_only_proxy() {
-    let cluster = Cluster::start(1);
-    let mut proxy = Proxy::start_all_voting(&cluster, &["--threads", "2"]).await;
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let mut proxy = cluster.proxy().flags(&["--threads", "2"]).start().await;
     let mut session = RawSession::open(&proxy).await;
     let (in_session, _) = session.take("session", 240_000).await;
     let mut client = proxy.client().await;
