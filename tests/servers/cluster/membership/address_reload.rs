@@ -28,8 +28,9 @@ impl ConfigFile {
         std::fs::write(&self.path, text).unwrap();
     }
 
-    pub(super) async fn start_proxy(&self, flags: &[&str]) -> Proxy {
-        Proxy::start_with_file(&self.path, &[&["--nodes-bootstrap", "now"], flags].concat()).await
+    /// Returns a builder for a patient proxy that reads this file.
+    pub(super) fn proxy(&self) -> ProxyBuilder {
+        Proxy::builder().config_file(&self.path).patient()
     }
 }
 
@@ -47,10 +48,6 @@ pub(super) async fn wait_for_servers(proxy: &Proxy, cluster: &Cluster, voting: u
     .await;
 }
 
-pub(super) async fn wait_for_log(proxy: &Proxy, fragment: &str) {
-    until(fragment, || async { proxy.log().contains(fragment).then_some(()) }).await;
-}
-
 async fn wait_for_waiters(proxy: &Proxy, name: &str, count: u32) {
     until("the waiters", || async {
         (get(&mut proxy.client().await, name).await.waiters == count).then_some(())
@@ -62,18 +59,21 @@ async fn start_waiting(
     proxy: &Proxy,
     request: proto::AcquireRequest,
 ) -> JoinHandle<proto::Granted> {
-    let (mut client, request) =
-        (proxy.client().await, proto::AcquireRequest { wait: seconds(240), ..request });
+    let mut client = proxy.client().await;
+    let request = proto::AcquireRequest { wait: seconds(240), ..request };
     tokio::spawn(async move { granted(&mut client, request).await })
 }
 
 async fn replace_a_dead_node(nodes: usize) {
-    let mut cluster = fresh_cluster(nodes);
-    let (file, names) = (ConfigFile::new(&cluster.urls()), addresses(&cluster));
-    let proxies = [file.start_proxy(&[]).await, file.start_proxy(&["--threads", "2"]).await];
+    let mut cluster = Deployment::nodes(nodes).patient().bootstrap().await;
+    let names = addresses(&cluster);
+    let file = ConfigFile::new(&cluster.urls());
+    let proxies =
+        [file.proxy().start().await, file.proxy().flags(&["--threads", "2"]).start().await];
     for proxy in &proxies {
         wait_for_servers(proxy, &cluster, nodes).await;
     }
+
     let held = hold_on_first(nodes / 2 + 1, &cluster, &proxies[0], "held").await;
     assert_eq!(run(&proxies[0], &["hold", "frozen", "--for", "2h", "--reason", "test"]).code, 0);
     let client = redlock_client::Client::connect([proxies[1].url()]).await.unwrap();
@@ -81,14 +81,16 @@ async fn replace_a_dead_node(nodes: usize) {
 
     cluster.nodes[0] = Redis::start(&[]);
     file.write(&cluster.urls(), &[]);
-    // Without the names, the new server is a spare, and the proxy says how to use it.
-    wait_for_log(&proxies[0], &format!("set `names = {names:?}`")).await;
+
+    // Without the names, the new server is a spare, and the proxy logs how to use it.
+    proxies[0].wait_for_log(&format!("set `names = {names:?}`")).await;
     until("the status page to start with that advice", || async {
         let page = proxies[0].http_get("/").await.1;
         page.split("Next step").next().unwrap().contains("replaces the missing one").then_some(())
     })
     .await;
     assert_eq!(proxies[0].metric_sum("redlock_node_standby", "").await, 0.0);
+
     file.write(&cluster.urls(), &names);
     for proxy in &proxies {
         wait_for_servers(proxy, &cluster, nodes).await;
@@ -102,6 +104,7 @@ async fn replace_a_dead_node(nodes: usize) {
         assert!(cluster.nodes[0].pttl(name).is_some(), "{name} was not copied");
         assert_not_granted(&proxies[1], name).await;
     }
+
     let mut caller = proxies[1].client().await;
     release_with_retries(&caller, &held.lock_id).await;
     let next = proto::AcquireRequest { wait: seconds(30), ..long_lease("held") };
@@ -122,32 +125,34 @@ async fn a_dead_node_of_five_is_replaced_by_editing_the_file() {
 
 #[tokio::test]
 async fn waiters_keep_their_order_and_watchers_continue() {
-    let mut cluster = fresh_cluster(3);
-    let (file, names) = (ConfigFile::new(&cluster.urls()), addresses(&cluster));
-    let proxy = file.start_proxy(&[]).await;
+    let mut cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let names = addresses(&cluster);
+    let file = ConfigFile::new(&cluster.urls());
+    let proxy = file.proxy().start().await;
     wait_for_servers(&proxy, &cluster, 3).await;
+
     let mut client = proxy.client().await;
     let watch = proto::WatchRequest { scope: Some(Scope::Name("late".into())) };
     let mut events = client.watch(watch).await.unwrap().into_inner();
-    let (mut holders, mut waiters) = (Vec::new(), Vec::new());
+
+    let mut holders = Vec::new();
     for name in ["a", "second", "daily"] {
         holders.push(granted(&mut client, long_lease(name)).await);
     }
+
+    let mut waiters = Vec::new();
     for count in 1..=8 {
         waiters.push(start_waiting(&proxy, long_lease("a")).await);
         wait_for_waiters(&proxy, "a", count).await;
     }
-    let both = proto::AcquireRequest {
+
+    let multi_key = proto::AcquireRequest {
         mode: proto::LockMode::All.into(),
         more_names: vec!["second".into()],
         ..long_lease("first")
     };
-    let hold = proto::AcquireRequest {
-        mode: proto::LockMode::Hold.into(),
-        hold_for: seconds(7_200),
-        ..long_lease("daily")
-    };
-    let (both, hold) = (start_waiting(&proxy, both).await, start_waiting(&proxy, hold).await);
+    let multi_key = start_waiting(&proxy, multi_key).await;
+    let hold = start_waiting(&proxy, long_hold("daily")).await;
     wait_for_waiters(&proxy, "second", 1).await;
     wait_for_waiters(&proxy, "daily", 1).await;
 
@@ -158,6 +163,7 @@ async fn waiters_keep_their_order_and_watchers_continue() {
         wait_for_servers(&proxy, &cluster, 3).await;
     }
     wait_for_waiters(&proxy, "a", 8).await;
+
     for holder in &holders {
         release(&mut client, &holder.lock_id).await;
     }
@@ -165,7 +171,8 @@ async fn waiters_keep_their_order_and_watchers_continue() {
         let grant = tokio::time::timeout(TEST_TIMEOUT, waiter).await.expect("FIFO order").unwrap();
         release(&mut client, &grant.lock_id).await;
     }
-    assert!(is_held(&mut client, &both.await.unwrap().lock_id).await);
+
+    assert!(is_held(&mut client, &multi_key.await.unwrap().lock_id).await);
     hold.await.unwrap();
     assert!(cluster.nodes.iter().filter(|node| node.pttl("daily") > Some(3_600_000)).count() >= 2);
     assert!(!run(&proxy, &["history", "a"]).stdout.contains("refused"));
@@ -185,17 +192,22 @@ async fn waiters_keep_their_order_and_watchers_continue() {
 
 #[tokio::test]
 async fn a_rejected_file_changes_nothing() {
-    let cluster = fresh_cluster(3);
-    let (file, names, urls) =
-        (ConfigFile::new(&cluster.urls()), addresses(&cluster), cluster.urls());
-    let proxy = file.start_proxy(&[]).await;
+    let cluster = Deployment::nodes(3).without_bootstrap();
+    let urls = cluster.urls();
+    let names = addresses(&cluster);
+    let file = ConfigFile::new(&urls);
+
+    // The flag must not initialise the empty servers of a rejected file.
+    let proxy = file.proxy().flags(&BOOTSTRAP_NOW).start().await;
     wait_for_servers(&proxy, &cluster, 3).await;
     let mut client = proxy.client().await;
     let held = granted(&mut client, long_lease("held")).await;
-    let spares = fresh_cluster(3);
+
+    let spares = Deployment::nodes(3).without_bootstrap();
     let with_last = |url: String| [&urls[..2], &[url]].concat();
     let evicting = Redis::start(&["--maxmemory", "64mb", "--maxmemory-policy", "allkeys-lru"]);
     let swapped = [&names[..1], &names[2..], &names[1..2]].concat();
+
     for (urls, names, cause) in [
         (with_last("redis://:hunter2@host:port".into()), &names[..], "nodes.urls[2]"),
         (with_last(format!("redis://127.0.0.1:{}", free_port())), &names, "with its new URL"),
@@ -206,35 +218,42 @@ async fn a_rejected_file_changes_nothing() {
         (urls.iter().map(|url| format!("{url}/1")).collect(), &[], "another database number"),
         ([&urls[..1], &spares.urls()[..2]].concat(), &[], "keeping the previous one"),
     ] {
-        let earlier = proxy.log().len();
+        let log_offset = proxy.log().len();
         file.write(&urls, names);
         until(cause, || async {
             let is_rejection = |line: &str| line.contains("cannot reload") && line.contains(cause);
-            proxy.log()[earlier..].lines().any(is_rejection).then_some(())
+            proxy.log()[log_offset..].lines().any(is_rejection).then_some(())
         })
         .await;
+
         assert_eq!(proxy.metric("redlock_file_rejected{file=\"config\"}").await, 1.0);
         wait_for_servers(&proxy, &cluster, 3).await;
         assert!(is_held(&mut client, &held.lock_id).await);
     }
+
     assert!(!proxy.log().contains("hunter2"));
     assert!(spares.nodes.iter().all(|spare| record(spare).is_none()));
+
     file.write(&urls, &[]);
-    wait_for_log(&proxy, "configuration reloaded").await;
+    proxy.wait_for_log("configuration reloaded").await;
     assert_eq!(proxy.metric("redlock_file_rejected{file=\"config\"}").await, 0.0);
 }
 
 #[tokio::test]
 async fn the_only_node_is_replaced_once_its_old_server_stops_and_is_not_bootstrapped() {
-    let (mut old, new) = (fresh_cluster(1), fresh_cluster(1));
+    let mut old = Deployment::nodes(1).without_bootstrap();
+    let new = Deployment::nodes(1).without_bootstrap();
     let file = ConfigFile::new(&old.urls());
-    let proxy = file.start_proxy(&[]).await;
+    let proxy = file.proxy().flags(&BOOTSTRAP_NOW).start().await;
     granted(&mut proxy.client().await, long_lease("held")).await;
+
     file.write(&new.urls(), &addresses(&old));
-    wait_for_log(&proxy, "stop its old server").await;
+    proxy.wait_for_log("stop its old server").await;
+
     old.nodes[0].kill();
     proxy.process.signal(nix::sys::signal::Signal::SIGHUP);
     wait_for_servers(&proxy, &new, 0).await;
+
     let node = wait_for_quarantine(&proxy, 0).await;
     assert!(!node.detail.contains("bootstrap"), "{node:?}");
     assert_not_granted(&proxy, "held").await;
@@ -242,27 +261,35 @@ async fn the_only_node_is_replaced_once_its_old_server_stops_and_is_not_bootstra
 
 #[tokio::test]
 async fn a_replaced_server_that_still_runs_stays_out() {
-    let mut cluster = fresh_cluster(3);
-    let (file, names) = (ConfigFile::new(&cluster.urls()), addresses(&cluster));
-    let proxy = file.start_proxy(&[]).await;
+    let mut cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let names = addresses(&cluster);
+    let file = ConfigFile::new(&cluster.urls());
+    let proxy = file.proxy().start().await;
     wait_for_servers(&proxy, &cluster, 3).await;
+
     let old = std::mem::replace(&mut cluster.nodes[2], Redis::start(&[]));
-    let old_id = record(&old).unwrap().id;
+    let old_id = incarnation(&old);
     file.write(&cluster.urls(), &names);
     wait_for_servers(&proxy, &cluster, 3).await;
-    let new_id = record(&cluster.nodes[2]).unwrap().id;
+    let new_id = incarnation(&cluster.nodes[2]);
+
     until("the proxy to close its old connections", || async {
         (old.info("connected_clients") == "1").then_some(())
     })
     .await;
-    assert_eq!([&old, &cluster.nodes[2]].map(|node| record(node).unwrap().id), [old_id, new_id]);
+    assert_eq!(incarnation(&old), old_id);
+    assert_eq!(incarnation(&cluster.nodes[2]), new_id);
 }
 
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
-    let (mut cluster, mut spares) = (fresh_cluster(1), fresh_cluster(2));
-    let (file, flags) = (ConfigFile::new(&cluster.urls()), max_ttl_flags("3s"));
-    let proxies = [file.start_proxy(&flags).await, file.start_proxy(&flags).await];
+    let flags = max_ttl_flags("3s");
+    let mut cluster = Deployment::nodes(1).patient().flags(&flags).bootstrap().await;
+    let mut spares = Deployment::nodes(2).without_bootstrap();
+    let file = ConfigFile::new(&cluster.urls());
+    let proxies =
+        [file.proxy().flags(&flags).start().await, file.proxy().flags(&flags).start().await];
+
     let mut client = proxies[1].client().await;
     let load = tokio::spawn(async move {
         for number in 0.. {
@@ -273,6 +300,7 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
+
     cluster.nodes.append(&mut spares.nodes);
     file.write(&cluster.urls(), &[]);
     for proxy in &proxies {
@@ -281,9 +309,12 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
         })
         .await;
     }
+
     let listed = run(&proxies[0], &["nodes"]).stdout;
-    assert!(listed.contains(" standby ") && !listed.contains("unfit"), "{listed}");
+    assert!(listed.contains(" standby "), "{listed}");
+    assert!(!listed.contains("unfit"), "{listed}");
     assert!(!proxies[0].http_get("/readyz?verbose").await.1.contains("unfit"));
+
     let set = ["nodes", "set", &addresses(&cluster).join(","), "--no-wait"];
     assert_eq!(run(&proxies[0], &set).code, 0);
     wait_for_servers(&proxies[1], &cluster, 3).await;
@@ -292,8 +323,9 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
     let set = ["nodes", "--server", &url, "set", &addresses(&cluster)[..2].join(",")];
     let mut command = redlockd();
     command.args(set);
-    let done = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    assert!(done.status.success(), "{done:?}");
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+
     let remedy = format!(
         "To add the standby nodes, run `redlockd nodes set {}`",
         addresses(&cluster).join(",")
@@ -303,9 +335,11 @@ async fn a_cluster_grows_and_shrinks_under_load_without_a_restart() {
         (listed.stdout + &listed.stderr).contains(&remedy).then_some(())
     })
     .await;
+
     let _removed = cluster.nodes.pop();
     file.write(&cluster.urls(), &[]);
     wait_for_servers(&proxies[1], &cluster, 2).await;
+
     assert_eq!(proxies[1].metric_sum("redlock_node_errors_total", "server_error").await, 0.0);
     assert!(!load.is_finished(), "an acquire has failed");
     load.abort();

@@ -15,19 +15,17 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     let clocks: Vec<FakeWallClock> = (0..5).map(|_| FakeWallClock::new()).collect();
     let nodes =
         clocks.iter().map(|clock| Redis::start_with_env(&[], &[], clock.environment())).collect();
-    let cluster = Cluster::of(nodes);
-    let flags = max_ttl_flags("30s");
-    let (holder, rival) =
-        (Proxy::start(&cluster, &flags).await, Proxy::start(&cluster, &flags).await);
-    wait_for_voting(&holder, 5).await;
-    wait_for_voting(&rival, 5).await;
+    let Deployment { cluster, proxy: holder } =
+        Deployment::on(nodes).patient().flags(&max_ttl_flags("30s")).start().await;
+    let rival = cluster.proxy().start().await;
 
     cluster.nodes[3].pause();
     cluster.nodes[4].pause();
     let sent = Instant::now();
     let request = || proto::AcquireRequest { ttl: seconds(30), ..request_for("orders/42") };
     let held = granted(&mut holder.client().await, request()).await;
-    let ends = sent + std_duration(held.served_for) + std_duration(held.validity);
+    let valid_until = sent + std_duration(held.served_for) + std_duration(held.validity);
+
     // Let the delayed SETs arrive and delete their keys, so that they cannot appear later.
     for node in [3, 4] {
         cluster.nodes[node].resume();
@@ -39,6 +37,7 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
         (up(holder.nodes().await) == 5 && up(rival.nodes().await) == 5).then_some(())
     })
     .await;
+
     holder.idle().await;
     for node in [3, 4] {
         cluster.nodes[node].cli(&["DEL", "lock:orders/42"]);
@@ -46,48 +45,42 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
 
     let load = start_load(&rival).await;
     load.wait_for_more_grants(21).await;
+
     for clock in &clocks[..stepped] {
         clock.set_offset(40_000_000);
     }
     for node in &cluster.nodes[..stepped] {
-        assert_eq!(node.pttl("orders/42"), None, "its key has ended before its time");
+        assert_eq!(node.pttl("orders/42"), None, "the step must expire the key");
     }
-    let mut tries = 0;
+
+    let mut attempts = 0;
     let mut client = rival.client().await;
-    while Instant::now() + std::time::Duration::from_secs(2) < ends && tries < 25 {
-        let answer = client.acquire(request()).await.map(|answer| answer.into_inner().outcome);
-        assert!(Instant::now() < ends, "the lease expired during attempt {tries}");
-        assert!(
-            !matches!(answer, Ok(Some(proto::acquire_response::Outcome::Granted(_)))),
-            "two hold it, after {tries} tries"
-        );
-        tries += 1;
+    while Instant::now() + std::time::Duration::from_secs(2) < valid_until && attempts < 25 {
+        let grant = try_acquire(&mut client, request()).await;
+        assert!(Instant::now() < valid_until, "the lease expired during attempt {attempts}");
+        assert!(grant.is_none(), "two holders after {attempts} attempts");
+        attempts += 1;
     }
-    assert!(tries > 20, "{tries} tries only");
+    assert!(attempts > 20, "{attempts} attempts only");
+
     for node in 0..stepped {
         for proxy in [&holder, &rival] {
             let status = wait_for_quarantine(proxy, node).await;
             assert_contains(&status.detail, &["clock stepped forward"]);
         }
-        assert!(rival.node(node).await.votes_lost > 0, "it was asked, and did not count");
+        assert!(rival.node(node).await.votes_lost > 0, "no vote was discarded");
     }
+
     load.wait_for_more_grants(21).await;
-    println!(
-        "{stepped} clocks set: {tries} tries in vain while {} other grants went on",
-        load.end().await
-    );
+    let grants = load.end().await;
+    println!("{stepped} clocks stepped: {attempts} attempts refused during {grants} other grants");
     assert_eq!(rival.nodes().await.voting as usize, 5 - stepped);
 }
 
 /// Starts a client that acquires and releases an unrelated lock, and ignores errors.
 async fn start_load(proxy: &Proxy) -> BackgroundLoad {
     BackgroundLoad::start(vec![proxy.client().await], |mut client, name| async move {
-        let response = client.acquire(request_for(&name)).await;
-        let Ok(Some(proto::acquire_response::Outcome::Granted(grant))) =
-            response.map(|response| response.into_inner().outcome)
-        else {
-            return false;
-        };
+        let Some(grant) = try_acquire(&mut client, request_for(&name)).await else { return false };
         let request = proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
         let _ = client.release(request).await;
         true

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use rand::Rng;
-use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd_engine::fencing::BLOCK_SIZE;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tonic::transport::Channel;
 
 use super::*;
+use crate::support::fault_gate::{FaultGate, GateFaults};
 
 const CALLERS: usize = 32;
 
@@ -35,7 +34,7 @@ struct IssuedTokens {
 
 /// Acquires and releases locks until stopped. Asserts that each token is unique and exceeds every
 /// token received before its request was sent.
-async fn work(
+async fn collect_tokens(
     caller: usize,
     mut proxies: Vec<LockServiceClient<Channel>>,
     issued: Arc<Mutex<IssuedTokens>>,
@@ -46,101 +45,103 @@ async fn work(
         turn += 1;
         let client = &mut proxies[turn % 2];
         let before = issued.lock().unwrap().highest;
-        let answer = client.acquire(request_for(&format!("job/{caller}"))).await;
-        let granted = match answer.map(|answer| answer.into_inner().outcome) {
-            Ok(Some(proto::acquire_response::Outcome::Granted(granted))) => granted,
-            _ => {
-                issued.lock().unwrap().failed += 1;
-                sleep(Duration::from_millis(2)).await;
-                continue;
-            }
+        let Some(grant) = try_acquire(client, request_for(&format!("job/{caller}"))).await else {
+            issued.lock().unwrap().failed += 1;
+            sleep(Duration::from_millis(2)).await;
+            continue;
         };
-        let number = token(&granted);
+
+        let number = token(&grant);
         {
             let mut issued = issued.lock().unwrap();
             assert!(number > before, "token {number}, asked for when {before} had been received");
             assert!(issued.tokens.insert(number), "token {number} was handed out twice");
             issued.highest = issued.highest.max(number);
         }
-        let _ = client
-            .release(proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() })
-            .await;
+
+        let request = proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
+        let _ = client.release(request).await;
     }
 }
 
-/// Starts empty nodes, and a counter server without persistence.
-fn with_volatile_counter(nodes: usize) -> Cluster {
-    Cluster { counter_server: Some(Redis::start(&[])), ..fresh_cluster(nodes) }
+/// Bootstraps `deployment` with a counter server without persistence.
+async fn bootstrap_with_volatile_counter(deployment: DeploymentBuilder) -> Cluster {
+    let counter = Redis::start(&[]);
+    let mut cluster = deployment.flags(&["--fencing-url", &counter.url()]).bootstrap().await;
+    cluster.counter_server = Some(counter);
+    cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
     let wanted = wanted_tokens();
-    let mut cluster = with_volatile_counter(5);
-    let proxies = [Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await];
+    let mut cluster = bootstrap_with_volatile_counter(Deployment::nodes(5).patient()).await;
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
-    let (issued, stop) =
-        (Arc::new(Mutex::new(IssuedTokens::default())), Arc::new(AtomicBool::new(false)));
+
+    let issued = Arc::new(Mutex::new(IssuedTokens::default()));
+    let stop = Arc::new(AtomicBool::new(false));
     let mut workers = JoinSet::new();
     for caller in 0..CALLERS {
-        workers.spawn(work(caller, clients.clone(), issued.clone(), stop.clone()));
+        workers.spawn(collect_tokens(caller, clients.clone(), issued.clone(), stop.clone()));
     }
+
     let count = || issued.lock().unwrap().tokens.len();
-    // Waits for this many additional tokens.
-    let more = |tokens: usize| {
-        let goal = count() + tokens;
-        let issued = issued.clone();
-        async move {
-            until("more tokens", || async {
-                (issued.lock().unwrap().tokens.len() >= goal).then_some(())
-            })
-            .await
-        }
+    let wait_for_more_tokens = async || {
+        let goal = count() + wanted / 20;
+        until("more tokens", || async { (count() >= goal).then_some(()) }).await;
     };
-    let step = wanted / 20;
-    more(step).await;
+    wait_for_more_tokens().await;
+
     let dump = cluster.counter().directory().join("dump.rdb");
     let old = cluster.counter().directory().join("old.rdb");
-    let mut losses = 0;
+    let mut rounds = 0;
     let mut rng = rand::rng();
     while count() < wanted {
         // A snapshot, which is old by the time that it is used.
         assert_eq!(cluster.counter().cli(&["SAVE"]), "OK");
         std::fs::rename(&dump, &old).unwrap();
+
         cluster.counter().cli(&["FLUSHALL"]);
-        more(step).await;
+        wait_for_more_tokens().await;
         if wanted >= 100_000 {
             sleep(Duration::from_secs(10)).await;
         }
+
         cluster.counter_mut().kill();
         std::fs::copy(&old, &dump).unwrap();
         cluster.counter_mut().restart();
-        more(step).await;
+        wait_for_more_tokens().await;
+
         cluster.counter_mut().restart_empty();
-        more(step).await;
+        wait_for_more_tokens().await;
+
         // Both proxies recover the counter, and one of them is suspended partway through.
         cluster.counter().cli(&["FLUSHALL"]);
         sleep(Duration::from_micros(rng.random_range(0..5_000))).await;
-        proxies[losses % 2].process.signal(Signal::SIGSTOP);
+        proxies[rounds % 2].process.signal(Signal::SIGSTOP);
         sleep(Duration::from_millis(300)).await;
         cluster.counter().cli(&["FLUSHALL"]);
         sleep(Duration::from_millis(100)).await;
-        proxies[losses % 2].process.signal(Signal::SIGCONT);
-        more(step).await;
-        losses += 1;
+        proxies[rounds % 2].process.signal(Signal::SIGCONT);
+        wait_for_more_tokens().await;
+        rounds += 1;
     }
+
     stop.store(true, Ordering::Relaxed);
     workers.join_all().await;
+
     let issued = issued.lock().unwrap();
     println!(
-        "{} tokens over {} losses of the counter, none repeated, none fell; {} tries without one; highest {}",
+        "{} tokens over {} losses of the counter, none repeated, none fell; {} attempts without one; highest {}",
         issued.tokens.len(),
-        5 * losses,
+        5 * rounds,
         issued.failed,
         issued.highest
     );
-    assert!(losses > 0 && issued.tokens.len() >= wanted);
+    assert!(rounds > 0);
+    assert!(issued.tokens.len() >= wanted);
 }
 
 /// Advances the counter to the end of its token block, issues the last token and returns it.
@@ -153,6 +154,7 @@ async fn exhaust_block(cluster: &Cluster, proxy: &Proxy) -> u64 {
         "redlockd:fence:counter",
         &format!("run {} {} {end}", words[1], end - 1),
     ]);
+
     let last = granted(&mut proxy.client().await, request_for("last")).await;
     assert_eq!(token(&last), end);
     end
@@ -161,17 +163,16 @@ async fn exhaust_block(cluster: &Cluster, proxy: &Proxy) -> u64 {
 /// Otherwise the node could not be part of a quorum for as long as the counter runs.
 #[tokio::test]
 async fn a_node_that_missed_a_block_learns_the_next() {
-    let mut cluster = with_volatile_counter(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let mut cluster = bootstrap_with_volatile_counter(Deployment::nodes(3).patient()).await;
+    let proxy = cluster.proxy().start().await;
     granted(&mut proxy.client().await, request_for("a")).await;
+
     assert_eq!(cluster.nodes[2].cli(&["SET", "redlockd:fence:ceiling", "5 another"]), "OK");
     cluster.nodes[0].kill();
     let end = exhaust_block(&cluster, &proxy).await;
+
     let next = until("a token of the next block", || async {
-        match proxy.client().await.acquire(request_for("next")).await.ok()?.into_inner().outcome? {
-            proto::acquire_response::Outcome::Granted(granted) => Some(token(&granted)),
-            proto::acquire_response::Outcome::Contended(_) => None,
-        }
+        try_acquire(&mut proxy.client().await, request_for("next")).await.as_ref().map(token)
     })
     .await;
     assert!(next > end, "{next} after {end}");
@@ -181,17 +182,18 @@ async fn a_node_that_missed_a_block_learns_the_next() {
 /// An aborted migration can leave such a block behind.
 #[tokio::test]
 async fn a_later_block_on_only_the_slowest_node_does_not_stop_the_tokens() {
-    let cluster = with_volatile_counter(3);
-    let slow = fault_gate::FaultGate::in_front_of(cluster.nodes[2].port).await;
+    let cluster =
+        bootstrap_with_volatile_counter(Deployment::nodes(3).patient().named_nodes()).await;
+    let slow = FaultGate::in_front_of(cluster.nodes[2].port).await;
     let urls = [&cluster.urls()[..2], &[slow.url()]].concat();
-    let proxy = Proxy::start_unready(&urls, &cluster.counter().url(), &[]).await;
-    wait_for_voting(&proxy, 3).await;
-    proxy.ready().await;
+    let proxy = cluster.proxy().urls(&urls).start().await;
     let first = token(&granted(&mut proxy.client().await, request_for("a")).await);
-    slow.set(fault_gate::GateFaults { delay: Duration::from_millis(50), ..Default::default() });
+
+    slow.set(GateFaults { delay: Duration::from_millis(50), ..Default::default() });
     let later = first.next_multiple_of(BLOCK_SIZE) + 1_000 * BLOCK_SIZE;
     let block = format!("{later} {}", cluster.counter().info("run_id"));
     assert_eq!(cluster.nodes[2].cli(&["SET", "redlockd:fence:ceiling", &block]), "OK");
+
     until("a block above that of the slow node", || async {
         let counter = cluster.counter().cli(&["GET", "redlockd:fence:counter"]);
         counter.split(' ').nth(3)?.parse().ok().filter(|end: &u64| *end > later)
@@ -204,42 +206,37 @@ async fn a_later_block_on_only_the_slowest_node_does_not_stop_the_tokens() {
 /// increasing, but each switch uses up a token block.
 #[tokio::test]
 async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
-    let cluster = with_volatile_counter(3);
-    let other = Redis::start(&[]);
+    let counters = [Redis::start(&[]), Redis::start(&[])];
+
     // One address leads to two servers, so the proxies cannot detect the conflict by their URLs.
-    let address = fault_gate::FaultGate::in_front_of(cluster.counter().port).await;
-    let first = Proxy::start_unready(&cluster.urls(), &address.url(), &[]).await;
-    first.ready().await;
-    address.redirect_new_connections_to(other.port);
-    let second = Proxy::start_unready(&cluster.urls(), &address.url(), &[]).await;
-    second.ready().await;
-    let (mut last, mut changes) = (0, 0);
+    let gate = FaultGate::in_front_of(counters[0].port).await;
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(3).patient().flags(&["--fencing-url", &gate.url()]).start().await;
+    gate.redirect_new_connections_to(counters[1].port);
+    let proxies = [proxy, cluster.proxy().start().await];
+
+    let mut last = 0;
+    let mut changes = 0;
     let refusal = loop {
         assert!(changes < 1_000, "the conflict was not reported");
-        let (proxy, counter) = [(&first, cluster.counter()), (&second, &other)][changes % 2];
-        // A proxy reconnects when it sees the other server's token block.
-        address.redirect_new_connections_to(counter.port);
-        match proxy.client().await.acquire(request_for(&format!("a/{changes}"))).await {
-            Ok(answer) => {
-                let Some(proto::acquire_response::Outcome::Granted(granted)) =
-                    answer.into_inner().outcome
-                else {
-                    panic!("it is free")
-                };
-                assert!(token(&granted) > last, "{} after {last}", token(&granted));
-                (last, changes) = (token(&granted), changes + 1);
-            }
+
+        // A proxy reconnects when it reads the other server's token block.
+        gate.redirect_new_connections_to(counters[changes % 2].port);
+        let mut client = proxies[changes % 2].client().await;
+        let outcome = match client.acquire(request_for(&format!("a/{changes}"))).await {
+            Ok(response) => response.into_inner().outcome,
             Err(status) => break status,
-        }
+        };
+
+        let Some(proto::acquire_response::Outcome::Granted(grant)) = outcome else {
+            panic!("a free lock is contended")
+        };
+        assert!(token(&grant) > last, "{} after {last}", token(&grant));
+        last = token(&grant);
+        changes += 1;
     };
+
     assert!(changes >= 10, "{changes} changes: {refusal}");
-    assert_unavailable(
-        &refusal,
-        &[
-            "no fencing token",
-            "two servers",
-            &cluster.counter().info("run_id"),
-            &other.info("run_id"),
-        ],
-    );
+    let run_ids = counters.each_ref().map(|counter| counter.info("run_id"));
+    assert_unavailable(&refusal, &["no fencing token", "two servers", &run_ids[0], &run_ids[1]]);
 }

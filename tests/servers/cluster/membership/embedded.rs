@@ -9,7 +9,7 @@ use super::*;
 
 #[tokio::test]
 async fn an_embedded_proxy_applies_the_settings_that_config_lacks() {
-    let cluster = fresh_cluster(1);
+    let cluster = Deployment::nodes(1).without_bootstrap();
     let mut layers = Layers::default();
     for (key, value) in [
         ("nodes.urls", &*cluster.nodes[0].url()),

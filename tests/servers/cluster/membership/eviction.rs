@@ -4,12 +4,21 @@ use super::*;
 
 const EVICTING: [&str; 4] = ["--maxmemory", "4mb", "--maxmemory-policy", "volatile-ttl"];
 
+/// Returns a deployment of `first` and two ordinary nodes.
+fn three_nodes_with(first: Redis) -> DeploymentBuilder {
+    Deployment::on(vec![first, Redis::start(&[]), Redis::start(&[])]).patient()
+}
+
 /// Starts three nodes. The first evicts keys and refuses `CONFIG`, like a managed server.
-fn with_managed_node() -> Cluster {
-    let mut cluster = Cluster::start(3);
-    cluster.nodes[0] = Redis::start(&[&EVICTING[..], &["--rename-command", "CONFIG", ""]].concat());
-    cluster.nodes[0].seed_membership(3);
-    cluster
+fn with_managed_node() -> DeploymentBuilder {
+    three_nodes_with(Redis::start(&[&EVICTING[..], &["--rename-command", "CONFIG", ""]].concat()))
+}
+
+/// Applies the [`EVICTING`] options to a running server.
+fn enable_eviction(node: &Redis) {
+    for option in EVICTING.chunks(2).rev() {
+        node.cli(&["CONFIG", "SET", &option[0][2..], option[1]]);
+    }
 }
 
 /// Fills the server until it evicts every key that has an expiry, then frees the memory.
@@ -19,70 +28,80 @@ fn evict(node: &Redis) {
     assert_ne!(node.info("evicted_keys"), "0");
 }
 
-/// Waits until a proxy stores the cluster ID. Earlier evictions are taken to precede an upgrade.
-async fn wait_for_cluster_id(node: &Redis) {
-    let is_identified = || !node.cli(&["GET", "redlockd:identity"]).is_empty();
-    until("the cluster ID", || async { is_identified().then_some(()) }).await;
-}
-
-async fn assert_recovers(cluster: &Cluster, proxy: &Proxy) {
+/// Asserts that `job` stays locked, and that the first node gets it back in a recovery that
+/// replaces the incarnation ID `previous`.
+async fn assert_recovers(cluster: &Cluster, proxy: &Proxy, previous: IncarnationId) {
     assert_not_granted(proxy, "job").await;
-    wait_for_rejoin(&cluster.nodes[0]).await;
+
+    wait_for_new_incarnation(&cluster.nodes[0], previous).await;
     assert_eq!(cluster.nodes[0].value("job"), cluster.nodes[1].value("job"));
     assert_contains(&proxy.log(), &["volatile-ttl", "has evicted keys"]);
 }
 
 #[tokio::test]
 async fn an_eviction_is_detected_by_the_next_batch() {
-    let cluster = with_managed_node();
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
+    let cluster = with_managed_node().bootstrap().await;
+    let proxy = cluster.proxy().flags(&NO_PROBES).start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
+    let previous = incarnation(&cluster.nodes[0]);
+
     evict(&cluster.nodes[0]);
-    assert_recovers(&cluster, &proxy).await;
+    assert_recovers(&cluster, &proxy, previous).await;
 }
 
 #[tokio::test]
 async fn an_eviction_is_detected_by_a_proxy_that_starts_later() {
-    let cluster = with_managed_node();
-    hold_on_first(2, &cluster, &Proxy::start_all_voting(&cluster, &[]).await, "job").await;
+    let Deployment { cluster, proxy } = with_managed_node().start().await;
+    hold_on_first(2, &cluster, &proxy, "job").await;
+    let previous = incarnation(&cluster.nodes[0]);
+
+    drop(proxy);
     evict(&cluster.nodes[0]);
-    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+
+    let proxy = cluster.proxy().spawn().await;
+    proxy.ready().await;
+    assert_recovers(&cluster, &proxy, previous).await;
 }
 
 #[tokio::test]
 async fn a_policy_that_changes_later_is_detected() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
-    for setting in EVICTING.chunks(2).rev() {
-        cluster.nodes[0].cli(&["CONFIG", "SET", &setting[0][2..], setting[1]]);
-    }
-    until("the warning", || async { proxy.log().contains("can evict keys").then_some(()) }).await;
+    let previous = incarnation(&cluster.nodes[0]);
+
+    enable_eviction(&cluster.nodes[0]);
+    proxy.wait_for_log("can evict keys").await;
+
     evict(&cluster.nodes[0]);
-    assert_recovers(&cluster, &proxy).await;
+    assert_recovers(&cluster, &proxy, previous).await;
 }
 
 #[tokio::test]
 async fn a_policy_change_with_an_eviction_is_detected_by_a_proxy_that_starts_later() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
-    wait_for_cluster_id(&cluster.nodes[0]).await;
+    let previous = incarnation(&cluster.nodes[0]);
+
     drop(proxy);
-    for setting in EVICTING.chunks(2).rev() {
-        cluster.nodes[0].cli(&["CONFIG", "SET", &setting[0][2..], setting[1]]);
-    }
+    enable_eviction(&cluster.nodes[0]);
     evict(&cluster.nodes[0]);
-    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+
+    let proxy = cluster.proxy().spawn().await;
+    proxy.ready().await;
+    assert_recovers(&cluster, &proxy, previous).await;
 }
 
 #[tokio::test]
 async fn evictions_from_before_an_upgrade_cause_no_recovery() {
-    let cluster = with_managed_node();
+    // Earlier releases stored membership records without a cluster ID.
+    let cluster = with_managed_node().named_nodes().without_bootstrap();
+    cluster.nodes.iter().for_each(|node| node.seed_membership(3));
+
     cluster.nodes[0].cli(&["SET", "cached", "1", "EX", "300"]);
     evict(&cluster.nodes[0]);
     let before = record(&cluster.nodes[0]);
-    let _proxy = Proxy::start_all_voting(&cluster, &[]).await;
+
+    let _proxy = cluster.proxy().start().await;
     assert_eq!(record(&cluster.nodes[0]), before);
 }
 
@@ -91,8 +110,8 @@ async fn a_change_to_wait_counts_only_the_evictions_since_the_first_start() {
     let node = Redis::start(&EVICTING);
     node.cli(&["SET", "cached", "1", "EX", "300"]);
     evict(&node);
-    let proxy = Proxy::start_without_counter_server(&[node.url()], &RESUME).await;
-    proxy.ready().await;
+
+    let proxy = Proxy::builder().urls(&[node.url()]).patient().flags(&RESUME).start().await;
     let set_policy = |policy| assert_eq!(run(&proxy, &["nodes", "on-data-loss", policy]).code, 0);
 
     set_policy("wait");
@@ -106,50 +125,63 @@ async fn a_change_to_wait_counts_only_the_evictions_since_the_first_start() {
 
 #[tokio::test]
 async fn allow_unsafe_disables_the_check() {
-    let cluster = with_managed_node();
-    let proxy = Proxy::start_all_voting(&cluster, &["--allow-unsafe", "eviction"]).await;
+    let Deployment { cluster, proxy } =
+        with_managed_node().flags(&["--allow-unsafe", "eviction"]).start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
+
     evict(&cluster.nodes[0]);
     granted(&mut proxy.client().await, long_lease("job")).await;
 }
 
 #[tokio::test]
 async fn an_eviction_is_detected_once_allow_unsafe_is_removed() {
-    let cluster = with_managed_node();
-    let proxy = Proxy::start_all_voting(&cluster, &["--allow-unsafe", "eviction"]).await;
+    let cluster = with_managed_node().without_bootstrap();
+    let lenient = cluster.proxy().flags(&["--allow-unsafe", "eviction"]);
+    lenient.bootstrap().await;
+    let proxy = lenient.start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
-    wait_for_cluster_id(&cluster.nodes[0]).await;
+    let previous = incarnation(&cluster.nodes[0]);
+
     evict(&cluster.nodes[0]);
     drop(proxy);
-    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+
+    let proxy = cluster.proxy().spawn().await;
+    proxy.ready().await;
+    assert_recovers(&cluster, &proxy, previous).await;
 }
 
 #[tokio::test]
 async fn an_eviction_is_detected_after_the_statistics_were_reset() {
-    let mut cluster = Cluster::start(3);
-    cluster.nodes[0] =
+    let node =
         Redis::start(&[&EVICTING[..], &["--rename-command", "CONFIG", "ADMIN-CONFIG"]].concat());
-    let node = &cluster.nodes[0];
-    node.seed_membership(3);
     // Redis 6.2 reveals the reset only by a lower number of processed commands.
     node.cli(&["-r", "2000", "PING"]);
-    hold_on_first(2, &cluster, &Proxy::start_all_voting(&cluster, &[]).await, "job").await;
-    evict(node);
-    assert_eq!(node.cli(&["ADMIN-CONFIG", "RESETSTAT"]), "OK");
-    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+
+    let Deployment { cluster, proxy } = three_nodes_with(node).start().await;
+    hold_on_first(2, &cluster, &proxy, "job").await;
+    let previous = incarnation(&cluster.nodes[0]);
+
+    drop(proxy);
+    evict(&cluster.nodes[0]);
+    assert_eq!(cluster.nodes[0].cli(&["ADMIN-CONFIG", "RESETSTAT"]), "OK");
+
+    let proxy = cluster.proxy().spawn().await;
+    proxy.ready().await;
+    assert_recovers(&cluster, &proxy, previous).await;
 }
 
 #[tokio::test]
 async fn a_policy_change_with_an_eviction_is_detected_without_a_probe() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let proxy = cluster.proxy().flags(&NO_PROBES).start().await;
     hold_on_first(2, &cluster, &proxy, "job").await;
-    for setting in EVICTING.chunks(2).rev() {
-        cluster.nodes[0].cli(&["CONFIG", "SET", &setting[0][2..], setting[1]]);
-    }
+    let previous = incarnation(&cluster.nodes[0]);
+
+    enable_eviction(&cluster.nodes[0]);
     evict(&cluster.nodes[0]);
+
     // The proxy checks at most one call in 20 ms.
     tokio::time::sleep(std::time::Duration::from_millis(25)).await;
     assert_not_granted(&proxy, "job").await;
-    wait_for_rejoin(&cluster.nodes[0]).await;
+    wait_for_new_incarnation(&cluster.nodes[0], previous).await;
 }

@@ -14,6 +14,13 @@ async fn replicate(replica: &Redis, primary: &Redis) {
     .await;
 }
 
+async fn wait_for_replicated_record(replica: &Redis, primary: &Redis) {
+    until("the record to be replicated", || async {
+        (record(replica) == record(primary)).then_some(())
+    })
+    .await;
+}
+
 fn promote(replica: &Redis) {
     assert_eq!(replica.cli(&["REPLICAOF", "NO", "ONE"]), "OK");
 }
@@ -28,10 +35,7 @@ async fn fail_back(proxy: &Proxy, primary: &Redis, stale: &Redis) {
 
 async fn next_token(proxy: &Proxy) -> u64 {
     let grant = until("a grant", || async {
-        match proxy.client().await.acquire(request_for("job")).await.ok()?.into_inner().outcome? {
-            proto::acquire_response::Outcome::Granted(grant) => Some(grant),
-            proto::acquire_response::Outcome::Contended(_) => None,
-        }
+        try_acquire(&mut proxy.client().await, request_for("job")).await
     })
     .await;
     release(&mut proxy.client().await, &grant.lock_id).await;
@@ -40,98 +44,104 @@ async fn next_token(proxy: &Proxy) -> u64 {
 
 #[tokio::test]
 async fn a_node_with_stale_data_does_not_vote_before_the_next_probe() {
-    let (cluster, replica) = (Cluster::start(3), Redis::start(&[]));
+    let cluster = Deployment::nodes(3).patient().without_bootstrap();
+    let replica = Redis::start(&[]);
     replicate(&replica, &cluster.nodes[0]).await;
-    cluster.nodes[0].seed_membership(3);
-    until("the record to be replicated", || async {
-        (record(&replica) == record(&cluster.nodes[0])).then_some(())
-    })
-    .await;
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
+    cluster.proxy().bootstrap().await;
+    wait_for_replicated_record(&replica, &cluster.nodes[0]).await;
+    let proxy = cluster.proxy().flags(&NO_PROBES).start().await;
+    let previous = incarnation(&cluster.nodes[0]);
+
     promote(&replica);
     hold_on_first(2, &cluster, &proxy, "job").await;
     fail_back(&proxy, &cluster.nodes[0], &replica).await;
     assert_not_granted(&proxy, "job").await;
-    wait_for_rejoin(&cluster.nodes[0]).await;
+
+    wait_for_new_incarnation(&cluster.nodes[0], previous).await;
     assert_not_granted(&proxy, "job").await;
 }
 
 #[tokio::test]
 async fn a_first_replica_causes_no_recovery() {
-    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
-    let proxies = [
-        Proxy::start_all_voting(&cluster, &[]).await,
-        Proxy::start_all_voting(&cluster, &[]).await,
-    ];
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
     let node = &cluster.nodes[0];
     let before = record(node).unwrap();
+
+    let replica = Redis::start(&[]);
     replicate(&replica, node).await;
     until("the new ID to be recorded", || async {
         record(node).filter(|record| record.replid != before.replid)
     })
     .await;
+
     for proxy in &proxies {
-        wait_for_voting(proxy, 1).await;
+        proxy.wait_for_voting(1).await;
     }
     assert_eq!(record(node).unwrap().id, before.id);
 }
 
 #[tokio::test]
 async fn tokens_rise_after_a_failback_of_the_counter() {
-    let (cluster, replica) = (Cluster::start(3).with_counter_server(), Redis::start(&[]));
+    let cluster = Deployment::nodes(3).patient().counter_server().without_bootstrap();
+    let replica = Redis::start(&[]);
     replicate(&replica, cluster.counter()).await;
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    cluster.proxy().bootstrap().await;
+    let proxy = cluster.proxy().start().await;
+
     next_token(&proxy).await;
     until("the block to be replicated", || async {
         (replica.cli(&["EXISTS", "redlockd:fence:counter"]) == "1").then_some(())
     })
     .await;
+
     promote(&replica);
     let mut last = 0;
     for _ in 0..20 {
         last = next_token(&proxy).await;
     }
+
     fail_back(&proxy, cluster.counter(), &replica).await;
     assert!(next_token(&proxy).await > last);
 }
 
 #[tokio::test]
 async fn the_proxy_leaves_a_demoted_counter() {
-    let (cluster, successor) = (Cluster::start(3).with_counter_server(), Redis::start(&[]));
-    let name = FaultGate::in_front_of(cluster.counter().port).await;
-    let proxy = Proxy::start_unready(&cluster.urls(), &name.url(), &[]).await;
-    let before = next_token(&proxy).await;
-    name.redirect_new_connections_to(successor.port);
-    replicate(cluster.counter(), &successor).await;
-    assert!(next_token(&proxy).await > before);
+    let counter = Redis::start(&DURABLE);
+    let successor = Redis::start(&[]);
+    let gate = FaultGate::in_front_of(counter.port).await;
+    let deployment =
+        Deployment::nodes(3).patient().flags(&["--fencing-url", &gate.url()]).start().await;
+    let before = next_token(&deployment.proxy).await;
+
+    gate.redirect_new_connections_to(successor.port);
+    replicate(&counter, &successor).await;
+    assert!(next_token(&deployment.proxy).await > before);
 }
 
-/// Starts a proxy with a `max_ttl` of one second that reaches the first node through a gate. Then
-/// promotes a replica of that node.
+/// Bootstraps `cluster` with a `max_ttl` of one second, and starts a proxy that reaches the first
+/// node through a gate. Then promotes a replica of that node.
 async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, FaultGate, Redis) {
-    let (replica, gate) = (Redis::start(&[]), FaultGate::in_front_of(cluster.nodes[0].port).await);
+    let replica = Redis::start(&[]);
     replicate(&replica, &cluster.nodes[0]).await;
-    cluster
-        .nodes
-        .iter()
-        .for_each(|node| node.seed_membership_with_max_ttl(cluster.nodes.len(), 1_000));
+
+    let gate = FaultGate::in_front_of(cluster.nodes[0].port).await;
     let urls = [&[gate.url()], &cluster.urls()[1..]].concat();
-    let proxy =
-        Proxy::start_without_counter_server(&urls, &[&max_ttl_flags("1s"), flags].concat()).await;
-    wait_for_voting(&proxy, u32::try_from(urls.len()).unwrap()).await;
-    until("the record to be replicated", || async {
-        (record(&replica) == record(&cluster.nodes[0])).then_some(())
-    })
-    .await;
+    let builder = cluster.proxy().urls(&urls).flags(&max_ttl_flags("1s")).flags(flags);
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
+
+    wait_for_replicated_record(&replica, &cluster.nodes[0]).await;
     promote(&replica);
     (proxy, gate, replica)
 }
 
 #[tokio::test]
 async fn the_quarantine_of_the_only_node_includes_the_failover_margin() {
-    let cluster = Cluster::start(1);
+    let cluster = Deployment::nodes(1).patient().without_bootstrap();
     let (proxy, gate, replica) =
         promote_behind_gate(&cluster, &["--nodes-failover-margin", "10m"]).await;
+
     gate.redirect_to(replica.port);
     let left = std_duration(wait_for_quarantine(&proxy, 0).await.quarantine_left);
     assert!((500..=601).contains(&left.as_secs()), "{left:?}");
@@ -140,8 +150,9 @@ async fn the_quarantine_of_the_only_node_includes_the_failover_margin() {
 // The gate must keep forwarding while a command blocks the test's thread.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_promoted_replica_without_the_other_nodes_waits_for_an_operator() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Deployment::nodes(3).patient().named_nodes().without_bootstrap();
     let (proxy, gate, replica) = promote_behind_gate(&cluster, &[]).await;
+
     cluster.nodes[1].kill();
     gate.redirect_to(replica.port);
     let names_command = || run(&proxy, &["nodes"]).stdout.contains("confirm-stopped");
@@ -151,37 +162,34 @@ async fn a_promoted_replica_without_the_other_nodes_waits_for_an_operator() {
     })
     .await;
 
-    assert_contains(
-        &run(&proxy, &["nodes", "confirm-stopped", "n3"]).stdout,
-        &["nothing to confirm"],
-    );
-    assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n2"]).stderr, &["unreachable"]);
-    assert_contains(
-        &run(&proxy, &["nodes", "confirm-stopped", "n9"]).stderr,
-        &["n9", "n1, n2, n3"],
-    );
+    let confirm = |name| run(&proxy, &["nodes", "confirm-stopped", name]);
+    assert_contains(&confirm("n3").stdout, &["nothing to confirm"]);
+    assert_contains(&confirm("n2").stderr, &["unreachable"]);
+    assert_contains(&confirm("n9").stderr, &["n9", "n1, n2, n3"]);
     assert!(names_command());
+
     let words = super::remedies::quoted_remedy(&proxy, 0, "redlockd nodes confirm-stopped").await;
     let confirmed = run(&proxy, &[&words[1], &words[2], &words[3], "-o", "json"]);
     assert_contains(&confirmed.stdout, &[r#""was_waiting":true"#]);
-    wait_for_voting(&proxy, 2).await;
+    proxy.wait_for_voting(2).await;
 }
 
 #[tokio::test]
 async fn a_failback_whose_traces_redis_has_cleared_counts_as_data_loss() {
-    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
+    let cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let replica = Redis::start(&[]);
     let node = &cluster.nodes[0];
     replicate(&replica, node).await;
     node.cli(&["CONFIG", "SET", "repl-backlog-ttl", "1"]);
-    node.seed_membership(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+
+    cluster.proxy().bootstrap().await;
+    let proxy = cluster.proxy().start().await;
     assert_contains(&proxy.log(), &["backlog-ttl", "repl-backlog-ttl is 1"]);
-    until("the record to be replicated", || async {
-        (record(&replica) == record(node)).then_some(())
-    })
-    .await;
+
+    wait_for_replicated_record(&replica, node).await;
     promote(&replica);
     granted(&mut proxy.client().await, long_lease("job")).await;
+
     proxy.process.signal(Signal::SIGSTOP);
     replicate(node, &replica).await;
     promote(node);
@@ -190,27 +198,33 @@ async fn a_failback_whose_traces_redis_has_cleared_counts_as_data_loss() {
     })
     .await;
     proxy.process.signal(Signal::SIGCONT);
+
     wait_for_quarantine(&proxy, 0).await;
     assert_not_granted(&proxy, "job").await;
 }
 
 #[tokio::test]
 async fn a_failover_to_a_first_replica_is_detected_without_a_probe() {
-    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let replica = Redis::start(&[]);
+    let proxy = cluster.proxy().flags(&NO_PROBES).start().await;
     proxy.idle().await;
+
     replicate(&replica, &cluster.nodes[0]).await;
     promote(&replica);
     cluster.nodes[0].cli(&["SET", "lock:job", "a lock that the replica lacks", "EX", "300"]);
+
     fail_back(&proxy, &cluster.nodes[0], &replica).await;
     assert_not_granted(&proxy, "job").await;
 }
 
 #[tokio::test]
 async fn the_only_node_needs_min_replicas_and_its_cost_is_explained() {
-    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
-    let (node, proxy) = (&cluster.nodes[0], Proxy::start_all_voting(&cluster, &[]).await);
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let node = &cluster.nodes[0];
+    let replica = Redis::start(&[]);
     replicate(&replica, node).await;
+
     let is_advised = || {
         let output = redlockd().args(["check", "--nodes-urls", &node.url()]).output().unwrap();
         CommandOutput::from(output).stdout.contains("Set min-replicas-to-write 1")

@@ -1,11 +1,10 @@
 //! Tests locking under `resume` on servers that evict keys.
 
-use super::address_reload::wait_for_log;
 use super::*;
 
 /// Starts servers with this eviction policy, each of which has already evicted a key.
-pub(super) fn caches(nodes: usize, policy: &str) -> Cluster {
-    let cluster = fresh_cluster(nodes);
+pub(super) fn start_caches(nodes: usize, policy: &str) -> Cluster {
+    let cluster = Deployment::nodes(nodes).patient().without_bootstrap();
     for node in &cluster.nodes {
         node.cli(&["CONFIG", "SET", "maxmemory-policy", policy]);
         evict_a_cache_key(node);
@@ -23,30 +22,24 @@ pub(super) fn evict_a_cache_key(node: &Redis) {
     assert_eq!(node.cli(&["EXISTS", "cache"]), "0");
 }
 
-async fn start_proxy(cluster: &Cluster) -> Proxy {
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
-    wait_for_voting(&proxy, cluster.nodes.len() as u32).await;
-    proxy
-}
-
 fn incarnations(cluster: &Cluster) -> Vec<IncarnationId> {
-    cluster.nodes.iter().map(|node| record(node).unwrap().id).collect()
+    cluster.nodes.iter().map(incarnation).collect()
 }
 
 #[tokio::test]
 async fn evictions_start_no_recovery_until_the_policy_is_wait() {
     for nodes in [1, 3, 5] {
-        let cluster = caches(nodes, "volatile-ttl");
-        let proxy = start_proxy(&cluster).await;
+        let cluster = start_caches(nodes, "volatile-ttl");
+        let proxy = cluster.proxy().flags(&RESUME).start().await;
         let held = hold_on_first(nodes, &cluster, &proxy, "held").await;
         let before = incarnations(&cluster);
 
         cluster.nodes.iter().for_each(evict_a_cache_key);
         granted(&mut proxy.client().await, long_lease("free")).await;
-        wait_for_log(&proxy, "has evicted keys; locking continues").await;
+        proxy.wait_for_log("has evicted keys; locking continues").await;
 
         drop(proxy);
-        let proxy = start_proxy(&cluster).await;
+        let proxy = cluster.proxy().flags(&RESUME).start().await;
         assert!(is_held(&mut proxy.client().await, &held.lock_id).await);
         assert_eq!(incarnations(&cluster), before);
 
@@ -57,24 +50,24 @@ async fn evictions_start_no_recovery_until_the_policy_is_wait() {
 
 #[tokio::test]
 async fn one_proxy_with_resume_does_not_hide_an_eviction_under_wait() {
-    let cluster = caches(1, "volatile-ttl");
-    let strict = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
-    cluster.wait_for_id().await;
+    let cluster = start_caches(1, "volatile-ttl");
+    cluster.proxy().bootstrap().await;
+    let strict = cluster.proxy().start().await;
     assert_eq!(run(&strict, &["nodes", "on-data-loss", "wait"]).code, 0);
     drop(strict);
 
-    let lenient = start_proxy(&cluster).await;
+    let lenient = cluster.proxy().flags(&RESUME).start().await;
     evict_a_cache_key(&cluster.nodes[0]);
     wait_for_quarantine(&lenient, 0).await;
 }
 
 #[tokio::test]
 async fn the_policy_returns_after_an_eviction_of_the_identity_while_no_proxy_runs() {
-    let cluster = caches(1, "allkeys-lru");
-    drop(start_proxy(&cluster).await);
+    let cluster = start_caches(1, "allkeys-lru");
+    drop(cluster.proxy().flags(&RESUME).start().await);
     assert_eq!(cluster.nodes[0].cli(&["DEL", "redlockd:identity"]), "1");
 
-    let proxy = start_proxy(&cluster).await;
+    let proxy = cluster.proxy().flags(&RESUME).start().await;
     assert_contains(&run(&proxy, &["nodes"]).stdout, &["on_data_loss in effect: resume"]);
     assert_contains(&proxy.log(), &["allkeys-lru", "Locking continues under `resume`"]);
 }
@@ -92,8 +85,8 @@ async fn next_token(proxy: &Proxy) -> u64 {
 #[tokio::test]
 async fn tokens_increase_after_the_eviction_of_each_internal_key() {
     for nodes in [1, 3, 5] {
-        let cluster = caches(nodes, "allkeys-lru");
-        let proxy = start_proxy(&cluster).await;
+        let cluster = start_caches(nodes, "allkeys-lru");
+        let proxy = cluster.proxy().flags(&RESUME).start().await;
         let held = hold_on_first(nodes, &cluster, &proxy, "held").await;
 
         for key in ["redlockd:fence:buckets", "redlockd:member", "redlockd:identity"] {
@@ -102,7 +95,7 @@ async fn tokens_increase_after_the_eviction_of_each_internal_key() {
                 assert_eq!(node.cli(&["DEL", key]), "1");
             }
             assert!(next_token(&proxy).await > earlier, "{key} on {nodes} nodes");
-            wait_for_voting(&proxy, nodes as u32).await;
+            proxy.wait_for_voting(nodes as u32).await;
         }
         assert!(is_held(&mut proxy.client().await, &held.lock_id).await);
     }
@@ -110,8 +103,8 @@ async fn tokens_increase_after_the_eviction_of_each_internal_key() {
 
 #[tokio::test]
 async fn a_node_without_counters_is_no_source_of_a_resync() {
-    let mut cluster = caches(3, "allkeys-lru");
-    let proxy = start_proxy(&cluster).await;
+    let mut cluster = start_caches(3, "allkeys-lru");
+    let proxy = cluster.proxy().flags(&RESUME).start().await;
 
     // The last node refuses the lock, so only the first two store its token.
     cluster.nodes[2].cli(&["SET", "lock:job", "other"]);

@@ -1,17 +1,10 @@
 //! Tests that the metrics and the status page report a possible loss of locks under `resume`.
 
-use super::full_cache::{caches, evict_a_cache_key};
+use super::full_cache::{evict_a_cache_key, start_caches};
 use super::*;
 
 const EVICTIONS: &str = "redlock_node_evicted_keys_total";
 const RESUMPTIONS: &str = "redlock_node_resumptions_after_use_total";
-
-async fn start_proxy(cluster: &Cluster, flags: &[&str]) -> Proxy {
-    let flags = [&RESUME, flags].concat();
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &flags).await;
-    wait_for_voting(&proxy, cluster.nodes.len() as u32).await;
-    proxy
-}
 
 async fn assert_no_report(proxy: &Proxy) {
     assert_contains(&proxy.http_get("/").await.1, &["verdict good"]);
@@ -32,8 +25,8 @@ async fn wait_for_report(proxy: &Proxy, metric: &str, text: &str) {
 #[tokio::test]
 async fn each_new_eviction_is_counted_once() {
     for flags in [["--threads", "2"], ["--allow-unsafe", "eviction"]] {
-        let cluster = caches(1, "volatile-ttl");
-        let proxy = start_proxy(&cluster, &flags).await;
+        let cluster = start_caches(1, "volatile-ttl");
+        let proxy = cluster.proxy().flags(&RESUME).flags(&flags).start().await;
         assert_no_report(&proxy).await;
 
         evict_a_cache_key(&cluster.nodes[0]);
@@ -50,13 +43,13 @@ async fn each_new_eviction_is_counted_once() {
 
 #[tokio::test]
 async fn every_proxy_reports_a_resumption_but_no_first_start_or_resync() {
-    let mut cluster = fresh_cluster(3);
-    let proxies = [start_proxy(&cluster, &[]).await, start_proxy(&cluster, &[]).await];
+    let mut cluster = Deployment::nodes(3).patient().flags(&RESUME).without_bootstrap();
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
 
     cluster.nodes[0].cli(&["FLUSHALL"]);
     wait_for_rejoin(&cluster.nodes[0]).await;
     for proxy in &proxies {
-        wait_for_voting(proxy, 3).await;
+        proxy.wait_for_voting(3).await;
         assert_no_report(proxy).await;
     }
 
@@ -69,12 +62,12 @@ async fn every_proxy_reports_a_resumption_but_no_first_start_or_resync() {
 
 #[tokio::test]
 async fn a_starting_proxy_reports_a_restart_from_a_snapshot() {
-    let mut cluster = fresh_cluster(1);
-    drop(start_proxy(&cluster, &[]).await);
+    let mut cluster = Deployment::nodes(1).patient().flags(&RESUME).without_bootstrap();
+    drop(cluster.proxy().start().await);
     cluster.nodes[0].cli(&["SAVE"]);
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
 
-    let proxy = start_proxy(&cluster, &[]).await;
+    let proxy = cluster.proxy().start().await;
     wait_for_report(&proxy, RESUMPTIONS, "resumed without a resync").await;
 }

@@ -21,16 +21,14 @@ mod resume;
 mod resync;
 
 use redlockd::proto;
+use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd_engine::nodes::membership_record::{IncarnationId, MembershipRecord};
+use tonic::transport::Channel;
 
 use crate::support::*;
 
-const RESUME: [&str; 4] = ["--nodes-on-data-loss", "resume", "--nodes-bootstrap", "wait"];
-
-/// Starts empty servers without persistence or membership records.
-fn fresh_cluster(nodes: usize) -> Cluster {
-    Cluster::of((0..nodes).map(|_| Redis::start(&[])).collect())
-}
+/// Makes probes so rare that only a lock request can reveal a change of a node.
+const NO_PROBES: [&str; 2] = ["--nodes-probe-interval", "1h"];
 
 /// Returns proxy flags that set the maximum and default TTL. The maximum TTL is also the length of
 /// a quarantine.
@@ -52,6 +50,26 @@ fn long_lease(name: &str) -> proto::AcquireRequest {
     proto::AcquireRequest { ttl: seconds(300), ..request_for(name) }
 }
 
+/// Requests a hold of two hours.
+fn long_hold(name: &str) -> proto::AcquireRequest {
+    proto::AcquireRequest {
+        mode: proto::LockMode::Hold.into(),
+        hold_for: seconds(7_200),
+        ..long_lease(name)
+    }
+}
+
+/// Calls `Acquire`. Returns `None` if the lock is contended or the call fails.
+async fn try_acquire(
+    client: &mut LockServiceClient<Channel>,
+    request: proto::AcquireRequest,
+) -> Option<proto::Granted> {
+    match client.acquire(request).await.ok()?.into_inner().outcome? {
+        proto::acquire_response::Outcome::Granted(grant) => Some(grant),
+        proto::acquire_response::Outcome::Contended(_) => None,
+    }
+}
+
 /// Takes a lock that only the first `copies` nodes store, as if the others had been unreachable.
 async fn hold_on_first(
     copies: usize,
@@ -64,9 +82,11 @@ async fn hold_on_first(
         cluster.nodes.iter().all(|node| node.pttl(name).is_some()).then_some(())
     })
     .await;
-    cluster.nodes[copies..]
-        .iter()
-        .for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
+
+    for node in &cluster.nodes[copies..] {
+        node.cli(&["DEL", &format!("lock:{name}")]);
+    }
+
     // For 20 ms after a grant, the proxy refuses the lock without a request to the nodes.
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     grant
@@ -89,11 +109,22 @@ fn record(node: &Redis) -> Option<MembershipRecord> {
     MembershipRecord::parse(&node.cli(&["GET", "redlockd:member"]))
 }
 
-/// Waits until a node from `Cluster::start` has completed its first recovery.
+fn incarnation(node: &Redis) -> IncarnationId {
+    record(node).unwrap().id
+}
+
+/// Waits until a node that has restarted or lost its membership record has recovered.
+///
+/// This returns at once for any other node. Use [`wait_for_new_incarnation`] for those.
 async fn wait_for_rejoin(node: &Redis) {
+    wait_for_new_incarnation(node, IncarnationId::NONE).await;
+}
+
+/// Waits until a node has completed a recovery that replaces the incarnation ID `previous`.
+async fn wait_for_new_incarnation(node: &Redis, previous: IncarnationId) {
     let run_id = node.info("run_id");
     let is_complete = |record: &MembershipRecord| {
-        *record.run_id == run_id && record.id != IncarnationId::NONE && record.joining.is_none()
+        *record.run_id == run_id && record.id != previous && record.joining.is_none()
     };
     until("the node to rejoin", || async { record(node).filter(is_complete) }).await;
 }

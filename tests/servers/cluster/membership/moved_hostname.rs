@@ -9,7 +9,9 @@ use crate::support::resolver::FakeResolver;
 
 /// Makes `server` reachable at `port` of the loopback address `ip`.
 async fn forward(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
-    let (listener, target) = (TcpListener::bind((ip, port)).await.unwrap(), server.address());
+    let listener = TcpListener::bind((ip, port)).await.unwrap();
+    let target = server.address();
+
     AbortOnDropHandle::new(tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let mut server = TcpStream::connect(&target).await.unwrap();
@@ -20,24 +22,36 @@ async fn forward(ip: &str, port: u16, server: &Redis) -> AbortOnDropHandle<()> {
     }))
 }
 
+/// Restarts `proxy` with a fake resolver, which at first returns `127.0.0.1`.
+async fn restart_with_resolver(proxy: &mut Proxy) -> FakeResolver {
+    let resolver = FakeResolver::new();
+    resolver.set_address("127.0.0.1");
+
+    proxy.process.kill();
+    proxy.environment = resolver.environment();
+    proxy.restart().await;
+    resolver
+}
+
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
-    let (cluster, new, resolver) = (Cluster::start(3), Redis::start(&[]), FakeResolver::new());
-    let (port, mut urls) = (cluster.nodes[0].port, cluster.urls());
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
+    let new = Redis::start(&[]);
+    let port = cluster.nodes[0].port;
     let _relay = forward("127.0.0.2", port, &new).await;
+
+    let mut urls = cluster.urls();
     urls[0] = format!("redis://localhost:{port}");
-    let mut proxy = Proxy::start_without_counter_server(&urls, &[]).await;
-    proxy.process.kill();
-    resolver.set_address("127.0.0.1");
-    proxy.environment = resolver.environment();
-    proxy.restart().await;
-    wait_for_voting(&proxy, 3).await;
+    let mut proxy = cluster.proxy().urls(&urls).spawn().await;
+    let resolver = restart_with_resolver(&mut proxy).await;
+    proxy.wait_for_voting(3).await;
     let lease = hold_on_first(3, &cluster, &proxy, "job").await;
 
     resolver.set_address("127.0.0.2");
     wait_for_rejoin(&new).await;
-    wait_for_voting(&proxy, 3).await;
+    proxy.wait_for_voting(3).await;
+
     assert_eq!(proxy.node(0).await.run_id, new.info("run_id"));
     assert!(new.pttl("job").is_some(), "the resync copies the lock");
     assert!(is_held(&mut proxy.client().await, &lease.lock_id).await);
@@ -46,29 +60,25 @@ async fn a_running_proxy_follows_a_hostname_to_a_new_server() {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn a_restart_joins_a_new_cluster_while_the_old_server_still_runs() {
-    let old = fresh_cluster(1);
+    let old = Deployment::nodes(1).patient().named_nodes().flags(&RESUME).without_bootstrap();
     let port = old.nodes[0].port;
     let url = format!("redis://localhost:{port}");
-    let mut proxy = Proxy::start_without_counter_server(&[url], &RESUME).await;
+    let mut proxy = old.proxy().urls(&[url]).start().await;
     old.wait_for_id().await;
 
-    let resolver = FakeResolver::new();
-    resolver.set_address("127.0.0.1");
-    proxy.process.kill();
-    proxy.environment = resolver.environment();
-    proxy.restart().await;
-    wait_for_voting(&proxy, 1).await;
+    let resolver = restart_with_resolver(&mut proxy).await;
+    proxy.wait_for_voting(1).await;
 
-    let new = fresh_cluster(1);
-    let _other = Proxy::start_without_counter_server(&new.urls(), &RESUME).await;
+    let new = Deployment::nodes(1).patient().named_nodes().flags(&RESUME).without_bootstrap();
+    let _other = new.proxy().start().await;
     new.wait_for_id().await;
     let _relay = forward("127.0.0.2", port, &new.nodes[0]).await;
     resolver.set_address("127.0.0.2");
-    super::address_reload::wait_for_log(&proxy, "restart this proxy").await;
+    proxy.wait_for_log("restart this proxy").await;
 
     proxy.process.kill();
     proxy.restart().await;
-    wait_for_voting(&proxy, 1).await;
+    proxy.wait_for_voting(1).await;
     hold_on_first(1, &new, &proxy, "job").await;
 }
 
@@ -110,13 +120,9 @@ async fn a_proxy_leaves_an_anonymous_server_only_for_another_server() {
     ];
 
     let url = format!("redis://localhost:{port}");
-    let mut proxy = Proxy::start_without_counter_server(&[url], &RESUME).await;
-    let resolver = FakeResolver::new();
-    resolver.set_address("127.0.0.1");
-    proxy.process.kill();
-    proxy.environment = resolver.environment();
-    proxy.restart().await;
-    wait_for_voting(&proxy, 1).await;
+    let mut proxy = Proxy::builder().urls(&[url]).patient().flags(&RESUME).spawn().await;
+    let resolver = restart_with_resolver(&mut proxy).await;
+    proxy.wait_for_voting(1).await;
 
     resolver.set_address("127.0.0.2");
     let test_keys = || server.cli(&["KEYS", "redlockd:trial:*"]);

@@ -11,133 +11,124 @@ use crate::support::clock::FakeWallClock;
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 async fn empty_replacement_server_is_resynced_and_votes() {
-    let cluster = fresh_cluster(3);
     let clock = FakeWallClock::new();
     clock.set_offset(-3 * 86_400_000_000);
     let replacement = Redis::start_with_env(&[], &[], clock.environment());
     clock.set_offset(0);
+
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls: Vec<String> = gates.iter().map(fault_gate::FaultGate::url).collect();
-    let proxy = Proxy::start_without_counter_server(&urls, &[]).await;
-    wait_for_voting(&proxy, 3).await;
+    let proxy = cluster.proxy().urls(&urls).start().await;
+
     let mut client = proxy.client().await;
-    let lasting = |name: &str| proto::AcquireRequest { ttl: seconds(240), ..request_for(name) };
-    let held = granted(&mut client, lasting("held")).await;
-    let freed = granted(&mut client, lasting("freed")).await;
+    let request = |name: &str| proto::AcquireRequest { ttl: seconds(240), ..request_for(name) };
+    let held = granted(&mut client, request("held")).await;
+    let freed = granted(&mut client, request("freed")).await;
     until("the locks on every node", || async {
         (cluster.keys_on(&[0, 1, 2]).len() == 6).then_some(())
     })
     .await;
 
     gates[0].redirect_to(replacement.port);
-    let began = Instant::now();
-    until("it to be seen", || async {
-        proxy.log().contains("recovering: the node had no membership record").then_some(())
-    })
-    .await;
+    let started = Instant::now();
+    proxy.wait_for_log("recovering: the node had no membership record").await;
     assert_eq!(release(&mut client, &freed.lock_id).await, proto::ReleaseOutcome::Released);
-    wait_for_voting(&proxy, 3).await;
-    println!("it votes again after {:?}", began.elapsed());
+    proxy.wait_for_voting(3).await;
+    println!("the node votes again after {:?}", started.elapsed());
+
     assert_eq!(replacement.keys(), ["lock:held"], "what the others hold, and no more");
     assert_eq!(replacement.value("held"), cluster.nodes[1].value("held"));
     assert!(replacement.pttl("held") >= cluster.nodes[1].pttl("held"));
+
     // The replacement now enforces the lock too.
     cluster.nodes[2].pause();
-    contended(&mut client, lasting("held")).await;
+    contended(&mut client, request("held")).await;
     cluster.nodes[2].resume();
+
     assert_eq!(release(&mut client, &held.lock_id).await, proto::ReleaseOutcome::Released);
-    until("it to be free there too", || async { replacement.keys().is_empty().then_some(()) })
-        .await;
+    until("the replacement to drop the lock", || async {
+        replacement.keys().is_empty().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn bootstrapped_cluster_grants_immediately() {
-    let cluster = fresh_cluster(5);
-    let proxy = Proxy::start(&cluster, &[]).await;
-    wait_for_voting(&proxy, 5).await;
+    let cluster = Deployment::nodes(5).patient().without_bootstrap();
+    let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).start().await;
     let first = granted(&mut proxy.client().await, request_for("a")).await;
+
     // Only one proxy needs to bootstrap the cluster.
-    let second = Proxy::start(&cluster, &["--nodes-bootstrap", "wait"]).await;
-    wait_for_voting(&second, 5).await;
+    let second = cluster.proxy().start().await;
     contended(&mut second.client().await, request_for("a")).await;
+
     release(&mut proxy.client().await, &first.lock_id).await;
     let again = proto::AcquireRequest { wait: seconds(30), ..request_for("a") };
     assert!(token(&granted(&mut second.client().await, again).await) > token(&first));
+
     // A node that loses its data later is resynced from the others.
     cluster.nodes[1].cli(&["FLUSHALL"]);
-    until("it to hold the lock again", || async {
+    until("the node to store the lock again", || async {
         (cluster.nodes[1].keys().contains(&"lock:a".to_owned())).then_some(())
     })
     .await;
     for proxy in [&proxy, &second] {
-        wait_for_voting(proxy, 5).await;
+        proxy.wait_for_voting(5).await;
     }
 }
 
 #[tokio::test]
 async fn new_cluster_is_quarantined_without_bootstrap() {
-    let cluster = fresh_cluster(3);
-    let flags = [&max_ttl_flags("10s")[..], &["--nodes-bootstrap", "wait"]].concat();
-    let began = Instant::now();
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &flags).await;
+    let cluster = Deployment::nodes(3).patient().flags(&SHORT_TTL).without_bootstrap();
+    let started = Instant::now();
+    let proxy = cluster.proxy().spawn().await;
+
     let status = until("a refusal that includes the reason", || async {
-        let refused = proxy
-            .client()
-            .await
-            .acquire(proto::AcquireRequest { ttl: seconds(10), ..request_for("a") })
-            .await
-            .err()?;
+        let refused = proxy.client().await.acquire(request_for("a")).await.err()?;
         refused.message().contains("quarantined for another").then_some(refused)
     })
     .await;
     assert_unavailable(&status, &["redlockd bootstrap"]);
+
     proxy.ready().await;
-    assert!(began.elapsed() > Duration::from_secs(10));
-    granted(
-        &mut proxy.client().await,
-        proto::AcquireRequest { ttl: seconds(10), ..request_for("a") },
-    )
-    .await;
+    assert!(started.elapsed() > Duration::from_secs(10));
+    granted(&mut proxy.client().await, request_for("a")).await;
 }
 
 #[tokio::test]
 async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
-    let mut cluster = fresh_cluster(3).with_counter_server();
-    let proxy = Proxy::start(&cluster, &[]).await;
-    wait_for_voting(&proxy, 3).await;
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().counter_server().start().await;
     granted(&mut proxy.client().await, request_for("a")).await;
+
     drop(proxy);
     for node in &mut cluster.nodes {
         node.restart();
     }
+
     // The counter still has its data, so the cluster must not be treated as new.
-    let proxy = Proxy::start_unready(
-        &cluster.urls(),
-        &cluster.counter().url(),
-        &["--nodes-bootstrap", "now"],
-    )
-    .await;
+    let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).spawn().await;
     for node in 0..3 {
         wait_for_quarantine(&proxy, node).await;
     }
+
     let status = acquire_error(&mut proxy.client().await, request_for("a")).await;
     assert_unavailable(&status, &["no quorum"]);
     let lines: Vec<&str> =
         status.message().lines().filter(|line| line.contains("quarantined for another")).collect();
-    assert!(lines.len() >= 2, "as many as it takes to know: {}", status.message());
+    assert!(lines.len() >= 2, "a majority must be listed: {}", status.message());
+
     let (code, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(code, 503);
     assert_contains(
         &text,
         &["0 nodes can vote, 2 are needed; a quorum can vote again in", "quarantined for another"],
     );
-    let args = ["check", "--nodes-names", "n1,n2,n3", "--nodes-urls", &cluster.urls().join(",")];
-    let checked: CommandOutput = redlockd()
-        .args(args)
-        .args(["--fencing-url", &cluster.counter().url()])
-        .output()
-        .unwrap()
-        .into();
+
+    let urls = cluster.urls().join(",");
+    let args = ["check", "--nodes-urls", &urls, "--fencing-url", &cluster.counter().url()];
+    let checked = CommandOutput::from(redlockd().args(args).output().unwrap());
     assert_eq!(checked.code, 1);
     assert_contains(&checked.stdout, &["quarantined for another"]);
 }

@@ -6,37 +6,29 @@ use super::*;
 
 const QUORUM: [&str; 2] = ["--fencing-counter", "quorum"];
 
-async fn proxy_on(cluster: &Cluster, flags: &[&str]) -> Proxy {
-    let flags = [&QUORUM[..], flags].concat();
-    Proxy::start_without_counter_server(&cluster.urls(), &flags).await
+/// Returns a patient deployment with the quorum counter and a `max_ttl` of two seconds.
+fn quorum_deployment(count: usize) -> DeploymentBuilder {
+    Deployment::nodes(count).patient().flags(&QUORUM).flags(&max_ttl_flags("2s"))
 }
 
 /// Runs `rounds` acquire/release cycles over seven locks, asserting that each lock's tokens
 /// increase.
-async fn work(proxy: &Proxy, tokens: &mut BTreeMap<String, u64>, rounds: usize) {
+async fn cycle_locks(proxy: &Proxy, tokens: &mut BTreeMap<String, u64>, rounds: usize) {
     let mut client = proxy.client().await;
     for round in 0..rounds {
         let name = format!("job/{}", round % 7);
         let request =
             proto::AcquireRequest { wait: seconds(30), ttl: seconds(2), ..request_for(&name) };
-        let grant = until("a grant", || async {
-            match client
-                .clone()
-                .acquire(request.clone())
-                .await
-                .map(|answer| answer.into_inner().outcome)
-            {
-                Ok(Some(proto::acquire_response::Outcome::Granted(granted))) => Some(granted),
-                _ => None,
-            }
-        })
-        .await;
+        let grant =
+            until("a grant", || async { try_acquire(&mut client.clone(), request.clone()).await })
+                .await;
+
         let number = token(&grant);
         let before = tokens.insert(name.clone(), number).unwrap_or_default();
         assert!(number > before, "{name}: {number} after {before}");
-        let _ = client
-            .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
-            .await;
+
+        let request = proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
+        let _ = client.release(request).await;
     }
 }
 
@@ -49,17 +41,20 @@ fn node_pairs() -> Vec<[usize; 2]> {
 #[ignore = "slow"]
 async fn any_two_of_five_may_be_dead_from_the_start() {
     for dead in node_pairs().into_iter().step_by(3) {
-        let mut cluster = fresh_cluster(5);
+        let mut cluster = quorum_deployment(5).without_bootstrap();
         dead.iter().for_each(|node| cluster.nodes[*node].kill());
-        let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
+
+        // The bootstrap cannot complete without all nodes, and must not block the others.
+        let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).spawn().await;
         proxy.ready().await;
         let mut tokens = BTreeMap::new();
-        work(&proxy, &mut tokens, 20).await;
+        cycle_locks(&proxy, &mut tokens, 20).await;
+
         for node in dead {
             cluster.nodes[node].restart();
         }
-        wait_for_voting(&proxy, 5).await;
-        work(&proxy, &mut tokens, 20).await;
+        proxy.wait_for_voting(5).await;
+        cycle_locks(&proxy, &mut tokens, 20).await;
         assert!(tokens.values().all(|token| *token > 1_600_000_000_000_000), "{tokens:?}");
     }
 }
@@ -67,112 +62,92 @@ async fn any_two_of_five_may_be_dead_from_the_start() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn any_two_of_five_may_die_under_load() {
-    let mut cluster = fresh_cluster(5);
-    let proxies = [
-        proxy_on(&cluster, &max_ttl_flags("2s")).await,
-        proxy_on(&cluster, &max_ttl_flags("2s")).await,
-    ];
-    for proxy in &proxies {
-        wait_for_voting(proxy, 5).await;
-    }
+    let mut cluster = quorum_deployment(5).bootstrap().await;
+    let proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
     assert_eq!(proxies[0].nodes().await.nodes.len(), 5, "there is no other server");
+
     let mut tokens = BTreeMap::new();
-    work(&proxies[0], &mut tokens, 30).await;
+    cycle_locks(&proxies[0], &mut tokens, 30).await;
+
     for (round, dying) in node_pairs().into_iter().enumerate() {
-        work(&proxies[round % 2], &mut tokens, 5).await;
+        cycle_locks(&proxies[round % 2], &mut tokens, 5).await;
         dying.iter().for_each(|node| cluster.nodes[*node].kill());
-        work(&proxies[(round + 1) % 2], &mut tokens, 10).await;
+        cycle_locks(&proxies[(round + 1) % 2], &mut tokens, 10).await;
+
         // The nodes restart empty and copy their counters from the others.
         dying.iter().for_each(|node| cluster.nodes[*node].restart());
         for proxy in &proxies {
-            wait_for_voting(proxy, 5).await;
+            proxy.wait_for_voting(5).await;
         }
     }
-    work(&proxies[0], &mut tokens, 30).await;
+
+    cycle_locks(&proxies[0], &mut tokens, 30).await;
 }
 
 /// Using both counter types at once would issue tokens from two unrelated sequences.
 #[tokio::test]
 async fn counter_type_mismatch_is_refused_and_can_be_migrated() {
-    let cluster = fresh_cluster(3).with_counter_server();
-    let proxy = Proxy::start(&cluster, &max_ttl_flags("3s")).await;
-    wait_for_voting(&proxy, 3).await;
-    let before = token(
-        &granted(
-            &mut proxy.client().await,
-            proto::AcquireRequest { ttl: seconds(2), ..request_for("a") },
-        )
-        .await,
-    );
-    let mut command = redlockd();
-    command.args([
-        "serve",
-        "--listen",
-        "127.0.0.1:0",
-        "--metrics-listen",
-        "127.0.0.1:0",
-        "--nodes-names",
-        "n1,n2,n3",
-    ]);
-    let refused: CommandOutput = command
-        .args(["--nodes-urls", &cluster.urls().join(",")])
-        .args(QUORUM)
-        .output()
-        .unwrap()
-        .into();
+    let max_ttl = max_ttl_flags("3s");
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(3).patient().counter_server().flags(&max_ttl).start().await;
+    let request = proto::AcquireRequest { ttl: seconds(2), ..request_for("a") };
+    let before = token(&granted(&mut proxy.client().await, request.clone()).await);
+
+    let mut serve = redlockd();
+    serve.args(["serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]);
+    serve.args(["--nodes-urls", &cluster.urls().join(",")]).args(QUORUM);
+    let refused = CommandOutput::from(serve.output().unwrap());
     assert_eq!(refused.code, 69, "{}", refused.stderr);
     assert_contains(&refused.stderr, &["foreign", "designated", "quorum"]);
+
     // Follow the error's advice: stop every proxy, delete the membership records and wait out the
     // quarantine.
     drop(proxy);
-    cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", "redlockd:member"])));
-    let proxy = proxy_on(&cluster, &max_ttl_flags("3s")).await;
-    wait_for_voting(&proxy, 3).await;
-    let after = token(
-        &granted(
-            &mut proxy.client().await,
-            proto::AcquireRequest { ttl: seconds(2), ..request_for("a") },
-        )
-        .await,
-    );
+    for node in &cluster.nodes {
+        node.cli(&["DEL", "redlockd:member"]);
+    }
+    let builder = Proxy::builder().urls(&cluster.urls()).patient();
+    let proxy = builder.flags(&QUORUM).flags(&max_ttl).start().await;
+
+    let after = token(&granted(&mut proxy.client().await, request).await);
     assert!(after > before, "{after} after {before}");
 }
 
 #[tokio::test]
 async fn nodes_that_forbid_transactions_count_with_the_script() {
-    let cluster = fresh_cluster(5);
+    let cluster = quorum_deployment(5).without_bootstrap();
     for (node, rule) in cluster.nodes.iter().zip(["-multi", "-exec", "-@transaction"]) {
         assert_eq!(node.cli(&["ACL", "SETUSER", "default", rule]), "OK");
     }
-    let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
-    wait_for_voting(&proxy, 5).await;
+
+    // The `bootstrap` command would add its own requests to the statistics.
+    let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).start().await;
     let mut tokens = BTreeMap::new();
-    work(&proxy, &mut tokens, 30).await;
+    cycle_locks(&proxy, &mut tokens, 30).await;
     until("acquires in transactions", || async {
-        work(&proxy, &mut tokens.clone(), 7).await;
+        cycle_locks(&proxy, &mut tokens.clone(), 7).await;
         (cluster.nodes[3].command_count("exec") > 1).then_some(())
     })
     .await;
     assert!(cluster.nodes[0].command_count("exec") <= 1, "a denied transaction is not repeated");
 
     // Withdraw the permission from open connections, and then make every quorum depend on them.
-    cluster.nodes[3..]
-        .iter()
-        .for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-multi"]), "OK"));
-    work(&proxy, &mut tokens, 30).await;
+    for node in &cluster.nodes[3..] {
+        assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-multi"]), "OK");
+    }
+    cycle_locks(&proxy, &mut tokens, 30).await;
     cluster.nodes[..2].iter().for_each(Redis::pause);
-    work(&proxy, &mut tokens, 30).await;
+    cycle_locks(&proxy, &mut tokens, 30).await;
 }
 
 #[tokio::test]
 async fn the_buckets_become_a_hash_table_and_keep_their_base() {
     const BUCKETS: &str = "redlockd:fence:buckets";
-    let cluster = fresh_cluster(1);
-    let node = &cluster.nodes[0];
-    let is_hash_table = || node.cli(&["OBJECT", "ENCODING", BUCKETS]) == "hashtable";
 
-    let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
-    wait_for_voting(&proxy, 1).await;
+    let Deployment { cluster, proxy } = quorum_deployment(1).start().await;
+    let node = &cluster.nodes[0];
+
+    let is_hash_table = || node.cli(&["OBJECT", "ENCODING", BUCKETS]) == "hashtable";
     assert!(is_hash_table());
     drop(proxy);
 
@@ -182,18 +157,19 @@ async fn the_buckets_become_a_hash_table_and_keep_their_base() {
     node.cli(&["HSET", BUCKETS, "base", &base]);
     assert!(!is_hash_table());
 
-    let _proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
+    let _proxy = cluster.proxy().start().await;
     until("a hash table", || async { is_hash_table().then_some(()) }).await;
     assert_eq!(node.cli(&["HINCRBY", BUCKETS, "base", "0"]), base);
 }
 
 #[tokio::test]
 async fn a_node_that_forbids_hsetnx_is_asked_once_and_grants_every_new_name() {
-    let cluster = fresh_cluster(1);
+    let cluster = quorum_deployment(1).without_bootstrap();
     let node = &cluster.nodes[0];
     assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-hsetnx"]), "OK");
-    let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
-    wait_for_voting(&proxy, 1).await;
+
+    // The `bootstrap` command would add its own requests to the statistics.
+    let proxy = cluster.proxy().flags(&BOOTSTRAP_NOW).start().await;
 
     let mut client = proxy.client().await;
     for order in 0..30 {

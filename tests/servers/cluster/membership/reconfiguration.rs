@@ -22,14 +22,18 @@ fn lease_for(name: &str, ttl_seconds: u64) -> proto::AcquireRequest {
     proto::AcquireRequest { ttl: seconds(ttl_seconds), ..request_for(name) }
 }
 
-/// Starts a proxy for the first `nodes` servers of `cluster`, and waits until it can grant locks.
-async fn proxy_for(cluster: &Cluster, nodes: usize, max_ttl: &'static str) -> Proxy {
-    let urls = &cluster.urls()[..nodes];
-    let counter = cluster.counter_server.as_ref().map(Redis::url);
-    let mut flags = vec!["--limits-max-ttl", max_ttl, "--limits-default-ttl", "1s"];
-    flags.extend(counter.iter().flat_map(|url| ["--fencing-url", url]));
+/// Returns a builder for a proxy that lists only the first `nodes` servers of `cluster`.
+fn builder_for(cluster: &Cluster, nodes: usize) -> ProxyBuilder {
+    cluster
+        .proxy()
+        .urls(&cluster.urls()[..nodes])
+        .flags(&["--nodes-names", &node_names(nodes)])
+        .flags(&["--limits-max-ttl", MAX_TTL, "--limits-default-ttl", "1s"])
+}
 
-    let proxy = Proxy::start_without_counter_server(urls, &flags).await;
+/// Starts a proxy for the first `nodes` servers of `cluster`, and waits until it can grant locks.
+async fn start_proxy_for(cluster: &Cluster, nodes: usize) -> Proxy {
+    let proxy = builder_for(cluster, nodes).spawn().await;
     proxy.ready().await;
     proxy
 }
@@ -52,9 +56,11 @@ async fn run_in_background(proxy: &Proxy, args: &[&str]) -> CommandOutput {
 
 #[tokio::test]
 async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
-    let cluster = fresh_cluster(4);
-    let mut old = proxy_for(&cluster, 3, MAX_TTL).await;
-    let new = proxy_for(&cluster, 4, MAX_TTL).await;
+    let cluster = Deployment::nodes(4).patient().without_bootstrap();
+    builder_for(&cluster, 3).bootstrap().await;
+    let mut old = start_proxy_for(&cluster, 3).await;
+    let new = start_proxy_for(&cluster, 4).await;
+
     granted(&mut new.client().await, lease_for("early", 5)).await;
     assert_contains(
         &run(&new, &["nodes"]).stdout,
@@ -70,7 +76,7 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     assert!(cluster.nodes.iter().all(|node| stored_nodes(node) == "n1,n2,n3,n4"));
 
     // A proxy that is rolled back counts over the stored list, and so needs all three of its nodes.
-    let rolled_back = proxy_for(&cluster, 3, MAX_TTL).await;
+    let rolled_back = start_proxy_for(&cluster, 3).await;
     until("the previous list to retire", || async {
         (rolled_back.nodes().await.quorum == 3).then_some(())
     })
@@ -80,9 +86,9 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
 
 #[tokio::test]
 async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
-    let mut cluster = fresh_cluster(5);
-    drop(proxy_for(&cluster, 3, MAX_TTL).await);
-    let proxy = proxy_for(&cluster, 5, MAX_TTL).await;
+    let mut cluster = Deployment::nodes(5).patient().without_bootstrap();
+    builder_for(&cluster, 3).bootstrap().await;
+    let proxy = start_proxy_for(&cluster, 5).await;
     until("two nodes on standby", || async {
         proxy.nodes().await.nodes[3..5]
             .iter()
@@ -90,19 +96,18 @@ async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
             .then_some(())
     })
     .await;
+
     assert_contains(
         &run(&proxy, &["groups", "-o", "json"]).stdout,
         &[r#""nodes":["n1","n2","n3"]"#, r#""max_ttl_ms":5000"#],
     );
+
     let mut client = proxy.client().await;
     granted(&mut client, lease_for("job", 5)).await;
     proxy.idle().await;
     for vote in &get(&mut client, "job").await.votes[3..] {
-        assert_eq!(
-            (vote.state(), vote.detail.starts_with("standby")),
-            (proto::NodeVoteState::Unknown, true),
-            "{vote:?}"
-        );
+        assert_eq!(vote.state(), proto::NodeVoteState::Unknown, "{vote:?}");
+        assert!(vote.detail.starts_with("standby"), "{vote:?}");
     }
 
     cluster.nodes[..2].iter_mut().for_each(Redis::kill);
@@ -113,9 +118,9 @@ async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
 
 #[tokio::test]
 async fn a_watch_is_complete_while_a_standby_node_is_down() {
-    let mut cluster = fresh_cluster(5);
-    drop(proxy_for(&cluster, 3, MAX_TTL).await);
-    let proxy = proxy_for(&cluster, 5, MAX_TTL).await;
+    let mut cluster = Deployment::nodes(5).patient().without_bootstrap();
+    builder_for(&cluster, 3).bootstrap().await;
+    let proxy = start_proxy_for(&cluster, 5).await;
     cluster.nodes[4].kill();
 
     let mut client = proxy.client().await;
@@ -126,8 +131,8 @@ async fn a_watch_is_complete_while_a_standby_node_is_down() {
     tokio::time::timeout(TEST_TIMEOUT, completion).await.expect("the watch stays in a gap");
 }
 
-/// Renews one lease until `is_over`, and ends with a successful renewal. Fails if the lease is lost,
-/// or if as many renewals fail in a row as fit into its TTL.
+/// Renews one lease until `is_over`, and ends with a successful renewal. Fails if the lease is
+/// lost, or if as many renewals fail in a row as fit into its TTL.
 async fn keep_one_lease(proxy: &Proxy, is_over: &AtomicBool) {
     const TTL: Duration = Duration::from_secs(5);
     const RENEWALS_PER_TTL: u32 = 25;
@@ -164,62 +169,64 @@ async fn compete(proxy: &Proxy, grants: &Grants, is_over: &AtomicBool) {
     while !is_over.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let sent = Instant::now();
-        let outcome =
-            client.acquire(lease_for("job", 2)).await.map(|response| response.into_inner().outcome);
-        let Ok(Some(proto::acquire_response::Outcome::Granted(grant))) = outcome else { continue };
-        let (now, valid_until) = (Instant::now(), sent + std_duration(grant.validity));
+        let Some(grant) = try_acquire(&mut client, lease_for("job", 2)).await else { continue };
+
+        let now = Instant::now();
+        let valid_until = sent + std_duration(grant.validity);
         if now < valid_until {
             let (earlier, ended) = std::mem::replace(
                 &mut *grants.latest.lock().unwrap(),
                 (token(&grant), Some(valid_until)),
             );
-            assert!(
-                token(&grant) > earlier && ended.is_none_or(|ended| ended <= now),
-                "{grant:?} after token {earlier}"
-            );
+            assert!(token(&grant) > earlier, "{grant:?} after token {earlier}");
+            assert!(ended.is_none_or(|ended| ended <= now), "{grant:?} overlaps token {earlier}");
             grants.count.fetch_add(1, Ordering::Relaxed);
+
             tokio::time::sleep(Duration::from_millis(20)).await;
             let latest = &mut *grants.latest.lock().unwrap();
             latest.1.take_if(|_| latest.0 == token(&grant));
         }
+
         // A failed release leaves the lock to expire.
-        let _ = client
-            .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
-            .await;
+        let request = proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
+        let _ = client.release(request).await;
     }
 }
 
 /// Goes from one node to three, five and three under load, beside a proxy that lacks one address.
 async fn resize_under_load(mut cluster: Cluster) {
-    drop(proxy_for(&cluster, 1, MAX_TTL).await);
-    let first = proxy_for(&cluster, 5, MAX_TTL).await;
-    let second = proxy_for(&cluster, 5, MAX_TTL).await;
-    let stray = proxy_for(&cluster, 4, MAX_TTL).await;
-    let (grants, is_over) = (Grants::default(), AtomicBool::new(false));
+    builder_for(&cluster, 1).bootstrap().await;
+    let first = start_proxy_for(&cluster, 5).await;
+    let second = start_proxy_for(&cluster, 5).await;
+    let stray = start_proxy_for(&cluster, 4).await;
+    let grants = Grants::default();
+    let is_over = AtomicBool::new(false);
+
     let operate = async {
         for list in ["n1,n2,n3", "n1,n2,n3,n4,n5", "n2,n3,n4"] {
-            let has_addresses = |node: &proto::NodeStatus| node.uptime.is_some();
+            let is_connected = |node: &proto::NodeStatus| node.uptime.is_some();
             until("every server to be connected", || async {
-                second.nodes().await.nodes.iter().all(has_addresses).then_some(())
+                second.nodes().await.nodes.iter().all(is_connected).then_some(())
             })
             .await;
-            let (before, done) = (
-                grants.count.load(Ordering::Relaxed),
-                run_in_background(&second, &["nodes", "set", list]).await,
-            );
-            assert_eq!(done.code, 0, "{}", done.stderr);
+
+            let before = grants.count.load(Ordering::Relaxed);
+            let output = run_in_background(&second, &["nodes", "set", list]).await;
+            assert_eq!(output.code, 0, "{}", output.stderr);
             assert_contains(
-                &done.stdout,
+                &output.stdout,
                 &["step 2, 10s later", &format!("node list in effect: {list}\n")],
             );
             assert_eq!(stored_nodes(&cluster.nodes[2]), list);
             assert!(grants.count.load(Ordering::Relaxed) > before);
+
             if list.len() > "n1,n2,n3".len() {
                 cluster.nodes[1].restart_empty();
             }
         }
         is_over.store(true, Ordering::Relaxed);
     };
+
     let competitors = futures::future::join_all(
         [&first, &second, &stray].map(|proxy| compete(proxy, &grants, &is_over)),
     );
@@ -230,20 +237,21 @@ async fn resize_under_load(mut cluster: Cluster) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn resizing_with_the_designated_counter_loses_no_lease() {
-    resize_under_load(fresh_cluster(5).with_counter_server()).await;
+    resize_under_load(Deployment::nodes(5).patient().counter_server().without_bootstrap()).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn resizing_with_the_quorum_counter_loses_no_lease() {
-    resize_under_load(fresh_cluster(5)).await;
+    resize_under_load(Deployment::nodes(5).patient().without_bootstrap()).await;
 }
 
 #[tokio::test]
 async fn an_invalid_change_or_a_dry_run_changes_nothing() {
-    let mut cluster = fresh_cluster(4);
-    drop(proxy_for(&cluster, 1, MAX_TTL).await);
-    let proxy = proxy_for(&cluster, 4, MAX_TTL).await;
+    let mut cluster = Deployment::nodes(4).patient().without_bootstrap();
+    builder_for(&cluster, 1).bootstrap().await;
+    let proxy = start_proxy_for(&cluster, 4).await;
+
     cluster.nodes[3].kill();
     until("one node to be down and two on standby", || async {
         let nodes = proxy.nodes().await.nodes;
@@ -252,11 +260,13 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
         .then_some(())
     })
     .await;
+
     assert_contains(
         &check_output(&cluster),
         &[" standby\n", "node list in effect: n1;", "warning settings"],
     );
     assert!(!check_output(&cluster).contains("no-marker"));
+
     let secret_url = cluster.nodes[1].url().replace("redis://", "redis://:hunter2@");
     for (args, code, fragments) in [
         (&["nodes", "set", "n1,n9"][..], 64, &["\"n9\"", "nodes.urls"][..]),
@@ -268,14 +278,11 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
         (&["limits", "set", "--max-ttl", "500ms"], 64, &["500ms", "limits.default_ttl"]),
     ] {
         let failed = run(&proxy, args);
-        assert_eq!(
-            (failed.code, failed.stderr.contains("hunter2")),
-            (code, false),
-            "{args:?}: {}",
-            failed.stderr
-        );
+        assert_eq!(failed.code, code, "{args:?}: {}", failed.stderr);
+        assert!(!failed.stderr.contains("hunter2"), "{args:?}: {}", failed.stderr);
         assert_contains(&failed.stderr, fragments);
     }
+
     let planned =
         run(&proxy, &["nodes", "set", "n3, n2", &cluster.nodes[0].address(), "--dry-run"]).stdout;
     assert_eq!(
@@ -291,10 +298,12 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
 
 #[tokio::test]
 async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
-    let cluster = fresh_cluster(3);
-    let proxy = proxy_for(&cluster, 3, "10s").await;
+    let limits = ["--limits-max-ttl", "10s", "--limits-default-ttl", "1s"];
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(3).patient().named_nodes().flags(&limits).start().await;
     let mut client = proxy.client().await;
     let held = granted(&mut client, lease_for("held", 10)).await;
+
     assert_eq!(run(&proxy, &["limits", "set", "--max-ttl", "4s", "--no-wait"]).code, 0);
     let proto::renew_response::Outcome::Renewed(renewed) =
         renew(&mut client, &held.lock_id, seconds(10)).await
@@ -302,15 +311,13 @@ async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
         panic!("the lease is lost")
     };
     assert!(std_duration(renewed.validity) <= Duration::from_secs(4));
-    let refused = acquire_error(&mut client, lease_for("long", 10)).await;
-    assert_eq!(
-        (refused.code(), refused.message().contains("to 4s")),
-        (Code::InvalidArgument, true),
-        "{refused:?}"
-    );
 
-    let done = run_in_background(&proxy, &["limits", "set", "--max-ttl", "4s"]).await;
-    assert_contains(&done.stdout, &["max_ttl in effect: 4s\n"]);
+    let refused = acquire_error(&mut client, lease_for("long", 10)).await;
+    assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
+    assert_contains(refused.message(), &["to 4s"]);
+
+    let output = run_in_background(&proxy, &["limits", "set", "--max-ttl", "4s"]).await;
+    assert_contains(&output.stdout, &["max_ttl in effect: 4s\n"]);
     assert!(cluster.nodes.iter().all(|node| record(node).unwrap().max_ttl_ms == 4_000));
     assert_contains(
         &check_output(&cluster),

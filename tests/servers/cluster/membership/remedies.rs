@@ -2,7 +2,7 @@
 //!
 //! `only_node.rs` has the test for a new address.
 
-use super::address_reload::{ConfigFile, wait_for_log};
+use super::address_reload::ConfigFile;
 use super::*;
 use crate::support::fault_gate::{FaultGate, in_front_of_all};
 
@@ -23,15 +23,11 @@ fn run_remedy(words: &[String], proxy: &Proxy, file: &ConfigFile) -> CommandOutp
     redlockd().args(arguments).env("REDLOCKD_SERVER", proxy.url()).output().unwrap().into()
 }
 
-/// Writes the file that corresponds to the flags of [`start`].
+/// Writes the configuration file of a deployment with named nodes.
 fn file_for(urls: &[String]) -> ConfigFile {
     let file = ConfigFile::new(urls);
     file.write(urls, &Vec::from_iter(node_names(urls.len()).split(',').map(str::to_owned)));
     file
-}
-
-async fn start(urls: &[String], flags: &[&str]) -> Proxy {
-    Proxy::start_without_counter_server(urls, flags).await
 }
 
 async fn assert_grants(proxy: &Proxy) {
@@ -41,67 +37,68 @@ async fn assert_grants(proxy: &Proxy) {
 
 #[tokio::test]
 async fn an_explicit_wait_under_a_stored_resume() {
-    let cluster = fresh_cluster(1);
-    let urls = cluster.urls();
-    start(&urls, &RESUME).await.ready().await;
+    let cluster = Deployment::nodes(1).patient().named_nodes().without_bootstrap();
+    drop(cluster.proxy().flags(&RESUME).start().await);
 
-    let strict = start(&urls, &["--nodes-on-data-loss", "wait"]).await;
+    let strict = cluster.proxy().flags(&["--nodes-on-data-loss", "wait"]).spawn().await;
     let flag = quoted_remedy(&strict, 0, "--nodes").await;
     let error = acquire_error(&mut strict.client().await, request_for("b")).await;
     assert_unavailable(&error, &["nodes store `resume`"]);
-    assert_grants(&start(&urls, &[&flag[0], &flag[1]]).await).await;
+    assert_grants(&cluster.proxy().flags(&[&flag[0], &flag[1]]).spawn().await).await;
 
     let command = quoted_remedy(&strict, 0, "redlockd").await;
-    assert_eq!(run_remedy(&command, &strict, &file_for(&urls)).code, 0);
+    assert_eq!(run_remedy(&command, &strict, &file_for(&cluster.urls())).code, 0);
     assert_grants(&strict).await;
 }
 
 #[tokio::test]
 async fn a_restored_backup_with_an_older_id() {
-    let mut cluster = fresh_cluster(1);
-    let urls = cluster.urls();
-    let first = start(&urls, &RESUME).await;
+    let mut cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let first = cluster.proxy().flags(&RESUME).spawn().await;
     cluster.wait_for_id().await;
     cluster.nodes[0].cli(&["SAVE"]);
     drop(first);
 
     // Unlike FLUSHALL, this never overwrites the snapshot.
     cluster.nodes[0].cli(&["FLUSHDB"]);
-    let mut proxy = start(&urls, &RESUME).await;
+    let mut proxy = cluster.proxy().flags(&RESUME).spawn().await;
     let id = cluster.wait_for_id().await;
-    let pinned = start(&urls, &["--nodes-cluster-id", &id]).await;
+    let pinned = cluster.proxy().flags(&["--nodes-cluster-id", &id]).spawn().await;
     assert_grants(&proxy).await;
+
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
 
-    wait_for_log(&proxy, "restart this proxy").await;
+    proxy.wait_for_log("restart this proxy").await;
     proxy.process.kill();
     proxy.restart().await;
     assert_grants(&proxy).await;
 
     let flag = quoted_remedy(&pinned, 0, "--nodes").await;
-    assert_grants(&start(&urls, &[&flag[0], &flag[1]]).await).await;
+    assert_grants(&cluster.proxy().flags(&[&flag[0], &flag[1]]).spawn().await).await;
 }
 
 /// Leads the first node to `server`, and requires that the quoted command makes it vote.
 async fn reassign(server: &Redis, gate: &FaultGate, proxy: &Proxy, file: &ConfigFile) {
     gate.redirect_to(server.port);
     gate.cut();
+
     let command = quoted_remedy(proxy, 0, "redlockd reassign").await;
     until("the reassignment", || async {
         (run_remedy(&command, proxy, file).code == 0).then_some(())
     })
     .await;
-    wait_for_voting(proxy, 3).await;
+
+    proxy.wait_for_voting(3).await;
     assert_grants(proxy).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_of_another_cluster_or_node() {
-    let cluster = fresh_cluster(3);
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
-    let proxy = start(&urls, &[]).await;
+    let proxy = cluster.proxy().urls(&urls).start().await;
     let id = cluster.wait_for_id().await;
 
     for identity in ["cluster=00000000000000ab node=n1".to_owned(), format!("cluster={id} node=n2")]
@@ -115,10 +112,10 @@ async fn a_server_of_another_cluster_or_node() {
 /// A proxy with a stale DNS answer has written the record, and was then cut off.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_misnamed_server_without_an_identity_needs_no_operator() {
-    let cluster = fresh_cluster(3);
+    let cluster = Deployment::nodes(3).patient().named_nodes().bootstrap().await;
     let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let proxy = start(&Vec::from_iter(gates.iter().map(FaultGate::url)), &[]).await;
-    cluster.wait_for_id().await;
+    let urls = Vec::from_iter(gates.iter().map(FaultGate::url));
+    let proxy = cluster.proxy().urls(&urls).start().await;
 
     let server = Redis::start(&[]);
     let run_id = server.info("run_id");
@@ -132,24 +129,24 @@ async fn a_misnamed_server_without_an_identity_needs_no_operator() {
     gates[0].redirect_to(server.port);
     gates[0].cut();
 
-    wait_for_log(&proxy, "renaming a server").await;
-    wait_for_voting(&proxy, 3).await;
+    proxy.wait_for_log("renaming a server").await;
+    proxy.wait_for_voting(3).await;
     assert_eq!(proxy.node(0).await.run_id, run_id);
 }
 
 #[tokio::test]
 async fn blocked_servers_whose_rivals_have_stopped() {
-    let mut cluster = fresh_cluster(3);
-    let _proxy = start(&cluster.urls(), &max_ttl_flags("2s")).await;
+    let Deployment { mut cluster, proxy: _proxy } =
+        Deployment::nodes(3).patient().named_nodes().flags(&max_ttl_flags("2s")).start().await;
     until("the servers to be in use", || async {
         let entries = cluster.nodes[2].cli(&["GET", "redlockd:in-use:servers"]);
         (entries.lines().count() == 3).then_some(())
     })
     .await;
 
-    let empty = fresh_cluster(2);
+    let empty = Deployment::nodes(2).without_bootstrap();
     let urls = [empty.urls(), vec![cluster.nodes[2].url()]].concat();
-    let blocked = start(&urls, &max_ttl_flags("2s")).await;
+    let blocked = cluster.proxy().urls(&urls).spawn().await;
     for node in &empty.nodes {
         until("the block", || async { record(node).filter(|it| &*it.run_id == "blocked") }).await;
     }
@@ -159,6 +156,7 @@ async fn blocked_servers_whose_rivals_have_stopped() {
     for node in 0..2 {
         commands.push(quoted_remedy(&blocked, node, "redlockd nodes confirm-stopped").await);
     }
+
     for command in commands {
         // A blocked server is briefly unreachable whenever the proxy resolves its hostname again.
         until("the confirmation", || async {
@@ -171,15 +169,13 @@ async fn blocked_servers_whose_rivals_have_stopped() {
 
 #[tokio::test]
 async fn only_the_bootstrap_command_ends_the_quarantine_of_a_used_cluster() {
-    let cluster = fresh_cluster(1);
-    let urls = cluster.urls();
-    let running = start(&urls, &[]).await;
-    cluster.wait_for_id().await;
+    let Deployment { cluster, proxy: running } =
+        Deployment::nodes(1).patient().named_nodes().start().await;
     cluster.nodes[0].cli(&["FLUSHALL"]);
     cluster.wait_for_id().await;
 
-    let leftover = start(&urls, &["--nodes-bootstrap", "now"]).await;
-    wait_for_log(&leftover, "nodes.bootstrap = now is ignored").await;
+    let leftover = cluster.proxy().flags(&BOOTSTRAP_NOW).spawn().await;
+    leftover.wait_for_log("nodes.bootstrap = now is ignored").await;
     for proxy in [&running, &leftover] {
         wait_for_quarantine(proxy, 0).await;
         let error = acquire_error(&mut proxy.client().await, request_for("b")).await;
@@ -187,6 +183,7 @@ async fn only_the_bootstrap_command_ends_the_quarantine_of_a_used_cluster() {
     }
 
     let command = ["redlockd", "bootstrap", "--config", "FILE"].map(str::to_owned);
-    assert_contains(&run_remedy(&command, &running, &file_for(&urls)).stderr, &["is not new"]);
+    let output = run_remedy(&command, &running, &file_for(&cluster.urls()));
+    assert_contains(&output.stderr, &["is not new"]);
     assert_grants(&leftover).await;
 }

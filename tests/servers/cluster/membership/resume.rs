@@ -4,30 +4,28 @@ use super::*;
 
 async fn restart_all(cluster: &mut Cluster, proxy: &Proxy, restart: fn(&mut Redis)) {
     cluster.nodes.iter_mut().for_each(Redis::kill);
-    wait_for_voting(proxy, 0).await;
+    proxy.wait_for_voting(0).await;
     cluster.nodes.iter_mut().for_each(restart);
 }
 
 #[tokio::test]
 async fn surviving_leases_and_holds_continue_and_tokens_increase() {
     for nodes in [1, 3, 5] {
-        let mut cluster = fresh_cluster(nodes);
-        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
-        wait_for_voting(&proxy, nodes as u32).await;
-        let (id, mut client) = (cluster.wait_for_id().await, proxy.client().await);
+        let mut cluster = Deployment::nodes(nodes).patient().without_bootstrap();
+        let proxy = cluster.proxy().flags(&RESUME).start().await;
+        let id = cluster.wait_for_id().await;
+
+        let mut client = proxy.client().await;
         let held = hold_on_first(nodes, &cluster, &proxy, "held").await;
-        let hold = proto::AcquireRequest {
-            mode: proto::LockMode::Hold.into(),
-            hold_for: seconds(7_200),
-            ..long_lease("daily")
-        };
-        let hold = granted(&mut client, hold).await;
+        let hold = granted(&mut client, long_hold("daily")).await;
         let resumptions = async || proxy.metric_sum("redlock_node_resumptions_total", "").await;
         let at_first_start = resumptions().await;
 
-        cluster.nodes.iter().for_each(|node| drop(node.cli(&["SAVE"])));
+        for node in &cluster.nodes {
+            node.cli(&["SAVE"]);
+        }
         restart_all(&mut cluster, &proxy, Redis::restart).await;
-        wait_for_voting(&proxy, nodes as u32).await;
+        proxy.wait_for_voting(nodes as u32).await;
         for (lease, name) in [(&held, "held"), (&hold, "daily")] {
             assert!(is_held(&mut client, &lease.lock_id).await, "{name} on {nodes} nodes");
             contended(&mut client, request_for(name)).await;
@@ -36,7 +34,7 @@ async fn surviving_leases_and_holds_continue_and_tokens_increase() {
         assert_contains(&proxy.log(), &["resumed without a quarantine"]);
 
         restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
-        wait_for_voting(&proxy, nodes as u32).await;
+        proxy.wait_for_voting(nodes as u32).await;
         assert!(token(&granted(&mut client, long_lease("held")).await) > token(&held));
         assert!(!is_held(&mut client, &held.lock_id).await);
         assert_eq!(cluster.wait_for_id().await, id);
@@ -45,17 +43,19 @@ async fn surviving_leases_and_holds_continue_and_tokens_increase() {
 
 #[tokio::test]
 async fn the_command_overrides_the_policy_that_a_proxy_asks_for() {
-    let mut cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &RESUME).await;
-    cluster.wait_for_id().await;
+    let mut cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let proxy = cluster.proxy().flags(&RESUME).start().await;
+
     assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
     let advice = ["on_data_loss in effect: wait", "redlockd nodes on-data-loss resume"];
     assert_contains(&run(&proxy, &["nodes"]).stdout, &advice);
+
     for _ in 0..2 {
         restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
         wait_for_quarantine(&proxy, 0).await;
         let error = acquire_error(&mut proxy.client().await, request_for("a")).await;
         assert_unavailable(&error, &["the on_data_loss in effect is `wait`"]);
+
         assert_eq!(run(&proxy, &["nodes", "on-data-loss", "resume"]).code, 0);
         proxy.ready().await;
         assert_contains(&proxy.http_get("/").await.1, &["on_data_loss in effect: resume"]);
@@ -65,7 +65,8 @@ async fn the_command_overrides_the_policy_that_a_proxy_asks_for() {
 
 #[tokio::test]
 async fn a_first_start_with_groups_stores_the_routing_table() {
-    let (main, other) = (Redis::start(&[]), Redis::start(&[]));
+    let main = Redis::start(&[]);
+    let other = Redis::start(&[]);
     let file = main.directory().join("redlockd.toml");
     let text = format!(
         "nodes.urls = [{:?}]\n[groups.eu]\nprefixes = ['eu/']\nnodes.urls = [{:?}]\n",
@@ -73,7 +74,8 @@ async fn a_first_start_with_groups_stores_the_routing_table() {
         other.url()
     );
     std::fs::write(&file, text).unwrap();
-    let proxy = Proxy::start_with_file(&file, &RESUME).await;
+
+    let proxy = Proxy::builder().config_file(&file).patient().flags(&RESUME).start().await;
     let request = proto::AcquireRequest { wait: seconds(30), ..long_lease("eu/job") };
     granted(&mut proxy.client().await, request).await;
     assert!(other.pttl("eu/job").is_some());
@@ -95,9 +97,10 @@ fn check_states_the_consequence_of_each_policy() {
 #[tokio::test]
 async fn a_policy_change_that_missed_a_minority_survives_a_restart() {
     for nodes in [3, 5] {
-        let mut cluster = fresh_cluster(nodes);
-        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+        let mut cluster = Deployment::nodes(nodes).patient().without_bootstrap();
+        let proxy = cluster.proxy().flags(&RESUME).start().await;
         cluster.wait_for_id().await;
+
         let save_and_kill = |node: &mut Redis| {
             node.cli(&["SAVE"]);
             node.kill();
@@ -109,8 +112,9 @@ async fn a_policy_change_that_missed_a_minority_survives_a_restart() {
 
         // The new proxy first reaches only the nodes that still store `resume`.
         cluster.nodes[..nodes / 2].iter_mut().for_each(Redis::restart);
-        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+        let proxy = cluster.proxy().flags(&RESUME).spawn().await;
         cluster.nodes[nodes / 2..].iter_mut().for_each(Redis::restart);
+
         for node in 0..nodes {
             wait_for_quarantine(&proxy, node).await;
         }
@@ -126,32 +130,34 @@ async fn wait_for_policy(proxy: &Proxy, policy: &str) {
 
 #[tokio::test]
 async fn a_rollout_stores_resume_until_a_proxy_asks_for_wait() {
-    let mut cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &RESUME).await;
-    cluster.wait_for_id().await;
+    let mut cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let proxy = cluster.proxy().flags(&RESUME).start().await;
 
+    // The policy is still `wait`, so the rollout has to end a quarantine.
     restart_all(&mut cluster, &proxy, Redis::restart_empty).await;
-    wait_for_voting(&proxy, 3).await;
+    proxy.wait_for_voting(3).await;
     wait_for_policy(&proxy, "resume").await;
 
-    let default = Proxy::start(&cluster, &[]).await;
-    super::address_reload::wait_for_log(&default, "follows `resume`").await;
+    let default = cluster.proxy().start().await;
+    default.wait_for_log("follows `resume`").await;
 
-    let _explicit = Proxy::start(&cluster, &["--nodes-on-data-loss", "wait"]).await;
+    let _explicit = cluster.proxy().flags(&["--nodes-on-data-loss", "wait"]).start().await;
     wait_for_policy(&proxy, "wait").await;
 }
 
 #[tokio::test]
 async fn a_first_start_resumes_although_one_node_is_down() {
-    let mut cluster = fresh_cluster(3);
+    let mut cluster = Deployment::nodes(3).patient().without_bootstrap();
     cluster.nodes[0].kill();
-    Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await.ready().await;
+
+    let proxy = cluster.proxy().flags(&RESUME).spawn().await;
+    proxy.ready().await;
 }
 
 #[tokio::test]
 async fn a_snapshot_from_before_the_change_to_wait_does_not_resume() {
-    let mut cluster = fresh_cluster(1);
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &RESUME).await;
+    let mut cluster = Deployment::nodes(1).patient().without_bootstrap();
+    let proxy = cluster.proxy().flags(&RESUME).start().await;
     cluster.wait_for_id().await;
     cluster.nodes[0].cli(&["SAVE"]);
     assert_eq!(run(&proxy, &["nodes", "on-data-loss", "wait"]).code, 0);
@@ -159,6 +165,7 @@ async fn a_snapshot_from_before_the_change_to_wait_does_not_resume() {
     drop(proxy);
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
-    let proxy = Proxy::start_without_counter_server(&cluster.urls(), &[]).await;
+
+    let proxy = cluster.proxy().spawn().await;
     wait_for_quarantine(&proxy, 0).await;
 }
