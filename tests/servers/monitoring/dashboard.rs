@@ -13,14 +13,15 @@ fn queries() -> Vec<(String, String)> {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/grafana/redlockd.json");
     let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
-    let of_panel = |panel: &Value| {
-        let (title, targets) =
-            (panel["title"].clone(), panel["targets"].as_array().cloned().unwrap_or_default());
+
+    let panel_queries = |panel: &Value| {
+        let title = panel["title"].clone();
+        let targets = panel["targets"].as_array().cloned().unwrap_or_default();
         targets.into_iter().map(move |target| {
             [&title, &target["expr"]].map(|text| text.as_str().unwrap().to_owned()).into()
         })
     };
-    panels.iter().flat_map(of_panel).collect()
+    panels.iter().flat_map(panel_queries).collect()
 }
 
 #[tokio::test]
@@ -30,9 +31,12 @@ async fn every_dashboard_query_returns_data() {
         return;
     }
 
-    let cluster = Cluster::start(3);
-    let (proxy, folder) = (Proxy::start(&cluster, &[]).await, tempfile::tempdir().unwrap());
-    let (config, port) = (folder.path().join("prometheus.yml"), free_port());
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+
+    let folder = tempfile::tempdir().unwrap();
+    let config = folder.path().join("prometheus.yml");
+    let port = free_port();
     let job = format!("{{job_name: redlockd, static_configs: [{{targets: ['{}']}}]}}", proxy.http);
     std::fs::write(
         &config,
@@ -41,37 +45,42 @@ async fn every_dashboard_query_returns_data() {
         ),
     )
     .unwrap();
+
     let mut prometheus = Command::new("prometheus");
     prometheus.arg(format!("--config.file={}", config.display()));
     prometheus.arg(format!("--storage.tsdb.path={}", folder.path().join("data").display()));
     prometheus.arg(format!("--web.listen-address=127.0.0.1:{port}"));
     let _prometheus = Process::spawn(prometheus.stdout(Stdio::null()).stderr(Stdio::null()));
 
-    let ask = |query: &str| -> Vec<f64> {
+    let evaluate = |query: &str| -> Vec<f64> {
         let url = format!("http://127.0.0.1:{port}/api/v1/query");
         let query =
             format!("query={}", query.replace("$__rate_interval", "10s").replace("$proxy", ".*"));
-        let ran: CommandOutput = Command::new("curl")
+        let output: CommandOutput = Command::new("curl")
             .args(["-sG", "--noproxy", "*", &url, "--data-urlencode", &query])
             .output()
             .unwrap()
             .into();
-        let answer: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
-        assert!(answer["status"] != "error", "{query}: {answer}");
-        let series = answer["data"]["result"].as_array().cloned().unwrap_or_default();
-        series.iter().filter_map(|one| one["value"][1].as_str()?.parse().ok()).collect()
+
+        let response: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        assert!(response["status"] != "error", "{query}: {response}");
+        let series = response["data"]["result"].as_array().cloned().unwrap_or_default();
+        series.iter().filter_map(|sample| sample["value"][1].as_str()?.parse().ok()).collect()
     };
-    let (queries, mut turn) = (queries(), 0);
+
+    let queries = queries();
+    let mut round = 0;
     assert!(queries.len() > 30, "the test sees nothing: {queries:?}");
     for (title, query) in queries {
         until(&format!("an answer to {title}: {query}"), || {
-            turn += 1;
-            let name = format!("orders/{turn}");
-            let (proxy, ask, query) = (&proxy, &ask, &query);
+            round += 1;
+            let name = format!("orders/{round}");
+            let evaluate = &evaluate;
+            let query = &query;
             async move {
-                // Some load all the while.
+                // Rates need continuous traffic.
                 exercise_rpcs(proxy, &name).await;
-                ask(query).iter().any(|value| !value.is_nan()).then_some(())
+                evaluate(query).iter().any(|value| !value.is_nan()).then_some(())
             }
         })
         .await;

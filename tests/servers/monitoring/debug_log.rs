@@ -47,10 +47,10 @@ async fn wait_for_phase_change(proxy: &Proxy, phases: &str) {
 }
 
 async fn assert_log_explains_operations(level: &str) {
-    let mut cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &["--log-level", level]).await;
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().flags(&["--log-level", level]).start().await;
     // The holder's own proxy could refuse a competitor from its cache, without any votes.
-    let other = Proxy::start_all_voting(&cluster, &["--log-level", level]).await;
+    let other = cluster.proxy().start().await;
     let mut client = proxy.client().await;
     let mut competitor = other.client().await;
 
@@ -89,7 +89,7 @@ async fn assert_log_explains_operations(level: &str) {
 
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    wait_for_voting(&proxy, 1).await;
+    proxy.wait_for_voting(1).await;
     client.acquire(request_for("orders/43")).await.unwrap_err();
     let line = last_line(&proxy, "acquire attempt", "orders/43");
     assert_contains(&line, &[r#"outcome="refused: too few nodes voted to reach a quorum""#]);

@@ -16,9 +16,10 @@ fn job(name: &str) -> proto::AcquireRequest {
 
 #[tokio::test]
 async fn running_jobs_are_listed_apart_from_older_finished_ones() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
+
     for number in 0..MAX_FIRST_LOCKS {
         let finished = granted(&mut client, job(&format!("done/{number}"))).await;
         let request = proto::ReleaseRequest { lock_id: finished.lock_id, keep_for: seconds(7_200) };

@@ -33,23 +33,25 @@ impl Transcripts {
     fn open(cluster: &Cluster, proxies: &[&Proxy]) -> Self {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/troubleshooting.md");
         let text = std::fs::read_to_string(&path).unwrap();
+
         let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
         let port = |url: String| url.rsplit(':').next().unwrap().to_owned();
         let nodes = cluster
             .nodes
             .iter()
             .enumerate()
-            .map(|(at, node)| (node.address(), format!("redis-{}:6379", at + 1)));
-        let proxies_names = proxies.iter().enumerate().map(|(at, proxy)| {
-            (format!("{host}:{}", port(proxy.url())), format!("lock-{}:50051", at + 1))
+            .map(|(index, node)| (node.address(), format!("redis-{}:6379", index + 1)));
+        let proxy_names = proxies.iter().enumerate().map(|(index, proxy)| {
+            (format!("{host}:{}", port(proxy.url())), format!("lock-{}:50051", index + 1))
         });
-        let fence = (cluster.counter().address(), "redis-f:6379".to_owned());
+        let counter = (cluster.counter().address(), "redis-f:6379".to_owned());
+
         let servers = proxies.iter().map(|proxy| proxy.url()).collect::<Vec<_>>().join(",");
         Self {
             path,
             text,
             offset: 0,
-            names: proxies_names.chain(nodes).chain([fence]).collect(),
+            names: proxy_names.chain(nodes).chain([counter]).collect(),
             servers,
         }
     }
@@ -60,25 +62,29 @@ impl Transcripts {
         let args = shlex(line);
         let mut command = redlockd();
         command.args(&args).env("REDLOCKD_SERVER", &self.servers);
-        let ran: CommandOutput =
+        let result: CommandOutput =
             tokio::task::spawn_blocking(move || command.output().unwrap().into()).await.unwrap();
+
         // Pad the replacement names to keep the columns aligned.
-        let output = self.names.iter().fold(ran.stdout, |output, (here, there)| {
-            let padded = format!("{there:<width$}", width = here.len());
-            output.replace(&format!("{here} "), &format!("{padded} ")).replace(here, there)
+        let output = self.names.iter().fold(result.stdout, |output, (address, name)| {
+            let padded = format!("{name:<width$}", width = address.len());
+            output.replace(&format!("{address} "), &format!("{padded} ")).replace(address, name)
         });
+
         let begin =
             self.text[self.offset..].find(&format!("$ redlockd {line}\n")).unwrap_or_else(|| {
                 panic!("docs/troubleshooting.md has no transcript for `redlockd {line}`")
             });
         let from = self.offset + begin + line.len() + "$ redlockd \n".len();
         let to = from + self.text[from..].find("```").unwrap();
+
         if std::env::var_os("WRITE").is_some() {
             self.text.replace_range(from..to, &output);
             std::fs::write(&self.path, &self.text).unwrap();
             self.offset = from + output.len();
             return;
         }
+
         assert_eq!(
             normalize(&output),
             normalize(&self.text[from..to]),
@@ -92,8 +98,8 @@ impl Transcripts {
 fn shlex(line: &str) -> Vec<String> {
     line.split('"')
         .enumerate()
-        .flat_map(|(at, part)| {
-            if at % 2 == 1 {
+        .flat_map(|(index, part)| {
+            if index % 2 == 1 {
                 vec![part.to_owned()]
             } else {
                 part.split_whitespace().map(str::to_owned).collect()
@@ -112,6 +118,7 @@ fn normalize(text: &str) -> Vec<String> {
         {
             return "#".to_owned();
         }
+
         let mut letters: Vec<char> = word
             .chars()
             .map(|character| if character.is_ascii_digit() { '0' } else { character })
@@ -119,6 +126,7 @@ fn normalize(text: &str) -> Vec<String> {
         letters.dedup_by(|one, other| (*one, *other) == ('0', '0'));
         letters.into_iter().collect()
     };
+
     // On a busy machine, the history also shows how long the worker waited for its lock.
     let line = |line: &str| {
         line.split_whitespace()
@@ -144,13 +152,14 @@ async fn queue_waiters(proxies: [&Proxy; 2], worker: Pid) -> Vec<tokio::task::Jo
             ..request_for(NAME)
         };
         let holders = holders.clone();
+
         waiting.push(tokio::spawn(async move {
-            let got = granted(&mut client, request).await;
+            let grant = granted(&mut client, request).await;
             assert!(kill(worker, None).is_err(), "the revoked worker is still running");
             assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders");
             tokio::time::sleep(Duration::from_millis(2)).await;
             holders.fetch_sub(1, Ordering::SeqCst);
-            release(&mut client, &got.lock_id).await;
+            release(&mut client, &grant.lock_id).await;
         }));
         // Queue the waiters in the order that the transcripts show.
         tokio::time::sleep(Duration::from_millis(30)).await;
@@ -160,11 +169,9 @@ async fn queue_waiters(proxies: [&Proxy; 2], worker: Pid) -> Vec<tokio::task::Jo
 
 #[tokio::test]
 async fn stuck_lock_transcripts_match_the_command_output() {
-    let cluster = Cluster::start(5).with_counter_server();
-    let [proxy, other] = [
-        Proxy::start_all_voting(&cluster, &[]).await,
-        Proxy::start_all_voting(&cluster, &[]).await,
-    ];
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(5).patient().named_nodes().counter_server().start().await;
+    let other = cluster.proxy().start().await;
     cluster.wait_for_id().await;
     let mut transcripts = Transcripts::open(&cluster, &[&proxy, &other]);
     let folder = tempfile::tempdir().unwrap();
@@ -190,12 +197,12 @@ async fn stuck_lock_transcripts_match_the_command_output() {
     let waiting = queue_waiters([&proxy, &other], Pid::from_raw(pid)).await;
 
     // Simulate a full disk: a directory named `dump.rdb` makes saves fail, so Redis rejects writes.
-    let full = &cluster.nodes[2];
-    let blocking_dir = full.directory().join("dump.rdb");
+    let full_node = &cluster.nodes[2];
+    let blocking_dir = full_node.directory().join("dump.rdb");
     std::fs::create_dir_all(blocking_dir.join("x")).unwrap();
-    full.cli(&["config", "set", "save", "1 1"]);
+    full_node.cli(&["config", "set", "save", "1 1"]);
     until("the node to refuse writes", async || {
-        full.cli(&["bgsave"]);
+        full_node.cli(&["bgsave"]);
         (proxy.nodes().await.nodes[2].detail.contains("MISCONF")
             && other.nodes().await.nodes[2].detail.contains("MISCONF"))
         .then_some(())
@@ -218,6 +225,7 @@ async fn stuck_lock_transcripts_match_the_command_output() {
     transcripts.check_command("waits").await;
     transcripts.check_command(&format!("get {NAME}")).await;
     transcripts.check_command(&format!("history {NAME}")).await;
+
     transcripts.check_command(&format!("revoke {NAME} --reason \"job is stuck\"")).await;
     for waiter in waiting {
         waiter.await.unwrap();
@@ -227,6 +235,7 @@ async fn stuck_lock_transcripts_match_the_command_output() {
         Some(75),
         "the worker must exit because it lost its lease"
     );
+
     for proxy in [&proxy, &other] {
         until("the wait queues to be empty", async || {
             run(proxy, &["waits"]).stdout.starts_with("nobody").then_some(())
@@ -237,7 +246,7 @@ async fn stuck_lock_transcripts_match_the_command_output() {
 
     std::fs::remove_dir_all(&blocking_dir).unwrap();
     until("the node to accept writes again", async || {
-        full.cli(&["bgsave"]);
+        full_node.cli(&["bgsave"]);
         (proxy.nodes().await.voting == 5).then_some(())
     })
     .await;

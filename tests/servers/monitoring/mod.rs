@@ -24,17 +24,12 @@ async fn exercise_rpcs(proxy: &Proxy, name: &str) -> String {
     contended(&mut client, request_for(name)).await;
     let waiting = proto::AcquireRequest { wait: millis(50), ..request_for(name) };
     contended(&mut client, waiting).await;
-    client
-        .renew(proto::RenewRequest {
-            lock_id: lock_id.clone(),
-            ttl: seconds(10),
-            ..Default::default()
-        })
-        .await
-        .unwrap();
-    client.check(proto::CheckRequest { lock_id: lock_id.clone() }).await.unwrap();
-    client.get(proto::GetRequest { name: name.to_owned(), ..Default::default() }).await.unwrap();
+
+    renew(&mut client, &lock_id, seconds(10)).await;
+    check(&mut client, &lock_id).await;
+    get(&mut client, name).await;
     client.acquire(request_for("")).await.unwrap_err();
+
     release(&mut client, &lock_id).await;
     release(&mut client, &lock_id).await;
     lock_id
@@ -42,10 +37,11 @@ async fn exercise_rpcs(proxy: &Proxy, name: &str) -> String {
 
 #[tokio::test]
 async fn every_metric_is_exported_and_updated() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     exercise_rpcs(&proxy, "orders/42").await;
     proxy.idle().await;
+
     let requests =
         |rpc, outcome| format!("redlock_requests_total{{rpc=\"{rpc}\",outcome=\"{outcome}\"}}");
     for (rpc, outcome, expected) in [
@@ -60,6 +56,7 @@ async fn every_metric_is_exported_and_updated() {
     ] {
         assert_eq!(proxy.metric(&requests(rpc, outcome)).await, expected, "{rpc} {outcome}");
     }
+
     assert_eq!(proxy.metric("redlock_attempts_total{outcome=\"granted\"}").await, 1.0);
     // The waiting request may time out before it makes its own attempt.
     assert!(proxy.metric("redlock_attempts_total{outcome=\"contended\"}").await >= 1.0);
@@ -75,6 +72,7 @@ async fn every_metric_is_exported_and_updated() {
     assert_eq!(proxy.metric("redlock_fencing_tokens_total").await, 1.0);
     assert!(proxy.metric("redlock_fencing_last_token").await > 1e15);
     assert_eq!(proxy.metric("redlock_quorum_margin").await, 1.0);
+
     let node = cluster.nodes[0].address();
     assert_eq!(proxy.metric(&format!("redlock_node_up{{node=\"{node}\"}}")).await, 1.0);
     assert!(
@@ -93,18 +91,17 @@ async fn every_metric_is_exported_and_updated() {
 #[tokio::test]
 #[should_panic(expected = "cannot scrape")]
 async fn a_failed_scrape_fails_the_test() {
-    let cluster = Cluster::start(1);
-    let mut proxy = Proxy::start(&cluster, &[]).await;
-    proxy.process.kill();
-    proxy.process.wait_for_exit().await;
+    let mut deployment = Deployment::nodes(1).patient().start().await;
+    deployment.proxy.process.kill();
+    deployment.proxy.process.wait_for_exit().await;
 
-    proxy.metric("redlock_waiters").await;
+    deployment.proxy.metric("redlock_waiters").await;
 }
 
 #[tokio::test]
 async fn lock_names_do_not_create_metric_series() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
     let series = || async {
         let text = proxy.scrape().await;
         let names = text
@@ -113,26 +110,30 @@ async fn lock_names_do_not_create_metric_series() {
             .filter_map(|line| line.rsplit_once(' '));
         names.map(|(name, _)| name.to_owned()).collect::<BTreeSet<String>>()
     };
+
     for name in ["a", "b/1"] {
-        exercise_rpcs(&proxy, name).await;
+        exercise_rpcs(proxy, name).await;
     }
-    let some = series().await;
+    let before = series().await;
+
     for number in 0..50 {
-        exercise_rpcs(&proxy, &format!("c/{number}")).await;
+        exercise_rpcs(proxy, &format!("c/{number}")).await;
     }
-    assert_eq!(series().await, some, "more names make no more series");
+    assert_eq!(series().await, before, "more names make no more series");
 }
 
 #[tokio::test]
 async fn readiness_reflects_whether_locks_can_be_granted() {
-    let mut cluster = Cluster::start_short(3).with_counter_server();
-    let proxy = Proxy::start(&cluster, &SHORT_TTL).await;
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().counter_server().flags(&SHORT_TTL).start().await;
+
     assert_eq!(proxy.http_get("/livez").await.0, 200);
     let (status, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(status, 200);
     for node in &cluster.nodes {
         assert!(text.contains(&format!("node {}: up", node.address())), "{text}");
     }
+
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let text = until("a lost quorum to show", || async {
@@ -142,36 +143,43 @@ async fn readiness_reflects_whether_locks_can_be_granted() {
     .await;
     assert!(text.contains("1 node can vote, 2 are needed"), "{text}");
     assert!(text.contains(&format!("node {}: down", cluster.nodes[0].address())), "{text}");
-    assert_eq!(proxy.http_get("/livez").await.0, 200, "the process turns all the same");
+    assert_eq!(proxy.http_get("/livez").await.0, 200, "the process is still alive");
     assert_eq!(proxy.metric("redlock_quorum_margin").await, -1.0);
+
     cluster.nodes[0].restart();
     proxy.ready().await;
+
     cluster.counter_mut().kill();
     let text = until("the lost counter to show", || async {
         let (status, text) = proxy.http_get("/readyz").await;
         (status == 503).then_some(text)
     })
     .await;
-    assert!(text.contains(&cluster.counter().address()) && text.contains("fencing"), "{text}");
+    assert_contains(&text, &[&cluster.counter().address(), "fencing"]);
 }
 
 #[tokio::test]
 async fn logs_omit_secrets_and_by_default_individual_requests() {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
     for (level, format) in [("trace", "text"), ("trace", "json")] {
-        let proxy = Proxy::start(&cluster, &["--log-level", level, "--log-format", format]).await;
+        let flags = ["--log-level", level, "--log-format", format];
+        let proxy = cluster.proxy().flags(&flags).start().await;
         let lock_id = exercise_rpcs(&proxy, "orders/42").await;
+
         let secret = LockId::decode(&lock_id).unwrap().value.as_str().to_owned();
         let log = proxy.log();
         assert!(log.len() > 1000, "{level} logs nothing");
-        assert!(!log.contains(&lock_id) && !log.contains(&secret), "a secret is in the log");
+        assert!(!log.contains(&lock_id), "a secret is in the log");
+        assert!(!log.contains(&secret), "a secret is in the log");
         assert!(format == "text" || log.lines().all(|line| line.starts_with('{')), "{log}");
     }
-    let proxy = Proxy::start(&cluster, &[]).await;
+
+    let proxy = cluster.proxy().start().await;
     let before = proxy.log();
     for number in 0..20 {
         exercise_rpcs(&proxy, &number.to_string()).await;
     }
+
     assert_eq!(proxy.log(), before);
     assert!(before.contains(&cluster.nodes[0].address()), "{before}");
 }

@@ -44,16 +44,18 @@ async fn http_request(
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     let head =
         format!("{method} {path} HTTP/1.0\r\ncontent-length: {}\r\n{headers}\r\n", body.len());
+
     let address = proxy.http;
-    let answer = tokio::task::spawn_blocking(move || {
+    let response = tokio::task::spawn_blocking(move || {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all((head + &body).as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     });
-    let answer = answer.await.unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+
+    let response = response.await.unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     PageResponse { status, head: head.to_lowercase(), body: body.to_owned() }
 }
@@ -62,13 +64,22 @@ async fn get_page(proxy: &Proxy, path: &str) -> PageResponse {
     http_request(proxy, "GET", path, &[], &[]).await
 }
 
+/// Reloads the page at `path` until it contains `text`.
+async fn wait_for_page(proxy: &Proxy, path: &str, text: &str) -> PageResponse {
+    until(&format!("{text:?} on {path}"), || async {
+        let page = get_page(proxy, path).await;
+        page.body.contains(text).then_some(page)
+    })
+    .await
+}
+
 /// Returns the HTTP Basic header that a browser sends when the user enters `caller`'s token as the
 /// password.
 fn basic_auth(caller: &str) -> Vec<String> {
     vec![format!("Authorization: Basic {}", STANDARD.encode(format!("me:rlt_{caller}")))]
 }
 
-fn address(page: &str, name: &str) -> String {
+fn page_url(page: &str, name: &str) -> String {
     format!("{page}?{}", Serializer::new(String::new()).append_pair("name", name).finish())
 }
 
@@ -110,16 +121,11 @@ async fn assert_idle_overview(proxy: &Proxy) {
 
 #[tokio::test]
 async fn page_shows_holders_and_waiters() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().named_nodes().start().await;
     assert_idle_overview(&proxy).await;
 
     let granted = hold(&proxy, "orders/42", "app@web-3:4711").await;
-    let page = until("the lock to show", || async {
-        let page = get_page(&proxy, "/").await;
-        page.body.contains("orders/42").then_some(page)
-    })
-    .await;
+    let page = wait_for_page(&proxy, "/", "orders/42").await;
     assert_contains(
         &page.body,
         &[
@@ -130,12 +136,10 @@ async fn page_shows_holders_and_waiters() {
             &cluster.nodes[0].address(),
         ],
     );
-    let of_owner = until("the owner's locks", || async {
-        let page = get_page(&proxy, "/locks?owner=app%40web-3").await;
-        page.body.contains("orders/42").then_some(page)
-    })
-    .await;
-    assert_contains(&of_owner.body, &["Held by", "1 lock."]);
+
+    let owner_page = wait_for_page(&proxy, "/locks?owner=app%40web-3", "orders/42").await;
+    assert_contains(&owner_page.body, &["Held by", "1 lock."]);
+
     let lock = get_page(&proxy, "/lock?name=orders%2F42").await;
     assert_contains(
         &lock.body,
@@ -147,21 +151,18 @@ async fn page_shows_holders_and_waiters() {
             "State on each node",
         ],
     );
-    assert!(!lock.body.contains("<form action=\"./revoke\""), "the page does not know who looks");
-    let waits = proto::AcquireRequest {
+    assert!(!lock.body.contains("<form action=\"./revoke\""), "the viewer is anonymous");
+
+    let request = proto::AcquireRequest {
         owner: "bob".to_owned(),
         wait: seconds(60),
         ..request_for("orders/42")
     };
     let mut client = proxy.client().await;
-    let waiter = tokio::spawn(async move { client.acquire(waits).await });
-    let line = until("the one who waits", || async {
-        let page = get_page(&proxy, "/lock?name=orders%2F42").await;
-        page.body.contains("bob").then_some(page)
-    })
-    .await;
+    let waiter = tokio::spawn(async move { client.acquire(request).await });
+    let queue_page = wait_for_page(&proxy, "/lock?name=orders%2F42", "bob").await;
     assert_contains(
-        &line.body,
+        &queue_page.body,
         &[
             "Wait queue",
             "The waiting client can then acquire the lock.",
@@ -174,30 +175,24 @@ async fn page_shows_holders_and_waiters() {
         &["Longest wait queues", "1 client waiting in total."],
     );
     waiter.abort();
-    assert!([&page, &lock, &of_owner].iter().all(|page| !page.body.contains(&granted.lock_id)));
-    let beginning = until("the names that begin so", || async {
-        let page = get_page(&proxy, "/lock?name=ord").await;
-        page.body.contains("Locks with this prefix").then_some(page)
-    })
-    .await;
-    assert_contains(&beginning.body, &["This lock is not held.", "orders/42"]);
+
+    assert!([&page, &lock, &owner_page].iter().all(|page| !page.body.contains(&granted.lock_id)));
+
+    let prefix_page = wait_for_page(&proxy, "/lock?name=ord", "Locks with this prefix").await;
+    assert_contains(&prefix_page.body, &["This lock is not held.", "orders/42"]);
 }
 
 #[tokio::test]
 async fn page_explains_an_outage_and_suggests_a_next_step() {
-    let mut cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { mut cluster, proxy } = Deployment::nodes(3).patient().start().await;
     assert_contains(
         &get_page(&proxy, "/").await.body,
         &["Locks are granted. 3 of 3 nodes can vote (quorum: 2)."],
     );
+
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    let page = until("a lost quorum to show", || async {
-        let page = get_page(&proxy, "/").await;
-        page.body.contains("No locks are granted").then_some(page)
-    })
-    .await;
+    let page = wait_for_page(&proxy, "/", "No locks are granted").await;
     assert_contains(
         &page.body,
         &["1 node can vote, 2 are needed", "is down", "Next step: ", "Start "],
@@ -207,35 +202,36 @@ async fn page_explains_an_outage_and_suggests_a_next_step() {
 
 #[tokio::test]
 async fn pages_are_available_as_json() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    hold(&proxy, "a", "me").await;
-    let front = until("the lock to show", || async {
-        let front = get_page(&proxy, "/index.json").await.json();
-        (front["overview"]["locks"] == 1).then_some(front)
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    hold(proxy, "a", "me").await;
+
+    let overview = until("the lock to show", || async {
+        let overview = get_page(proxy, "/index.json").await.json();
+        (overview["overview"]["locks"] == 1).then_some(overview)
     })
     .await;
-    assert_eq!(
-        (&front["granting"], &front["nodes"][0]["state"]),
-        (&true.into(), &"up".into()),
-        "{front}"
-    );
-    assert!(
-        front["nodes"][0]["uptime_ms"].is_number()
-            && front["overview"]["first"][0]["time_left_ms"].is_number()
-    );
+    assert_eq!(overview["granting"], true, "{overview}");
+    assert_eq!(overview["nodes"][0]["state"], "up", "{overview}");
+    assert!(overview["nodes"][0]["uptime_ms"].is_number());
+    assert!(overview["overview"]["first"][0]["time_left_ms"].is_number());
+
     let accept = ["Accept: application/json".to_owned()];
-    let lock = http_request(&proxy, "GET", "/lock?name=a", &accept, &[]).await;
+    let lock = http_request(proxy, "GET", "/lock?name=a", &accept, &[]).await;
     assert_contains(&lock.head, &["content-type: application/json"]);
-    assert_eq!((&lock.json()["held"]["owner"], &lock.json()["name"]), (&"me".into(), &"a".into()));
-    let wrong = http_request(&proxy, "GET", "/lock?name=", &accept, &[]).await;
-    assert_eq!((wrong.status, &wrong.json()["code"]), (400, &"invalid_argument".into()));
+    assert_eq!(lock.json()["held"]["owner"], "me");
+    assert_eq!(lock.json()["name"], "a");
+
+    let invalid = http_request(proxy, "GET", "/lock?name=", &accept, &[]).await;
+    assert_eq!(invalid.status, 400);
+    assert_eq!(invalid.json()["code"], "invalid_argument");
 }
 
 #[tokio::test]
 async fn names_and_owners_are_html_escaped() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+
     let names = [
         "<script>alert(1)</script>",
         "a/b?c=%41&d#e f+g",
@@ -244,51 +240,48 @@ async fn names_and_owners_are_html_escaped() {
         "it's $(id) `x`",
     ];
     for name in names {
-        hold(&proxy, name, "<b>me</b>\"'&").await;
+        hold(proxy, name, "<b>me</b>\"'&").await;
     }
-    let page = until("all of them to show", || async {
-        let page = get_page(&proxy, "/").await;
-        page.body.contains(&format!("{} locks.", names.len())).then_some(page)
-    })
-    .await;
+
+    let page = wait_for_page(proxy, "/", &format!("{} locks.", names.len())).await;
     for name in names {
-        let path = address("/lock", name).replace('&', "&amp;");
+        let path = page_url("/lock", name).replace('&', "&amp;");
         assert!(
             page.body.contains(&format!("href=\".{path}\"")),
             "{name} is no link: {}",
             page.body
         );
-        let lock = get_page(&proxy, &address("/lock", name)).await;
+
+        let lock = get_page(proxy, &page_url("/lock", name)).await;
         assert_contains(&lock.body, &["Held by", "&lt;b&gt;me&lt;/b&gt;"]);
-        assert_eq!(get_page(&proxy, &address("/lock.json", name)).await.json()["name"], name);
+        assert_eq!(get_page(proxy, &page_url("/lock.json", name)).await.json()["name"], name);
         for page in [&page.body, &lock.body] {
-            assert!(
-                !page.contains("<b>") && !page.contains("<img") && !page.contains("<script>alert"),
-                "{page}"
-            );
+            assert!(!page.contains("<b>"), "{page}");
+            assert!(!page.contains("<img"), "{page}");
+            assert!(!page.contains("<script>alert"), "{page}");
         }
     }
 }
 
 #[tokio::test]
 async fn page_can_be_disabled() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &["--page", "false"]).await;
-    assert_eq!(
-        [get_page(&proxy, "/").await.status, get_page(&proxy, "/lock?name=a").await.status],
-        [404, 404]
-    );
-    assert_eq!(get_page(&proxy, "/readyz").await.status, 200);
+    let deployment = Deployment::nodes(1).patient().flags(&["--page", "false"]).start().await;
+    let proxy = &deployment.proxy;
+
+    assert_eq!(get_page(proxy, "/").await.status, 404);
+    assert_eq!(get_page(proxy, "/lock?name=a").await.status, 404);
+    assert_eq!(get_page(proxy, "/readyz").await.status, 200);
 }
 
 #[tokio::test]
 async fn unlisted_host_names_are_rejected() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &["--page-hosts", "locks.example.com"]).await;
+    let Deployment { cluster, proxy } =
+        Deployment::nodes(1).patient().flags(&["--page-hosts", "locks.example.com"]).start().await;
     hold(&proxy, "orders/42", "me").await;
-    let by = async |name: &str, path: &str| {
+    let get_with_host = async |name: &str, path: &str| {
         http_request(&proxy, "GET", path, &[format!("Host: {name}:9464")], &[]).await
     };
+
     for path in [
         "/",
         "/lock?name=orders/42",
@@ -298,35 +291,38 @@ async fn unlisted_host_names_are_rejected() {
         "/index.json",
         "/lock.json?name=orders/42",
     ] {
-        let refused = by("evil.example", path).await;
+        let refused = get_with_host("evil.example", path).await;
         assert_eq!(refused.status, 403, "{path}");
         assert_contains(&refused.body, &["evil.example", "page_hosts", "use the IP address"]);
-        assert!(
-            !refused.body.contains("redlockd revoke")
-                && !refused.body.contains(&cluster.nodes[0].address()),
-            "{path}"
-        );
+        assert!(!refused.body.contains("redlockd revoke"), "{path}");
+        assert!(!refused.body.contains(&cluster.nodes[0].address()), "{path}");
     }
-    assert_eq!(by("evil.example", "/index.json").await.json()["code"], "permission_denied");
-    let machine = nix::unistd::gethostname().unwrap().into_string().unwrap();
+    assert_eq!(
+        get_with_host("evil.example", "/index.json").await.json()["code"],
+        "permission_denied"
+    );
+
+    let hostname = nix::unistd::gethostname().unwrap().into_string().unwrap();
     for name in [
         "localhost",
         "127.0.0.1",
         "[::1]",
         "redlockd.locks.svc.cluster.local",
         "locks.example.com",
-        &machine,
+        &hostname,
     ] {
-        assert_eq!(by(name, "/lock?name=orders/42").await.status, 200, "{name}");
+        assert_eq!(get_with_host(name, "/lock?name=orders/42").await.status, 200, "{name}");
     }
+
     for path in ["/metrics", "/livez", "/readyz?verbose"] {
-        assert_eq!(by("evil.example", path).await.status, 200, "{path}");
+        assert_eq!(get_with_host("evil.example", path).await.status, 200, "{path}");
     }
 }
 
 #[tokio::test]
 async fn page_enforces_permissions_and_csrf_tokens() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[
         ("oncall", "see = [\"*\"]\nforce = [\"orders/*\"]\noperate = true"),
         ("worker", "lock = [\"orders/*\", \"bills/*\"]"),
@@ -334,27 +330,30 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     ]);
     let proxy = access.proxy(&cluster, &[]).await;
     for name in ["orders/1", "bills/1"] {
-        let ran =
+        let output =
             access.run_as(&proxy, "worker", &["acquire", name, "--ttl", "1m", "--owner", "worker"]);
-        assert_eq!(ran.code, 0, "{}", ran.stderr);
+        assert_eq!(output.code, 0, "{}", output.stderr);
     }
-    let stranger = get_page(&proxy, "/").await;
-    assert_eq!(stranger.status, 401);
-    assert_contains(&stranger.head, &["www-authenticate: basic", "www-authenticate: bearer"]);
-    assert!(!stranger.body.contains("orders"));
+
+    let anonymous = get_page(&proxy, "/").await;
+    assert_eq!(anonymous.status, 401);
+    assert_contains(&anonymous.head, &["www-authenticate: basic", "www-authenticate: bearer"]);
+    assert!(!anonymous.body.contains("orders"));
     assert_eq!(http_request(&proxy, "GET", "/", &basic_auth("unknown"), &[]).await.status, 401);
 
-    let front = async |caller: &'static str| {
+    let overview = async |caller: &'static str| {
         until("the locks to show", || async {
             let page = http_request(&proxy, "GET", "/", &basic_auth(caller), &[]).await;
             page.body.contains("bills/1").then_some(page.body)
         })
         .await
     };
-    let (all, some) = (front("oncall").await, front("billing").await);
-    assert_contains(&all, &["orders/1", "as oncall", &cluster.nodes[0].address()]);
-    assert!(!some.contains("orders/1") && !some.contains(&cluster.nodes[0].address()), "{some}");
-    assert_contains(&some, &["1 lock visible to you."]);
+    let oncall_page = overview("oncall").await;
+    let billing_page = overview("billing").await;
+    assert_contains(&oncall_page, &["orders/1", "as oncall", &cluster.nodes[0].address()]);
+    assert!(!billing_page.contains("orders/1"), "{billing_page}");
+    assert!(!billing_page.contains(&cluster.nodes[0].address()), "{billing_page}");
+    assert_contains(&billing_page, &["1 lock visible to you."]);
     assert_eq!(
         http_request(&proxy, "GET", "/lock?name=orders/1", &basic_auth("billing"), &[])
             .await
@@ -364,22 +363,23 @@ async fn page_enforces_permissions_and_csrf_tokens() {
 
     let oncall = basic_auth("oncall");
     let visible = http_request(&proxy, "GET", "/lock?name=bills/1", &oncall, &[]).await;
-    assert!(
-        visible.status == 200
-            && !visible.body.contains("/revoke\"")
-            && !visible.body.contains("redlockd revoke")
-    );
+    assert_eq!(visible.status, 200);
+    assert!(!visible.body.contains("/revoke\""));
+    assert!(!visible.body.contains("redlockd revoke"));
     assert_eq!(http_request(&proxy, "GET", "/revoke?name=bills/1", &oncall, &[]).await.status, 403);
+
     assert_contains(
         &http_request(&proxy, "GET", "/lock?name=orders/1", &oncall, &[]).await.body,
         &["<form action=\"./revoke\""],
     );
-    let opened = http_request(&proxy, "GET", "/revoke?name=orders/1", &oncall, &[]).await;
-    assert_contains(&opened.body, &["worker", "may keep working for up to", "never two holders"]);
-    let (lease, csrf_token) = (opened.hidden("lease"), opened.hidden("slip"));
+    let form = http_request(&proxy, "GET", "/revoke?name=orders/1", &oncall, &[]).await;
+    assert_contains(&form.body, &["worker", "may keep working for up to", "never two holders"]);
+    let lease = form.hidden("lease");
+    let csrf_token = form.hidden("slip");
     let fields = |csrf_token| {
         [("name", "orders/1"), ("lease", &*lease), ("reason", "it hangs"), ("slip", csrf_token)]
     };
+
     // Simulate cross-site request forgery: valid credentials, but no valid CSRF token.
     for forged in ["", "0123456789abcdef0123456789abcdef"] {
         assert_eq!(
@@ -387,9 +387,10 @@ async fn page_enforces_permissions_and_csrf_tokens() {
             403
         );
     }
-    let sent = http_request(&proxy, "POST", "/revoke", &oncall, &fields(&csrf_token)).await;
-    assert_eq!(sent.status, 303, "{}", sent.body);
-    assert_contains(&sent.head, &["location: ./lock?name=orders%2f1"]);
+
+    let submitted = http_request(&proxy, "POST", "/revoke", &oncall, &fields(&csrf_token)).await;
+    assert_eq!(submitted.status, 303, "{}", submitted.body);
+    assert_contains(&submitted.head, &["location: ./lock?name=orders%2f1"]);
     assert_contains(
         &http_request(&proxy, "GET", "/lock?name=orders/1", &oncall, &[]).await.body,
         &["Revoked: "],
@@ -397,10 +398,12 @@ async fn page_enforces_permissions_and_csrf_tokens() {
     assert_eq!(
         http_request(&proxy, "POST", "/revoke", &oncall, &fields(&csrf_token)).await.status,
         403,
-        "it counts once"
+        "a CSRF token is valid only once"
     );
+
     assert_contains(&proxy.log(), &["a lock was revoked", "it hangs", "oncall"]);
-    assert!(!proxy.log().contains(&csrf_token) && !proxy.log().contains("rlt_"));
+    assert!(!proxy.log().contains(&csrf_token));
+    assert!(!proxy.log().contains("rlt_"));
 }
 
 /// A busy machine can delay any one page load, so the test tries new proxies until one is prompt.
@@ -408,13 +411,13 @@ async fn page_enforces_permissions_and_csrf_tokens() {
 #[tokio::test]
 async fn first_page_load_scans_the_locks_promptly() {
     until("a new proxy whose first page promptly shows the lock", || async {
-        let cluster = Cluster::start(1);
-        let proxy = Proxy::start(&cluster, &[]).await;
-        hold(&proxy, "a", "me").await;
+        let deployment = Deployment::nodes(1).patient().start().await;
+        let proxy = &deployment.proxy;
+        hold(proxy, "a", "me").await;
 
-        let asked = Instant::now();
-        let page = get_page(&proxy, "/").await;
-        let is_prompt = asked.elapsed() < Duration::from_secs(1);
+        let started = Instant::now();
+        let page = get_page(proxy, "/").await;
+        let is_prompt = started.elapsed() < Duration::from_secs(1);
         is_prompt.then(|| assert_contains(&page.body, &["1 lock."]))
     })
     .await;
@@ -422,9 +425,10 @@ async fn first_page_load_scans_the_locks_promptly() {
 
 #[tokio::test]
 async fn waiter_counts_include_all_proxies() {
-    let cluster = Cluster::start(3);
-    let proxies = [Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let proxies = [proxy, cluster.proxy().start().await];
     hold(&proxies[0], "a", "me").await;
+
     let mut waiters = tokio::task::JoinSet::new();
     // A proxy reports the details of at most 64 waiters.
     for (proxy, count) in proxies.iter().zip([1, 70]) {
@@ -437,20 +441,21 @@ async fn waiter_counts_include_all_proxies() {
             });
         }
     }
+
     for (path, text) in [
         ("/", ", 71 clients waiting<"),
         ("/locks", ", 71 clients waiting<"),
         ("/lock?name=a", "first of 71 waiting"),
     ] {
-        until(text, async || get_page(&proxies[0], path).await.body.contains(text).then_some(()))
-            .await;
+        wait_for_page(&proxies[0], path, text).await;
     }
 }
 
 #[tokio::test]
 async fn the_last_renewal_is_shown_at_every_proxy() {
-    let cluster = Cluster::start(3);
-    let [proxy, other] = [Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await];
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let other = cluster.proxy().start().await;
+
     let request = proto::AcquireRequest {
         reason: "backup".to_owned(),
         ttl: seconds(240),

@@ -27,9 +27,9 @@ const SEED_BATCH_SIZE: usize = 2_000;
 const SETUP_TIMEOUT: Duration = Duration::from_secs(1_800);
 const MAX_PAGE_LOADS: usize = 100;
 
-fn env_number(variable: &str, usual: usize) -> usize {
+fn env_number(variable: &str, default: usize) -> usize {
     std::env::var(variable)
-        .map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }
 
 /// Writes one-hour locks directly to a node, each with the metadata key that records when it was
@@ -45,25 +45,26 @@ fn seed_locks_with_metadata(node: &Redis, locks: usize) {
         .unwrap()
         .as_millis()
         .to_string();
+
     for first in (0..locks).step_by(SEED_BATCH_SIZE) {
         let last = locks.min(first + SEED_BATCH_SIZE) - 1;
         node.cli(&["EVAL", script, "0", &first.to_string(), &last.to_string(), &now]);
     }
 }
 
-/// Spawns a task in `all` for each waiter. The tasks wait for their lock until they are dropped.
-async fn spawn_waiters(proxy: &Proxy, waiters: std::ops::Range<usize>, all: &mut JoinSet<()>) {
-    for some in waiters.collect::<Vec<_>>().chunks(WAITERS_PER_CONNECTION) {
+/// Spawns a task in `tasks` for each waiter. The tasks wait for their lock until they are dropped.
+async fn spawn_waiters(proxy: &Proxy, waiters: std::ops::Range<usize>, tasks: &mut JoinSet<()>) {
+    for chunk in waiters.collect::<Vec<_>>().chunks(WAITERS_PER_CONNECTION) {
         let client = proxy.client().await;
-        for waiter in some {
-            let (mut client, name) =
-                (client.clone(), format!("held/{}", waiter / WAITERS_PER_LOCK));
+        for waiter in chunk {
+            let mut client = client.clone();
+            let name = format!("held/{}", waiter / WAITERS_PER_LOCK);
             let wait = AcquireRequest {
                 wait: seconds(3_000),
                 owner: format!("app@web-7:{waiter}"),
                 ..request_for(&name)
             };
-            all.spawn(async move {
+            tasks.spawn(async move {
                 // A machine that is too busy breaks connections.
                 while client.acquire(wait.clone()).await.is_err() {
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -84,15 +85,16 @@ fn cpu_seconds(nodes: &[Redis]) -> Vec<f64> {
 
 /// Sleeps for `span` and returns each node's CPU utilization over that time, as a fraction.
 async fn cpu_utilization(nodes: &[Redis], span: Duration) -> Vec<f64> {
-    let (before, began) = (cpu_seconds(nodes), Instant::now());
+    let before = cpu_seconds(nodes);
+    let started = Instant::now();
     tokio::time::sleep(span).await;
-    let passed = began.elapsed().as_secs_f64();
-    cpu_seconds(nodes).iter().zip(before).map(|(now, before)| (now - before) / passed).collect()
+    let elapsed = started.elapsed().as_secs_f64();
+    cpu_seconds(nodes).iter().zip(before).map(|(now, before)| (now - before) / elapsed).collect()
 }
 
 /// Latency and completeness of one request for the status page.
 struct PageLoad {
-    took: Duration,
+    latency: Duration,
     /// Whether the page counted every lock.
     has_all_locks: bool,
     /// Whether the page counted every waiter.
@@ -101,18 +103,20 @@ struct PageLoad {
 
 /// Requests the status page and asserts that it either counts all locks or reports a scan in
 /// progress.
-async fn look(proxy: &Proxy, locks: &str, waiters: &str) -> PageLoad {
-    let asked = Instant::now();
+async fn load_page(proxy: &Proxy, locks: &str, waiters: &str) -> PageLoad {
+    let started = Instant::now();
     let (status, page) = proxy.http_get("/").await;
-    let took = asked.elapsed();
+    let latency = started.elapsed();
     assert_eq!(status, 200, "{page}");
+
     let has_all_locks =
         page.contains(&format!("{locks}.")) || page.contains(&format!("{locks}, as of "));
     let is_scanning = page.contains("found so far; the scan has been running for ")
         || page.contains("Scanning the nodes for locks.");
     assert!(has_all_locks || is_scanning, "{page}");
+
     PageLoad {
-        took,
+        latency,
         has_all_locks,
         has_all_waiters: page.contains(&format!("{waiters} waiting in total.")),
     }
@@ -121,20 +125,27 @@ async fn look(proxy: &Proxy, locks: &str, waiters: &str) -> PageLoad {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn status_page_responds_with_many_locks_and_waiters() {
-    let (locks, waiters) = (env_number("PAGE_LOCKS", 2_000), env_number("PAGE_WAITERS", 200));
+    let locks = env_number("PAGE_LOCKS", 2_000);
+    let waiters = env_number("PAGE_WAITERS", 200);
     let span = Duration::from_millis(env_number("PAGE_MS", 10) as u64);
-    let (cluster, program) = (Cluster::start(3), std::env::var_os("PAGE_AT").map(PathBuf::from));
-    let proxy = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
-    let other = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
+
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let mut builder = cluster.proxy();
+    if let Some(program) = std::env::var_os("PAGE_AT") {
+        builder = builder.program(&PathBuf::from(program));
+    }
+    let proxy = builder.start().await;
+    let other = builder.start().await;
+
     std::thread::scope(|scope| {
-        cluster
-            .nodes
-            .iter()
-            .for_each(|node| drop(scope.spawn(|| seed_locks_with_metadata(node, locks))))
+        for node in &cluster.nodes {
+            scope.spawn(|| seed_locks_with_metadata(node, locks));
+        }
     });
-    let mut all = JoinSet::new();
-    spawn_waiters(&proxy, 0..waiters / 2, &mut all).await;
-    spawn_waiters(&other, waiters / 2..waiters, &mut all).await;
+
+    let mut tasks = JoinSet::new();
+    spawn_waiters(&proxy, 0..waiters / 2, &mut tasks).await;
+    spawn_waiters(&other, waiters / 2..waiters, &mut tasks).await;
     let operator = OperatorServiceClient::new(proxy.channel().await);
     until_within(SETUP_TIMEOUT, "all waiters to be queued", || async {
         let waits =
@@ -143,32 +154,41 @@ async fn status_page_responds_with_many_locks_and_waiters() {
     })
     .await;
 
-    let (held, in_line) = (count(locks as u64, "lock"), count(waiters as u64, "client"));
-    let alone = cpu_utilization(&cluster.nodes, span).await;
-    let mut looks = vec![look(&proxy, &held, &in_line).await];
+    let held = count(locks as u64, "lock");
+    let waiting = count(waiters as u64, "client");
+    let idle_cpu = cpu_utilization(&cluster.nodes, span).await;
+    let mut loads = vec![load_page(&proxy, &held, &waiting).await];
     // The scan continues in the background between page loads.
-    let read = cpu_utilization(&cluster.nodes, span).await;
+    let scanning_cpu = cpu_utilization(&cluster.nodes, span).await;
+
     let before = proxy.cpu();
-    while looks.len() < MAX_PAGE_LOADS && !looks.iter().any(|look| look.has_all_locks) {
+    while loads.len() < MAX_PAGE_LOADS && !loads.iter().any(|load| load.has_all_locks) {
         // The proxy caches the waiters of other proxies briefly.
         tokio::time::sleep(Duration::from_millis(250)).await;
-        looks.push(look(&proxy, &held, &in_line).await);
+        loads.push(load_page(&proxy, &held, &waiting).await);
     }
-    let each = (proxy.cpu() - before) / looks.len() as u32;
-    let (first, complete) =
-        (looks[0].took, looks.iter().filter(|look| look.has_all_waiters).count());
-    looks.sort_by_key(|look| look.took);
-    let (middle, longest) = (looks[looks.len() / 2].took, looks[looks.len() - 1].took);
-    let more = read.iter().zip(&alone).map(|(read, alone)| read - alone).fold(0.0, f64::max);
+
+    let cpu_per_load = (proxy.cpu() - before) / loads.len() as u32;
+    let first = loads[0].latency;
+    let complete = loads.iter().filter(|load| load.has_all_waiters).count();
+    loads.sort_by_key(|load| load.latency);
+    let median = loads[loads.len() / 2].latency;
+    let longest = loads[loads.len() - 1].latency;
+    let extra_cpu = scanning_cpu
+        .iter()
+        .zip(&idle_cpu)
+        .map(|(scanning_cpu, idle_cpu)| scanning_cpu - idle_cpu)
+        .fold(0.0, f64::max);
+
     println!(
-        "{held} locks held, {in_line} waiters: {complete} of {} page loads reported all of them",
-        looks.len()
+        "{held} locks held, {waiting} waiters: {complete} of {} page loads reported all of them",
+        loads.len()
     );
     println!(
-        "it answered within {middle:.0?} (median), {longest:.0?} (longest), {first:.0?} (first); each took {each:.0?} of the proxy's own time"
+        "it answered within {median:.0?} (median), {longest:.0?} (longest), {first:.0?} (first); each took {cpu_per_load:.0?} of the proxy's own time"
     );
     println!(
         "to read the locks in the background takes {:.1} % of the time of a node",
-        100.0 * more
+        100.0 * extra_cpu
     );
 }

@@ -35,12 +35,12 @@ impl TraceService for RecordingTraceService {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let shown = request
+        let authorization = request
             .metadata()
             .get("authorization")
-            .map_or("", |shown| shown.to_str().unwrap())
+            .map_or("", |authorization| authorization.to_str().unwrap())
             .to_owned();
-        self.0.lock().unwrap().push((shown, request.into_inner()));
+        self.0.lock().unwrap().push((authorization, request.into_inner()));
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -48,36 +48,31 @@ impl TraceService for RecordingTraceService {
 /// An in-process OTLP/gRPC collector on a loopback port.
 pub struct TraceCollector {
     pub url: String,
-    kept: RecordingTraceService,
+    exports: RecordingTraceService,
 }
 
 impl TraceCollector {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (url, kept) = (
-            format!("http://{}", listener.local_addr().unwrap()),
-            RecordingTraceService::default(),
-        );
-        let service = TraceServiceServer::new(kept.clone());
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let exports = RecordingTraceService::default();
+        let service = TraceServiceServer::new(exports.clone());
         tokio::spawn(
             Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)),
         );
-        Self { url, kept }
+        Self { url, exports }
     }
 
     /// Starts a proxy that exports to this collector. `ratio` is the sample ratio for requests
     /// without a sampling decision.
     async fn proxy(&self, cluster: &Cluster, ratio: &str) -> Proxy {
-        Proxy::start_all_voting(
-            cluster,
-            &["--tracing-otlp-endpoint", &self.url, "--tracing-sample-ratio", ratio],
-        )
-        .await
+        let flags = ["--tracing-otlp-endpoint", &self.url, "--tracing-sample-ratio", ratio];
+        cluster.proxy().flags(&flags).start().await
     }
 
     fn spans(&self) -> Vec<Span> {
-        let kept = self.kept.0.lock().unwrap();
-        let scopes = kept
+        let exports = self.exports.0.lock().unwrap();
+        let scopes = exports
             .iter()
             .flat_map(|(_, request)| &request.resource_spans)
             .flat_map(|resource| &resource.scope_spans);
@@ -87,14 +82,14 @@ impl TraceCollector {
     /// Waits until the trace of the span whose name ends in `name` has at least `size` spans, and
     /// returns it.
     async fn tree(&self, name: &str, size: usize) -> SpanTree {
-        let whole = || async {
+        let complete_tree = || async {
             let spans = self.spans();
             let root = spans.iter().find(|span| span.name.ends_with(name))?.clone();
             let all: Vec<Span> =
                 spans.into_iter().filter(|span| span.trace_id == root.trace_id).collect();
             (all.len() >= size).then_some(SpanTree { root, all })
         };
-        until(&format!("{size} spans of {name}"), whole).await
+        until(&format!("{size} spans of {name}"), complete_tree).await
     }
 }
 
@@ -146,31 +141,33 @@ fn with_traceparent<M>(message: M, flags: &str) -> Request<M> {
 
 #[tokio::test]
 async fn acquire_joins_the_callers_trace_with_a_span_per_vote() {
-    let (mut cluster, collector) = (Cluster::start(5), TraceCollector::start().await);
+    let mut cluster = Deployment::nodes(5).patient().bootstrap().await;
+    let collector = TraceCollector::start().await;
     let proxy = collector.proxy(&cluster, "0").await;
+
     let dead = cluster.nodes[3].address();
     cluster.nodes[3].kill();
-    until("the node to be down", || async { (proxy.nodes().await.voting == 4).then_some(()) })
-        .await;
+    proxy.wait_for_voting(4).await;
+
     let request_id: &[u8] = b"a planted request id";
-    let wanted = proto::AcquireRequest {
+    let request = proto::AcquireRequest {
         wait: seconds(5),
         request_id: request_id.to_vec().into(),
         ..request_for("orders/42")
     };
-    let answer =
-        proxy.client().await.acquire(with_traceparent(wanted, "01")).await.unwrap().into_inner();
-    let Some(proto::acquire_response::Outcome::Granted(lock)) = answer.outcome else {
-        panic!("{answer:?}")
+    let response =
+        proxy.client().await.acquire(with_traceparent(request, "01")).await.unwrap().into_inner();
+    let Some(proto::acquire_response::Outcome::Granted(lock)) = response.outcome else {
+        panic!("{response:?}")
     };
 
     let tree = collector.tree("LockService/Acquire", 9).await;
     let root = &tree.root;
-    assert_eq!(
-        (hex(&root.trace_id), hex(&root.parent_span_id), &*root.trace_state),
-        (TRACE.into(), PARENT.into(), "shop=7")
-    );
-    assert_eq!((&*root.name, root.kind()), ("redlock.v1.LockService/Acquire", SpanKind::Server));
+    assert_eq!(hex(&root.trace_id), TRACE);
+    assert_eq!(hex(&root.parent_span_id), PARENT);
+    assert_eq!(root.trace_state, "shop=7");
+    assert_eq!(&*root.name, "redlock.v1.LockService/Acquire");
+    assert_eq!(root.kind(), SpanKind::Server);
     for (key, value) in [
         ("rpc.system.name", "grpc"),
         ("rpc.method", "redlock.v1.LockService/Acquire"),
@@ -179,59 +176,61 @@ async fn acquire_joins_the_callers_trace_with_a_span_per_vote() {
     ] {
         assert_eq!(attribute(&root.attributes, key), value);
     }
-    let [line, votes, token] = ["line", "votes", "token"].map(|name| {
+
+    let [queueing, votes, token] = ["line", "votes", "token"].map(|name| {
         let found = tree.children(root, name);
         assert_eq!(found.len(), 1, "{name} in {:#?}", tree.all);
         found[0]
     });
-    let time = |span: &Span| (span.start_time_unix_nano, span.end_time_unix_nano);
-    assert!(
-        time(root).0 <= time(line).0 && time(line).1 <= time(votes).0,
-        "queueing precedes the votes"
-    );
-    assert!(
-        time(votes).0 < time(votes).1 && time(votes).1 == time(token).0,
-        "the token is asked for when a quorum is there"
-    );
-    assert!(time(token).0 < time(token).1 && time(token).1 <= time(root).1);
+    let start = |span: &Span| span.start_time_unix_nano;
+    let end = |span: &Span| span.end_time_unix_nano;
+    assert!(start(root) <= start(queueing));
+    assert!(end(queueing) <= start(votes), "queueing precedes the votes");
+    assert!(start(votes) < end(votes));
+    assert_eq!(end(votes), start(token), "the token is requested once a quorum has voted");
+    assert!(start(token) < end(token));
+    assert!(end(token) <= end(root));
 
-    let given = tree.children(votes, "vote");
+    let vote_spans = tree.children(votes, "vote");
     let nodes: BTreeSet<String> =
-        given.iter().map(|vote| attribute(&vote.attributes, "redlock.node")).collect();
-    assert_eq!((given.len(), nodes), (5, cluster.nodes.iter().map(Redis::address).collect()));
-    for vote in given {
+        vote_spans.iter().map(|vote| attribute(&vote.attributes, "redlock.node")).collect();
+    assert_eq!(vote_spans.len(), 5);
+    assert_eq!(nodes, cluster.nodes.iter().map(Redis::address).collect());
+    for vote in vote_spans {
         let [node, answer, round_trip] =
             ["redlock.node", "redlock.answer", "redlock.round_trip_ms"]
                 .map(|key| attribute(&vote.attributes, key));
         let is_fault = vote.status.as_ref().is_some_and(|status| status.code == 2);
-        assert_eq!((answer == "yes", is_fault), (node != dead, node == dead), "{vote:?}");
+        assert_eq!(answer == "yes", node != dead, "{vote:?}");
+        assert_eq!(is_fault, node == dead, "{vote:?}");
         assert!(node == dead || round_trip.parse::<f64>().unwrap() > 0.0, "{vote:?}");
     }
 
-    let everything = format!("{:?}", collector.kept.0.lock().unwrap());
-    assert!(
-        everything.contains("redlockd") && everything.contains("service.instance.id"),
-        "who sends it"
-    );
+    let exported = format!("{:?}", collector.exports.0.lock().unwrap());
+    assert_contains(&exported, &["redlockd", "service.instance.id"]);
     for planted in ["orders/42", "\"test\"", "planted", &*lock.lock_id] {
-        assert!(!everything.contains(planted), "{planted} is in {everything}");
+        assert!(!exported.contains(planted), "{planted} is in {exported}");
     }
 }
 
 #[tokio::test]
 async fn caller_sampling_decision_overrides_the_sample_ratio() {
-    let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
-    let (mut never, mut always) =
-        (collector.proxy(&cluster, "0").await, collector.proxy(&cluster, "1").await);
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let collector = TraceCollector::start().await;
+    let mut never = collector.proxy(&cluster, "0").await;
+    let mut always = collector.proxy(&cluster, "1").await;
+
     let get = |name: &str| proto::GetRequest { name: name.to_owned(), ..Default::default() };
     let mut malformed = with_traceparent(get("a"), "01");
     malformed
         .metadata_mut()
         .insert("traceparent", format!("00-{TRACE}-{PARENT}-1").parse().unwrap());
+
     let mut client = never.client().await;
     client.get(get("a")).await.unwrap();
     client.get(with_traceparent(get("a"), "00")).await.unwrap();
     client.get(malformed).await.unwrap();
+
     let mut client = always.client().await;
     client.get(with_traceparent(get("a"), "00")).await.unwrap();
     granted(&mut client, request_for("a")).await;
@@ -239,6 +238,7 @@ async fn caller_sampling_decision_overrides_the_sample_ratio() {
         client.acquire(with_traceparent(request_for("a"), "01")).await.unwrap().into_inner();
     assert!(matches!(refused.outcome, Some(proto::acquire_response::Outcome::Contended(_))));
     drop(client);
+
     // Shut the proxies down, which flushes all their spans.
     for proxy in [&mut never, &mut always] {
         proxy.process.signal(Signal::SIGTERM);
@@ -250,31 +250,36 @@ async fn caller_sampling_decision_overrides_the_sample_ratio() {
         spans.iter().find(|span| hex(&span.parent_span_id) == PARENT).expect("the refused one");
     assert_eq!(attribute(&root.attributes, "redlock.outcome"), "contended");
     assert_eq!(attribute(&root.attributes, "rpc.response.status_code"), "OK", "it is an answer");
+
     assert!(spans.iter().all(|span| !span.name.ends_with("/Get")), "{spans:#?}");
-    let chosen =
+    let sampled =
         spans.iter().find(|span| span.name.ends_with("/Acquire") && hex(&span.trace_id) != TRACE);
-    assert!(chosen.unwrap().parent_span_id.is_empty(), "it begins a trace");
+    assert!(sampled.unwrap().parent_span_id.is_empty(), "it begins a trace");
     let tokens = spans.iter().filter(|span| span.name == "token").count();
-    assert_eq!(tokens, 1, "who is refused asks for none");
+    assert_eq!(tokens, 1, "a refused request needs no token");
 }
 
 #[tokio::test]
 async fn every_rpc_has_a_span_per_node_reply() {
-    let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let collector = TraceCollector::start().await;
     let proxy = collector.proxy(&cluster, "1").await;
     let mut client = proxy.client().await;
+
     let lock_id = granted(&mut client, request_for("a")).await.lock_id;
     check(&mut client, &lock_id).await;
     renew(&mut client, &lock_id, seconds(10)).await;
     get(&mut client, "a").await;
     client.list(proto::ListRequest::default()).await.unwrap();
     release(&mut client, &lock_id).await;
+
     for name in ["Check", "Renew", "Get", "List", "Release"] {
         let tree = collector.tree(&format!("LockService/{name}"), 4).await;
         let votes = tree.children(&tree.root, "vote");
         assert_eq!(votes.len(), 3, "{name}: {:#?}", tree.all);
         assert!(votes.iter().all(|vote| !attribute(&vote.attributes, "redlock.answer").is_empty()));
     }
+
     let mut session = RawSession::open(&proxy).await;
     let lease = session.acquire(request_for("b"));
     session.granted(lease).await;
@@ -286,32 +291,17 @@ async fn every_rpc_has_a_span_per_node_reply() {
 /// Deployment platforms set the standard `OTEL_*` variables for every program that they run.
 #[tokio::test]
 async fn otel_variables_are_applied_and_their_secrets_are_not_logged() {
-    let (cluster, collector) =
-        (Cluster::start(3).with_counter_server(), TraceCollector::start().await);
-    let (listen, urls, fence) =
-        (format!("127.0.0.1:{}", free_port()), cluster.urls().join(","), cluster.counter().url());
-    let (log, server) = (tempfile::NamedTempFile::new().unwrap(), format!("http://{listen}"));
+    let cluster = Deployment::nodes(3).patient().counter_server().bootstrap().await;
+    let collector = TraceCollector::start().await;
+    let listen = format!("127.0.0.1:{}", free_port());
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let server = format!("http://{listen}");
+
     let mut proxy = redlockd();
-    proxy.args([
-        "serve",
-        "--listen",
-        &listen,
-        "--metrics-listen",
-        "127.0.0.1:0",
-        "--log-level",
-        "trace",
-    ]);
-    proxy.args([
-        "--nodes-urls",
-        &urls,
-        "--nodes-names",
-        &node_names(3),
-        "--fencing-url",
-        &fence,
-        "--nodes-bootstrap",
-        "now",
-    ]);
-    proxy.args(["--allow-unsafe", "same-server"]);
+    proxy.args(["serve", "--listen", &listen, "--metrics-listen", "127.0.0.1:0"]);
+    proxy.args(["--nodes-urls", &cluster.urls().join(",")]);
+    proxy.args(["--fencing-url", &cluster.counter().url()]);
+    proxy.args(["--log-level", "trace"]);
     for (name, value) in [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.url),
         ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20planted"),
@@ -321,68 +311,53 @@ async fn otel_variables_are_applied_and_their_secrets_are_not_logged() {
         proxy.env(name, value);
     }
     let _proxy = Process::spawn(proxy.stdout(Stdio::null()).stderr(log.reopen().unwrap()));
-    let take = || async {
-        redlockd()
-            .args(["acquire", "a", "--server", &server])
-            .output()
-            .unwrap()
-            .status
-            .success()
-            .then_some(())
-    };
-    until("a lock", take).await;
+
+    until("a lock", || async {
+        let output = redlockd().args(["acquire", "a", "--server", &server]).output().unwrap();
+        output.status.success().then_some(())
+    })
+    .await;
     collector.tree("/Acquire", 5).await;
-    let kept = collector.kept.0.lock().unwrap();
-    let resource = kept[0].1.resource_spans[0].resource.as_ref().unwrap();
-    assert_eq!(
-        (&*kept[0].0, &*attribute(&resource.attributes, "service.name")),
-        ("Bearer planted", "locks")
-    );
+
+    let exports = collector.exports.0.lock().unwrap();
+    let resource = exports[0].1.resource_spans[0].resource.as_ref().unwrap();
+    assert_eq!(&*exports[0].0, "Bearer planted");
+    assert_eq!(&*attribute(&resource.attributes, "service.name"), "locks");
+
     let log = std::fs::read_to_string(log.path()).unwrap();
-    assert!(log.len() > 1_000 && !log.contains("planted"), "{log}");
+    assert!(log.len() > 1_000, "{log}");
+    assert!(!log.contains("planted"), "{log}");
 }
 
 /// Only the `parentbased_` samplers follow the caller's sampling decision.
 #[tokio::test]
 async fn samplers_that_are_not_parent_based_ignore_the_caller() {
-    let cluster = Cluster::start(1);
-    let _bootstrapped = Proxy::start_all_voting(&cluster, &[]).await;
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
     for (sampler, flags, is_traced) in [
         ("always_off", "01", false),
         ("parentbased_always_off", "01", true),
         ("always_on", "00", true),
     ] {
-        let (collector, listen) =
-            (TraceCollector::start().await, format!("127.0.0.1:{}", free_port()));
+        let collector = TraceCollector::start().await;
+        let listen = format!("127.0.0.1:{}", free_port());
         let mut proxy = redlockd();
-        proxy.args([
-            "serve",
-            "--listen",
-            &listen,
-            "--metrics-listen",
-            "127.0.0.1:0",
-            "--drain-delay",
-            "0s",
-        ]);
-        proxy.args(["--nodes-urls", &cluster.nodes[0].url(), "--nodes-names", &node_names(1)]);
+        proxy.args(["serve", "--listen", &listen, "--metrics-listen", "127.0.0.1:0"]);
+        proxy.args(["--nodes-urls", &cluster.nodes[0].url(), "--drain-delay", "0s"]);
         proxy
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.url)
             .env("OTEL_TRACES_SAMPLER", sampler);
         let mut proxy = Process::spawn(proxy.stdout(Stdio::null()).stderr(Stdio::null()));
+
         until("a response", || async {
             let mut client =
                 proto::lock_service_client::LockServiceClient::connect(format!("http://{listen}"))
                     .await
                     .ok()?;
-            client
-                .get(with_traceparent(
-                    proto::GetRequest { name: "a".to_owned(), ..Default::default() },
-                    flags,
-                ))
-                .await
-                .ok()
+            let request = proto::GetRequest { name: "a".to_owned(), ..Default::default() };
+            client.get(with_traceparent(request, flags)).await.ok()
         })
         .await;
+
         // The proxy exports its remaining spans before it exits.
         proxy.signal(Signal::SIGTERM);
         proxy.wait_for_exit().await;
@@ -393,23 +368,19 @@ async fn samplers_that_are_not_parent_based_ignore_the_caller() {
 /// The last spans are still buffered when the proxy receives SIGTERM.
 #[tokio::test]
 async fn shutdown_flushes_pending_spans() {
-    let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
-    let flags = [
-        "--tracing-otlp-endpoint",
-        &collector.url,
-        "--tracing-sample-ratio",
-        "1",
-        "--drain-delay",
-        "0s",
-    ];
-    let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
+    let cluster = Deployment::nodes(3).patient().flags(&["--drain-delay", "0s"]).bootstrap().await;
+    let collector = TraceCollector::start().await;
+    let mut proxy = collector.proxy(&cluster, "1").await;
+
     let mut client = proxy.client().await;
     for number in 0..20 {
         granted(&mut client, request_for(&number.to_string())).await;
     }
     drop(client);
+
     proxy.process.signal(Signal::SIGTERM);
     proxy.process.wait_for_exit().await;
+
     let acquires = collector.spans().iter().filter(|span| span.name.ends_with("/Acquire")).count();
     assert_eq!(acquires, 20);
 }
@@ -417,23 +388,22 @@ async fn shutdown_flushes_pending_spans() {
 /// Covers a collector that accepts connections but never responds, and a port with no listener.
 #[tokio::test]
 async fn unavailable_collector_only_drops_spans() {
-    let cluster = Cluster::start(3);
-    let hangs = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    for address in [hangs.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", free_port())] {
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let silent_collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+
+    for address in
+        [silent_collector.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", free_port())]
+    {
         let url = format!("http://{address}");
-        let flags = [
-            "--tracing-otlp-endpoint",
-            &url,
-            "--tracing-sample-ratio",
-            "1",
-            "--drain-delay",
-            "0s",
-            "--drain-timeout",
-            "10s",
-        ];
-        let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
+        let mut proxy = cluster
+            .proxy()
+            .flags(&["--tracing-otlp-endpoint", &url, "--tracing-sample-ratio", "1"])
+            .flags(&["--drain-delay", "0s", "--drain-timeout", "10s"])
+            .start()
+            .await;
         let mut client = proxy.client().await;
         let before = proxy.resident_kib();
+
         // Produce twice as many spans as the export queue holds.
         let callers = (0..64).map(|caller| {
             let mut client = client.clone();
@@ -449,19 +419,21 @@ async fn unavailable_collector_only_drops_spans() {
             }
         });
         futures::future::join_all(callers).await;
+
         let dropped = proxy.metric("redlock_spans_dropped_total").await;
         assert!(dropped > 2_000.0, "{dropped} spans were dropped");
-        let more = proxy.resident_kib().saturating_sub(before);
-        assert!(more < 64 * 1024, "{more} KiB more");
+        let growth = proxy.resident_kib().saturating_sub(before);
+        assert!(growth < 64 * 1024, "{growth} KiB more");
         granted(&mut client, request_for(&address)).await;
         drop(client);
-        let ends = Instant::now();
+
+        let shutdown_started = Instant::now();
         proxy.process.signal(Signal::SIGTERM);
         proxy.process.wait_for_exit().await;
         assert!(
-            ends.elapsed() < Duration::from_secs(8),
+            shutdown_started.elapsed() < Duration::from_secs(8),
             "it waited {:?} for a collector that takes nothing",
-            ends.elapsed()
+            shutdown_started.elapsed()
         );
         assert!(!proxy.log().contains("graceful shutdown timed out"), "{}", proxy.log());
     }
