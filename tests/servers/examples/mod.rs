@@ -24,11 +24,14 @@ fn folder() -> &'static Path {
         // them on would rebuild most of the workspace, now and at the next `cargo test`.
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
-            if ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"].iter().any(|own| text.starts_with(own))
+            if ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"]
+                .iter()
+                .any(|prefix| text.starts_with(prefix))
             {
                 cargo.env_remove(&name);
             }
         }
+
         cargo.current_dir(root()).args([
             "build",
             "--quiet",
@@ -44,8 +47,10 @@ fn folder() -> &'static Path {
         if !cfg!(debug_assertions) {
             cargo.arg("--release");
         }
+
         let output = cargo.stderr(Stdio::inherit()).output().unwrap();
         assert!(output.status.success(), "the examples do not compile");
+
         let messages = String::from_utf8(output.stdout).unwrap();
         let mut programs = messages.lines().filter_map(|line| {
             let message: serde_json::Value = serde_json::from_str(line).ok()?;
@@ -58,22 +63,22 @@ fn folder() -> &'static Path {
 }
 
 /// Runs an example and returns its output lines. Panics unless it exits successfully.
-async fn shown(name: &str) -> Vec<String> {
+async fn run_example(name: &str) -> Vec<String> {
     let folder = tokio::task::spawn_blocking(folder).await.unwrap();
     let mut command = tokio::process::Command::new(folder.join(name));
     // Do not inherit proxy settings from the developer's environment.
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK")) {
         command.env_remove(name);
     }
+
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(TIMEOUT, output)
         .await
         .unwrap_or_else(|_| panic!("{name} did not exit in time"))
         .unwrap();
-    let (text, errors) = (
-        String::from_utf8(output.stdout).unwrap(),
-        String::from_utf8_lossy(&output.stderr).into_owned(),
-    );
+
+    let text = String::from_utf8(output.stdout).unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{name}: {}\n{text}{errors}", output.status);
     assert_eq!(errors, "", "{name}: {text}");
     text.lines().map(str::to_owned).collect()
@@ -97,24 +102,30 @@ fn number_after(lines: &[String], from: usize, words: &str) -> (usize, u64) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn competition() {
-    let lines = shown("competition").await;
+    let lines = run_example("competition").await;
+
     let (at, first) = number_after(&lines, 0, "acquired the lock with token ");
-    let (winner, told) = (lines[at].split_whitespace().next().unwrap(), &lines[at + 1]);
+    let winner = lines[at].split_whitespace().next().unwrap();
+    let refusal = &lines[at + 1];
     assert!(["ann", "bob"].contains(&winner), "{lines:#?}");
-    assert!(told.ends_with(&format!("is refused: the lock is held by {winner}")), "{lines:#?}");
+    assert!(refusal.ends_with(&format!("is refused: the lock is held by {winner}")), "{lines:#?}");
+
     let (at, second) = number_after(&lines, at, "is working with token ");
     assert!(lines[at + 1].ends_with("is done"), "{lines:#?}");
     let (_, third) = number_after(&lines, at + 1, "is working with token ");
-    assert!(first < second && second < third, "{lines:#?}");
+    assert!(first < second, "{lines:#?}");
+    assert!(second < third, "{lines:#?}");
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn crashed_holder() {
-    let lines = shown("crashed_holder").await;
+    let lines = run_example("crashed_holder").await;
+
     let (at, first) = number_after(&lines, 0, "the holder acquired the lock with token ");
     assert_eq!(lines[at + 1], "a second client is refused: the lock is held by the holder");
     assert!(lines[at + 2].starts_with("the holder is killed"), "{lines:#?}");
+
     let (_, second) = number_after(&lines, at + 3, "after the crash, with token ");
     assert!(second > first, "{lines:#?}");
 }
@@ -122,15 +133,18 @@ async fn crashed_holder() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn failing_nodes() {
-    let lines = shown("failing_nodes").await;
+    let lines = run_example("failing_nodes").await;
+
     let (mut at, mut steps) = number_after(&lines, 0, "with five nodes: ");
     let stopped = (1..=5).map(|node| format!("while node {node} is stopped: "));
     let killed = [2, 4].map(|node| format!("after node {node} has been killed: "));
     for when in stopped.chain(killed) {
-        let (next, more) = number_after(&lines, at + 1, &when);
-        assert!(more > steps, "{lines:#?}");
-        (at, steps) = (next, more);
+        let (next, next_steps) = number_after(&lines, at + 1, &when);
+        assert!(next_steps > steps, "{lines:#?}");
+        at = next;
+        steps = next_steps;
     }
+
     assert!(lines[at + 1].ends_with("no two worked at once"), "{lines:#?}");
     assert!(lines[at + 2].ends_with("two of five nodes are not a quorum"), "{lines:#?}");
 }
@@ -138,13 +152,17 @@ async fn failing_nodes() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn leader() {
-    let lines = shown("leader").await;
-    let (mut at, mut token) = (0, 0);
+    let lines = run_example("leader").await;
+
+    let mut at = 0;
+    let mut token = 0;
     let mut leaders = Vec::new();
     for event in ["is asked to resign", "is killed", "later"] {
-        let (next, higher) = number_after(&lines, at, " leads, with token ");
-        assert!(higher > token, "{lines:#?}");
-        (at, token) = (next + 1, higher);
+        let (next, next_token) = number_after(&lines, at, " leads, with token ");
+        assert!(next_token > token, "{lines:#?}");
+        at = next + 1;
+        token = next_token;
+
         let leader = lines[next].split_whitespace().next().unwrap().to_owned();
         assert!(
             lines[at..].iter().any(|line| line.starts_with(&leader) && line.contains(event)),
@@ -152,7 +170,9 @@ async fn leader() {
         );
         leaders.push(leader);
     }
-    assert!(leaders[0] != leaders[1] && leaders[1] != leaders[2], "{leaders:?}");
+
+    assert!(leaders[0] != leaders[1], "{leaders:?}");
+    assert!(leaders[1] != leaders[2], "{leaders:?}");
 }
 
 /// The README must have a command for every example, and none for an unknown example.
@@ -163,13 +183,15 @@ fn the_readme_names_every_example() {
     let names: Vec<&str> =
         manifest.split("[[example]]").skip(1).filter_map(|part| part.split('"').nth(1)).collect();
     assert!(names.len() >= 5, "{names:?}");
+
     for name in &names {
         assert!(readme.contains(&format!("cargo run --example {name}")), "{name}");
     }
-    let named: Vec<&str> = readme
+
+    let documented: Vec<&str> = readme
         .split("cargo run --example ")
         .skip(1)
         .filter_map(|rest| rest.split([' ', '`', '\n']).next())
         .collect();
-    assert!(named.iter().all(|name| names.contains(name)), "{named:?}");
+    assert!(documented.iter().all(|name| names.contains(name)), "{documented:?}");
 }

@@ -15,11 +15,11 @@ use crate::support::*;
 const WRITERS: usize = 8;
 
 /// Shuffles a set of distinct small and large tokens, and splits it among the writers.
-fn shuffled() -> Vec<Vec<u64>> {
+fn shuffled_tokens() -> Vec<Vec<u64>> {
     let seed = rand::random();
     println!("seed {seed}");
-    let last = (1 << 53) - 1;
-    let mut tokens: Vec<u64> = (1..=300).chain(last - 100..=last).collect();
+    let max_token = (1 << 53) - 1;
+    let mut tokens: Vec<u64> = (1..=300).chain(max_token - 100..=max_token).collect();
     tokens.shuffle(&mut StdRng::seed_from_u64(seed));
     tokens.chunks(tokens.len().div_ceil(WRITERS)).map(<[u64]>::to_vec).collect()
 }
@@ -43,7 +43,8 @@ fn in_redis_the_highest_token_wins_and_accepted_tokens_increase() {
     let redis = Redis::start(&[]);
     let script = std::fs::read_to_string(example("fenced_set.lua")).unwrap();
     let sha = redis.cli(&["SCRIPT", "LOAD", &script]);
-    let writers = shuffled();
+
+    let writers = shuffled_tokens();
     let start = |tokens: &Vec<u64>| {
         let call = |token: &u64| format!("EVALSHA {sha} 1 {NAME} {token} value-{token}\n");
         spawn_with_input(
@@ -54,28 +55,34 @@ fn in_redis_the_highest_token_wins_and_accepted_tokens_increase() {
     let running: Vec<Child> = writers.iter().map(start).collect();
 
     // Each accepted write is stored as its token and the previous highest token.
-    let (mut taken, mut refused) = (Vec::new(), 0);
+    let mut accepted = Vec::new();
+    let mut refused = 0;
     for (tokens, child) in writers.iter().zip(running) {
         let reply: Vec<u64> = output(child).lines().map(|line| line.parse().unwrap()).collect();
         assert_eq!(reply.len(), 2 * tokens.len());
-        for (token, answer) in tokens.iter().zip(reply.chunks(2)) {
-            match answer {
-                [1, before] => taken.push((*token, *before)),
+        for (token, result) in tokens.iter().zip(reply.chunks(2)) {
+            match result {
+                [1, before] => accepted.push((*token, *before)),
                 [0, highest] if highest > token => refused += 1,
                 other => panic!("{token}: {other:?}"),
             }
         }
     }
+
     // The accepted writes must form one chain of increasing tokens.
-    taken.sort_unstable();
+    accepted.sort_unstable();
     let mut before = 0;
-    for (token, seen) in &taken {
+    for (token, seen) in &accepted {
         assert_eq!(*seen, before, "when {token} was taken");
         before = *token;
     }
-    let last = (1_u64 << 53) - 1;
-    assert_eq!(before, last);
-    assert_eq!(redis.cli(&["HMGET", NAME, "token", "value"]), format!("{last}\nvalue-{last}"));
+
+    let max_token = (1_u64 << 53) - 1;
+    assert_eq!(before, max_token);
+    assert_eq!(
+        redis.cli(&["HMGET", NAME, "token", "value"]),
+        format!("{max_token}\nvalue-{max_token}")
+    );
     assert!(refused > 0, "nothing came out of order");
 }
 
@@ -87,7 +94,7 @@ fn in_postgresql_the_highest_token_wins_and_accepted_tokens_increase() {
     }
 
     let postgres = with_history();
-    let writers = shuffled();
+    let writers = shuffled_tokens();
     let start = |tokens: &Vec<u64>| {
         let call =
             |token: &u64| format!("EXECUTE fenced_write('{NAME}', {token}, 'value-{token}');\n");
@@ -96,20 +103,25 @@ fn in_postgresql_the_highest_token_wins_and_accepted_tokens_increase() {
     };
     let running: Vec<Child> = writers.iter().map(start).collect();
 
-    let mut taken: Vec<u64> = Vec::new();
+    let mut accepted: Vec<u64> = Vec::new();
     for child in running {
-        taken.extend(output(child).lines().map(|line| line.parse::<u64>().unwrap()));
+        accepted.extend(output(child).lines().map(|line| line.parse::<u64>().unwrap()));
     }
-    taken.sort_unstable();
+    accepted.sort_unstable();
+
     let history = postgres.sql("SELECT token FROM history ORDER BY number");
     let history: Vec<u64> = history.lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(
-        history, taken,
+        history, accepted,
         "in the order in which they were taken: they rose, and the writers know which ones"
     );
-    let last = (1_u64 << 53) - 1;
-    assert_eq!(postgres.sql("SELECT token, value FROM fenced"), format!("{last}|value-{last}"));
-    assert!(taken.len() < writers.iter().map(Vec::len).sum(), "nothing came out of order");
+
+    let max_token = (1_u64 << 53) - 1;
+    assert_eq!(
+        postgres.sql("SELECT token, value FROM fenced"),
+        format!("{max_token}|value-{max_token}")
+    );
+    assert!(accepted.len() < writers.iter().map(Vec::len).sum(), "nothing came out of order");
 }
 
 /// Starts PostgreSQL with a trigger that logs each accepted token. The trigger runs while the row
@@ -138,6 +150,7 @@ impl OpenTransaction {
         let mut child =
             command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut input = child.stdin.take().unwrap();
+
         writeln!(input, "BEGIN; EXECUTE fenced_write('{NAME}', {token}, 'value-{token}');")
             .unwrap();
         wait_for_session(
@@ -149,17 +162,17 @@ impl OpenTransaction {
         Self { child, input }
     }
 
-    fn end(mut self, how: &str) -> String {
-        writeln!(self.input, "{how};").unwrap();
+    fn end(mut self, statement: &str) -> String {
+        writeln!(self.input, "{statement};").unwrap();
         drop(self.input);
         output(self.child)
     }
 }
 
-/// Waits until exactly one PostgreSQL session matches the SQL condition `what`.
-async fn wait_for_session(programs: &Path, socket: &Path, what: &str) {
-    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE {what}");
-    until(what, || async {
+/// Waits until exactly one PostgreSQL session matches the SQL condition `condition`.
+async fn wait_for_session(programs: &Path, socket: &Path, condition: &str) {
+    let count = format!("SELECT count(*) FROM pg_stat_activity WHERE {condition}");
+    until(condition, || async {
         let output = psql(programs, socket).args(["-c", &count]).output().unwrap();
         (output.stdout == b"1\n").then_some(())
     })
@@ -176,7 +189,7 @@ async fn in_postgresql_a_writer_waits_for_one_that_has_not_committed() {
 
     let postgres = with_history();
     // The first time there is no row yet.
-    for (open, late, how, taken) in
+    for (open, late, statement, is_accepted) in
         [(10, 9, "COMMIT", false), (12, 11, "ROLLBACK", true), (20, 21, "COMMIT", true)]
     {
         let first = OpenTransaction::start(&postgres, open).await;
@@ -184,13 +197,15 @@ async fn in_postgresql_a_writer_waits_for_one_that_has_not_committed() {
         let mut second = prepared(&postgres.programs, postgres.socket());
         let second = second.args(["-c", &call]).stdout(Stdio::piped()).spawn().unwrap();
         wait_for_session(&postgres.programs, postgres.socket(), "wait_event_type = 'Lock'").await;
-        assert_eq!(first.end(how), format!("{open}\n"));
+
+        assert_eq!(first.end(statement), format!("{open}\n"));
         assert_eq!(
             output(second),
-            if taken { format!("{late}\n") } else { String::new() },
-            "{late} after {open}, {how}"
+            if is_accepted { format!("{late}\n") } else { String::new() },
+            "{late} after {open}, {statement}"
         );
-        let winner = if taken { late } else { open };
+
+        let winner = if is_accepted { late } else { open };
         assert_eq!(
             postgres.sql("SELECT token, value FROM fenced"),
             format!("{winner}|value-{winner}")

@@ -28,24 +28,25 @@ struct HolderProcess {
 }
 
 impl HolderProcess {
-    fn start(proxy: &Proxy, resources: &RunningResources, guard: WriteCheck) -> Self {
+    fn start(proxy: &Proxy, resources: &RunningResources, write_check: WriteCheck) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "examples::fencing::paused::holder", "--ignored", "--nocapture"]);
         command
             .env("HOLDER_SERVER", proxy.url())
-            .env("HOLDER_CHECKS", (guard == WriteCheck::Token).to_string());
+            .env("HOLDER_CHECKS", (write_check == WriteCheck::Token).to_string());
         command.env(
             "HOLDER_RESOURCES",
             resources.all().map(|resource| resource.to_string()).join("\n"),
         );
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
-        let (said, lines) = channel();
+
+        let (sender, lines) = channel();
         let output = BufReader::new(process.stdout());
         std::thread::spawn(move || {
             let lines = output.lines().map_while(Result::ok);
             lines
                 .filter_map(|line| line.strip_prefix(OUTPUT_PREFIX).map(str::to_owned))
-                .try_for_each(|line| said.send(line))
+                .try_for_each(|line| sender.send(line))
         });
         Self { process, lines }
     }
@@ -69,9 +70,9 @@ impl HolderProcess {
         // Queue the command before the process resumes.
         self.process.stdin().write_all(b"write\n").unwrap();
         self.process.signal(Signal::SIGCONT);
-        let answers = (0..resources).map(|_| self.read_line()).collect();
+        let results = (0..resources).map(|_| self.read_line()).collect();
         assert!(self.process.wait_for_exit().await.success());
-        answers
+        results
     }
 }
 
@@ -81,22 +82,27 @@ impl HolderProcess {
 #[ignore = "the process that the other tests pause"]
 async fn holder() {
     let Ok(server) = env::var("HOLDER_SERVER") else { return };
-    let guard = if env::var("HOLDER_CHECKS").unwrap() == "true" {
+    let write_check = if env::var("HOLDER_CHECKS").unwrap() == "true" {
         WriteCheck::Token
     } else {
         WriteCheck::None
     };
     let resources = env::var("HOLDER_RESOURCES").unwrap();
     let resources: Vec<Resource> = resources.lines().map(|line| line.parse().unwrap()).collect();
+
     let grant = valid_lease(&mut LockServiceClient::connect(server).await.unwrap()).await;
     let token = token(&grant);
     println!("\n{OUTPUT_PREFIX}{token} {}", grant.lock_id);
+
     // The holder has checked its lease and is about to write. The test pauses it here.
     let mut line = String::new();
     io::stdin().read_line(&mut line).unwrap();
     assert_eq!(line, "write\n");
     for resource in resources {
-        println!("{OUTPUT_PREFIX}{:?}", resource.write(guard, &token.to_string(), "first holder"));
+        println!(
+            "{OUTPUT_PREFIX}{:?}",
+            resource.write(write_check, &token.to_string(), "first holder")
+        );
     }
 }
 
@@ -118,14 +124,15 @@ async fn valid_lease(client: &mut LockServiceClient<Channel>) -> Granted {
 
 /// Runs the paused-holder scenario. Returns each resource with its response to the stale write and
 /// its final value.
-async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
-    let (cluster, resources) = (Cluster::start(5), RunningResources::start().await);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+async fn run_scenario(write_check: WriteCheck) -> [(Resource, String, String); 3] {
+    let deployment = Deployment::nodes(5).patient().start().await;
+    let proxy = &deployment.proxy;
+    let resources = RunningResources::start().await;
     let mut client = proxy.client().await;
 
-    let first = HolderProcess::start(&proxy, &resources, guard);
-    let said = first.read_line();
-    let (first_token, first_lock_id) = said.split_once(' ').unwrap();
+    let first = HolderProcess::start(proxy, &resources, write_check);
+    let line = first.read_line();
+    let (first_token, first_lock_id) = line.split_once(' ').unwrap();
     first.pause().await;
 
     // Granted once the lease is over, and no earlier.
@@ -141,6 +148,7 @@ async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
         token(&second)
     );
     assert!(!is_held(&mut client, first_lock_id).await);
+
     for resource in resources.all() {
         // Always make a fenced write first, because it creates the row.
         assert_eq!(
@@ -148,22 +156,23 @@ async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
             AccessResult::Done,
             "{resource}"
         );
-        if guard == WriteCheck::None {
+        if write_check == WriteCheck::None {
             assert_eq!(
-                resource.write(guard, &token(&second).to_string(), "second holder"),
+                resource.write(write_check, &token(&second).to_string(), "second holder"),
                 AccessResult::Done,
                 "{resource}"
             );
         }
-        assert_eq!(resource.value(guard), "second holder", "{resource}");
+        assert_eq!(resource.value(write_check), "second holder", "{resource}");
     }
 
-    let answers = first.resume_and_write(resources.all().len()).await;
+    let results = first.resume_and_write(resources.all().len()).await;
     assert!(is_held(&mut client, &second.lock_id).await, "the second holder has it all the while");
-    let mut answers = answers.into_iter();
+
+    let mut results = results.into_iter();
     resources.all().map(|resource| {
-        let value = resource.value(guard);
-        (resource, answers.next().unwrap(), value)
+        let value = resource.value(write_check);
+        (resource, results.next().unwrap(), value)
     })
 }
 
@@ -174,8 +183,9 @@ async fn the_late_write_of_a_paused_holder_is_refused() {
         return;
     }
 
-    for (resource, answer, value) in run_scenario(WriteCheck::Token).await {
-        assert_eq!((answer.as_str(), value.as_str()), ("Refused", "second holder"), "{resource}");
+    for (resource, result, value) in run_scenario(WriteCheck::Token).await {
+        assert_eq!(result.as_str(), "Refused", "{resource}");
+        assert_eq!(value.as_str(), "second holder", "{resource}");
     }
 }
 
@@ -187,7 +197,8 @@ async fn without_the_check_the_late_write_destroys_the_data_of_the_second_holder
         return;
     }
 
-    for (resource, answer, value) in run_scenario(WriteCheck::None).await {
-        assert_eq!((answer.as_str(), value.as_str()), ("Done", "first holder"), "{resource}");
+    for (resource, result, value) in run_scenario(WriteCheck::None).await {
+        assert_eq!(result.as_str(), "Done", "{resource}");
+        assert_eq!(value.as_str(), "first holder", "{resource}");
     }
 }

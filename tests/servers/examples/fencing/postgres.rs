@@ -37,6 +37,7 @@ impl Postgres {
                 .expect("the user postgres, which Debian's package makes");
             chown(directory.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw())).unwrap();
         }
+
         let data = directory.path().join("data");
         let mut initdb = unprivileged(&programs.join("initdb"), directory.path());
         initdb
@@ -62,6 +63,7 @@ impl Postgres {
         ] {
             command.args(["-c", option]);
         }
+
         let log = File::create(directory.path().join("log")).unwrap();
         let process =
             Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log));
@@ -133,6 +135,7 @@ pub fn psql(programs: &Path, socket: &Path) -> Command {
             "-h",
         ])
         .arg(socket);
+
     // Suppress the notice that the table already exists.
     command.env("PGOPTIONS", "-c client_min_messages=warning").stdin(Stdio::null());
     command
@@ -155,6 +158,7 @@ fn programs() -> Option<PathBuf> {
     let on_path = env::split_paths(&env::var_os("PATH").unwrap())
         .map(|folder| folder.join("initdb"))
         .find(|file| file.exists());
+
     let version = |bin: &PathBuf| {
         bin.parent().and_then(|folder| folder.file_name()?.to_str()?.parse::<u32>().ok())
     };
@@ -165,7 +169,9 @@ fn programs() -> Option<PathBuf> {
             .filter(|bin| bin.join("initdb").exists());
         bins.max_by_key(version)
     };
+
     // Resolve symlinks, because the other programs are next to the real `initdb`.
-    let beside = |initdb: PathBuf| fs::canonicalize(initdb).unwrap().parent().unwrap().to_owned();
-    on_path.map(beside).or_else(debian)
+    let real_directory =
+        |initdb: PathBuf| fs::canonicalize(initdb).unwrap().parent().unwrap().to_owned();
+    on_path.map(real_directory).or_else(debian)
 }

@@ -181,12 +181,12 @@ pub fn prepared(programs: &Path, socket: &Path) -> Command {
 fn run_sql(command: &mut Command) -> (AccessResult, String) {
     let output = command.output().unwrap();
     let rows = String::from_utf8(output.stdout).unwrap();
-    let answer = match (output.status.success(), rows.is_empty()) {
+    let result = match (output.status.success(), rows.is_empty()) {
         (true, false) => AccessResult::Done,
         (true, true) => AccessResult::Refused,
         (false, _) => AccessResult::Error(String::from_utf8_lossy(&output.stderr).into_owned()),
     };
-    (answer, rows.trim_end().to_owned())
+    (result, rows.trim_end().to_owned())
 }
 
 /// Sends an HTTP request and returns the status and body. Each line of `headers` must end in CRLF.
@@ -201,21 +201,23 @@ pub fn http(
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
     );
+
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
 fn parse_http_response((status, body): &(u16, String)) -> (AccessResult, String) {
-    let answer = match status {
+    let result = match status {
         200 | 204 => AccessResult::Done,
         412 => AccessResult::Refused,
         _ => AccessResult::Error(format!("{status}: {body}")),
     };
-    (answer, body.clone())
+    (result, body.clone())
 }
 
 /// One initially empty instance of each resource type.
@@ -232,16 +234,17 @@ impl RunningResources {
         let http = listener.local_addr().unwrap();
         tokio::spawn(async { axum::serve(listener, fenced_http::app().merge(unchecked())).await });
         let resources = Self { redis: Redis::start(&[]), postgres: Postgres::start(), http };
+
         // Create the table up front, because concurrent attempts to create it would conflict.
-        let made =
+        let output =
             prepared(&resources.postgres.programs, resources.postgres.socket()).output().unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         resources
     }
 
     pub fn all(&self) -> [Resource; 3] {
-        let (programs, socket) =
-            (self.postgres.programs.clone(), self.postgres.socket().to_owned());
+        let programs = self.postgres.programs.clone();
+        let socket = self.postgres.socket().to_owned();
         let postgres = Resource::Postgres { programs, socket };
         [Resource::Redis { port: self.redis.port }, postgres, Resource::Http { address: self.http }]
     }

@@ -28,16 +28,18 @@ async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
             (MAX_TOKEN, true),
             (MAX_TOKEN - 1, false),
         ];
+
         let mut value = String::new();
-        for (step, (token, taken)) in steps.into_iter().enumerate() {
+        for (step, (token, is_accepted)) in steps.into_iter().enumerate() {
             let text = format!("write {step}");
-            let answer = resource.write(WriteCheck::Token, &token.to_string(), &text);
+            let result = resource.write(WriteCheck::Token, &token.to_string(), &text);
             assert_eq!(
-                answer,
-                if taken { AccessResult::Done } else { AccessResult::Refused },
+                result,
+                if is_accepted { AccessResult::Done } else { AccessResult::Refused },
                 "{resource}: {token} in step {step}"
             );
-            if taken {
+
+            if is_accepted {
                 value = text;
             }
             assert_eq!(resource.value(WriteCheck::Token), value, "{resource}: after step {step}");
@@ -64,6 +66,7 @@ async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
             AccessResult::Done,
             "{resource}"
         );
+
         assert_eq!(
             resource.read("2"),
             (AccessResult::Done, "first holder".to_owned()),
@@ -74,6 +77,7 @@ async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
             AccessResult::Refused,
             "{resource}"
         );
+
         assert_eq!(
             resource.read("1"),
             (AccessResult::Done, "first holder".to_owned()),
@@ -84,6 +88,7 @@ async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
             AccessResult::Refused,
             "{resource}"
         );
+
         assert_eq!(
             resource.write(WriteCheck::Token, "3", "writer"),
             AccessResult::Done,
@@ -116,11 +121,13 @@ async fn data_written_before_fenced_reads_existed_still_works() {
         .postgres
         .sql("CREATE TABLE fenced (name text PRIMARY KEY, token bigint NOT NULL, value text)");
     resources.postgres.sql(&format!("INSERT INTO fenced VALUES ('{NAME}', 7, 'old')"));
+
     for resource in [redis, postgres] {
         assert_eq!(resource.read("6").0, AccessResult::Refused, "{resource}");
         assert_eq!(resource.read("9"), (AccessResult::Done, "old".to_owned()), "{resource}");
         assert_eq!(resource.read("8"), (AccessResult::Done, "old".to_owned()), "{resource}");
         assert_eq!(resource.read("6").0, AccessResult::Refused, "{resource}");
+
         assert_eq!(
             resource.write(WriteCheck::Token, "8", "late"),
             AccessResult::Refused,
@@ -140,24 +147,27 @@ async fn an_invalid_token_is_an_error_and_changes_nothing() {
     let resources = RunningResources::start().await;
     let numbers = ["0", "-1", "9007199254740992", "99999999999999999999"];
     let texts = ["", "x", "1e3", "1.5", "0x10", "+5", "3, 4", " 7 8"];
-    let [redis, postgres, served] = resources.all();
+    let [redis, postgres, service] = resources.all();
+
     for token in numbers.iter().chain(&texts) {
-        for resource in [&redis, &served] {
-            let answer = resource.write(WriteCheck::Token, token, "x");
-            assert!(answer.is_error(), "{resource}: {token:?}: {answer:?}");
+        for resource in [&redis, &service] {
+            let result = resource.write(WriteCheck::Token, token, "x");
+            assert!(result.is_error(), "{resource}: {token:?}: {result:?}");
             assert!(resource.read(token).0.is_error(), "{resource}: {token:?}");
         }
     }
+
     // Other strings would already fail to parse as a `bigint`.
     for token in numbers.iter().chain(&["NULL"]) {
-        let answer = postgres.write(WriteCheck::Token, token, "x");
-        assert!(answer.is_error(), "{token:?}: {answer:?}");
+        let result = postgres.write(WriteCheck::Token, token, "x");
+        assert!(result.is_error(), "{token:?}: {result:?}");
         assert!(postgres.read(token).0.is_error(), "{token:?}");
     }
+
     assert_eq!(resources.redis.cli(&["EXISTS", NAME]), "0");
     assert_eq!(resources.postgres.sql("SELECT count(*) FROM fenced"), "0");
-    assert_eq!(served.value(WriteCheck::Token), "");
-    assert_eq!(served.write(WriteCheck::Token, "1", "y"), AccessResult::Done, "nothing was seen");
+    assert_eq!(service.value(WriteCheck::Token), "");
+    assert_eq!(service.write(WriteCheck::Token, "1", "y"), AccessResult::Done, "nothing was seen");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -168,24 +178,31 @@ async fn rejections_report_the_reason_and_the_highest_token() {
     }
 
     let resources = RunningResources::start().await;
-    let [redis, _, served] = resources.all();
+    let [redis, _, service] = resources.all();
     let put = |headers: &str| {
         let (status, body) = http(resources.http, "PUT", "/document", headers, "value");
         (status, serde_json::from_str::<Value>(&body).unwrap_or_default())
     };
+
     let (status, body) = put("");
-    assert_eq!((status, &body["error"]), (400, &"missing_token".into()), "{body}");
+    assert_eq!(status, 400, "{body}");
+    assert_eq!(body["error"], "missing_token", "{body}");
+
     let (status, body) = put("Fencing-Token: 33\r\nFencing-Token: 34\r\n");
-    assert_eq!((status, &body["error"]), (400, &"bad_token".into()), "{body}");
+    assert_eq!(status, 400, "{body}");
+    assert_eq!(body["error"], "bad_token", "{body}");
+
     assert_eq!(put("Fencing-Token: 34\r\n").0, 204);
     let (status, body) = put("Fencing-Token: 33\r\n");
-    assert_eq!((status, &body["error"]), (412, &"stale_token".into()), "{body}");
-    assert_eq!((&body["token"], &body["highest"]), (&33.into(), &34.into()), "{body}");
+    assert_eq!(status, 412, "{body}");
+    assert_eq!(body["error"], "stale_token", "{body}");
+    assert_eq!(body["token"], 33, "{body}");
+    assert_eq!(body["highest"], 34, "{body}");
     assert!(
         body["message"].as_str().is_some_and(|text| text.contains("33") && text.contains("34")),
         "{body}"
     );
-    assert_eq!(served.value(WriteCheck::Token), "value");
+    assert_eq!(service.value(WriteCheck::Token), "value");
 
     // The script also returns the highest token without losing precision.
     assert_eq!(redis.write(WriteCheck::Token, &MAX_TOKEN.to_string(), "value"), AccessResult::Done);
