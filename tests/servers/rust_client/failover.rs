@@ -11,7 +11,7 @@ use redlockd::proto::{self, AcquireRequest};
 use tokio::time::Instant;
 
 use super::recording::{RecordedLease, RivalClient, assert_no_violations};
-use super::{LONG, client_of};
+use super::{LONG, client_of, start_two_proxies};
 use crate::faults::random::recorder::HistoryRecorder;
 use crate::support::*;
 
@@ -23,36 +23,29 @@ fn lease_count() -> usize {
 /// Number of leases whose remaining TTL is compared with the nodes in each round.
 const NODE_CHECK_SAMPLES: usize = 20;
 
-async fn start_two_proxies() -> (Cluster, Proxy, Proxy) {
-    let cluster = Cluster::start(3);
-    let first = Proxy::start_all_voting(&cluster, &[]).await;
-    let second = Proxy::start_all_voting(&cluster, &[]).await;
-    (cluster, first, second)
-}
-
 async fn acquire_all(
-    record: &HistoryRecorder,
+    recorder: &HistoryRecorder,
     client: &Client,
     ttl: Duration,
 ) -> Vec<RecordedLease> {
-    let mut taking = tokio::task::JoinSet::new();
+    let mut tasks = tokio::task::JoinSet::new();
     for index in 0..lease_count() {
         // With many concurrent requests, some may have to wait for capacity at the proxy.
         let request = client.lock(format!("orders/{index}")).ttl(ttl).wait(Duration::from_secs(60));
-        let record = record.clone();
-        taking.spawn(async move { RecordedLease::take(&record, "the client", request).await });
+        let recorder = recorder.clone();
+        tasks.spawn(async move { RecordedLease::acquire(&recorder, "the client", request).await });
     }
-    taking.join_all().await.into_iter().map(Result::unwrap).collect()
+    tasks.join_all().await.into_iter().map(Result::unwrap).collect()
 }
 
 /// Lets the rival attempt a sample of the locks and reads their TTLs from the nodes, recording both
 /// for the oracle.
 async fn challenge_leases(cluster: &Cluster, rival: &mut RivalClient, leases: &[RecordedLease]) {
-    for watched in leases.iter().step_by(leases.len().div_ceil(50)) {
-        rival.try_acquire(watched.lease.name()).await;
+    for recorded in leases.iter().step_by(leases.len().div_ceil(50)) {
+        rival.try_acquire(recorded.lease.name()).await;
     }
-    for watched in leases.iter().step_by(leases.len().div_ceil(NODE_CHECK_SAMPLES)) {
-        watched.record_node_expiry(cluster);
+    for recorded in leases.iter().step_by(leases.len().div_ceil(NODE_CHECK_SAMPLES)) {
+        recorded.record_node_expiry(cluster);
     }
     leases.iter().for_each(RecordedLease::record_state);
 }
@@ -65,17 +58,15 @@ async fn assert_leases_move_to(
     rival: &mut RivalClient,
     leases: &[RecordedLease],
 ) {
-    let all = leases.len() as f64;
+    let expected = leases.len() as f64;
     let started = Instant::now();
-    while proxy.metric("redlock_session_leases").await != all {
+    while proxy.metric("redlock_session_leases").await != expected {
         challenge_leases(cluster, rival, leases).await;
-        let lost = leases.iter().filter(|watched| !watched.lease.is_valid()).count();
-        assert!(
-            lost == 0 && started.elapsed() < TEST_TIMEOUT,
-            "after {:?} {lost} are lost",
-            started.elapsed()
-        );
+        let lost = leases.iter().filter(|recorded| !recorded.lease.is_valid()).count();
+        assert_eq!(lost, 0, "leases were lost after {:?}", started.elapsed());
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for the leases to move");
     }
+
     // The client may not have received the last adoption response yet.
     let mut raw = proxy.client().await;
     for RecordedLease { lease, .. } in leases {
@@ -84,6 +75,7 @@ async fn assert_leases_move_to(
             async move { is_held(&mut raw, lease.lock_id().as_str()).await.then_some(()) }
         })
         .await;
+
         let proto::check_response::Outcome::Held(held) =
             check(&mut raw, lease.lock_id().as_str()).await
         else {
@@ -100,10 +92,12 @@ async fn assert_leases_move_to(
 /// Releases all leases and asserts that the rival can then acquire each lock. The oracle checks
 /// that the tokens increase.
 async fn release_and_reacquire(rival: &mut RivalClient, leases: Vec<RecordedLease>) {
-    let names: Vec<String> = leases.iter().map(|watched| watched.lease.name().to_owned()).collect();
-    for watched in leases {
-        watched.release_held().await;
+    let names: Vec<String> =
+        leases.iter().map(|recorded| recorded.lease.name().to_owned()).collect();
+    for recorded in leases {
+        recorded.release_held().await;
     }
+
     for name in &names {
         rival.try_acquire(name).await;
     }
@@ -113,86 +107,93 @@ async fn release_and_reacquire(rival: &mut RivalClient, leases: Vec<RecordedLeas
 #[tokio::test]
 async fn no_lease_is_lost_when_a_proxy_dies() {
     let (cluster, mut first, second) = start_two_proxies().await;
-    let record = HistoryRecorder::new();
+    let recorder = HistoryRecorder::new();
     let client = client_of(&[&first, &second]).await;
-    let mut rival = RivalClient::connect(&record, &second).await;
-    let leases = acquire_all(&record, &client, Duration::from_secs(10)).await;
-    let ends: Vec<Instant> = leases.iter().map(|watched| watched.lease.valid_until()).collect();
+    let mut rival = RivalClient::connect(&recorder, &second).await;
+    let leases = acquire_all(&recorder, &client, Duration::from_secs(10)).await;
+    let expiries: Vec<Instant> =
+        leases.iter().map(|recorded| recorded.lease.valid_until()).collect();
+
     first.process.kill();
     assert_leases_move_to(&cluster, &second, &mut rival, &leases).await;
+
     // Continue past the leases' original expiry.
-    while ends.iter().any(|end| *end >= Instant::now()) {
+    while expiries.iter().any(|expiry| *expiry >= Instant::now()) {
         challenge_leases(&cluster, &mut rival, &leases).await;
-        assert!(leases.iter().all(|watched| watched.lease.is_valid()));
+        assert!(leases.iter().all(|recorded| recorded.lease.is_valid()));
     }
+
     release_and_reacquire(&mut rival, leases).await;
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
-    assert_no_violations(&record, "a proxy dies");
+    assert_no_violations(&recorder, "a proxy dies");
 }
 
 #[tokio::test]
 async fn no_lease_is_lost_when_a_proxy_is_suspended() {
     let (cluster, first, second) = start_two_proxies().await;
-    let record = HistoryRecorder::new();
+    let recorder = HistoryRecorder::new();
     let client = client_of(&[&first, &second]).await;
-    let mut rival = RivalClient::connect(&record, &second).await;
-    let leases = acquire_all(&record, &client, Duration::from_secs(10)).await;
+    let mut rival = RivalClient::connect(&recorder, &second).await;
+    let leases = acquire_all(&recorder, &client, Duration::from_secs(10)).await;
+
     first.process.signal(Signal::SIGSTOP);
     assert_leases_move_to(&cluster, &second, &mut rival, &leases).await;
+
     // Operations that the first proxy resumes must not affect the leases that have moved.
     first.process.signal(Signal::SIGCONT);
-    until("the first proxy to see its session end", || async {
-        (first.metric("redlock_sessions").await == 0.0).then_some(())
-    })
-    .await;
+    first.wait_for_metric("redlock_sessions", 0).await;
     first.idle().await;
     challenge_leases(&cluster, &mut rival, &leases).await;
-    assert!(leases.iter().all(|watched| watched.lease.is_valid()));
+    assert!(leases.iter().all(|recorded| recorded.lease.is_valid()));
+
     release_and_reacquire(&mut rival, leases).await;
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
-    assert_no_violations(&record, "a proxy stops");
+    assert_no_violations(&recorder, "a proxy stops");
 }
 
 #[tokio::test]
 async fn leases_and_waiters_survive_a_proxy_shutdown() {
     let (cluster, mut first, second) = start_two_proxies().await;
-    let record = HistoryRecorder::new();
+    let recorder = HistoryRecorder::new();
     let client = client_of(&[&first, &second]).await;
-    let mut rival = RivalClient::connect(&record, &second).await;
-    let mut leases = acquire_all(&record, &client, LONG).await;
+    let mut rival = RivalClient::connect(&recorder, &second).await;
+    let mut leases = acquire_all(&recorder, &client, LONG).await;
+
     let request = client.lock("orders/0").wait(LONG);
     let waiting = tokio::spawn({
-        let record = record.clone();
-        async move { RecordedLease::take(&record, "the waiter", request).await }
+        let recorder = recorder.clone();
+        async move { RecordedLease::acquire(&recorder, "the waiter", request).await }
     });
-    until("the waiter", || async { (first.metric("redlock_waiters").await == 1.0).then_some(()) })
-        .await;
+    first.wait_for_metric("redlock_waiters", 1).await;
+
     first.process.signal(Signal::SIGTERM);
     assert_leases_move_to(&cluster, &second, &mut rival, &leases).await;
-    until("the waiter", || async { (second.metric("redlock_waiters").await == 1.0).then_some(()) })
-        .await;
+    second.wait_for_metric("redlock_waiters", 1).await;
     assert_eq!(first.process.wait_for_exit().await.code(), Some(0));
-    let wanted = leases.iter().position(|watched| watched.lease.name() == "orders/0").unwrap();
-    leases.swap_remove(wanted).release_held().await;
+
+    let index = leases.iter().position(|recorded| recorded.lease.name() == "orders/0").unwrap();
+    leases.swap_remove(index).release_held().await;
     let next = waiting.await.unwrap().unwrap();
     assert!(next.lease.is_valid());
     next.release_held().await;
+
     release_and_reacquire(&mut rival, leases).await;
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
-    assert_no_violations(&record, "a proxy shuts down");
+    assert_no_violations(&recorder, "a proxy shuts down");
 }
 
 /// The client must wait for the draining proxy's response. A retry at another proxy would find the
 /// lock already released and report it as not held.
 #[tokio::test]
 async fn in_flight_release_at_a_draining_proxy_returns_freed() {
-    let cluster = Cluster::start(3);
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
     let flags = ["--nodes-timeout", "60s", "--drain-timeout", "60s"];
-    let mut first = Proxy::start_all_voting(&cluster, &flags).await;
-    let second = Proxy::start_all_voting(&cluster, &flags).await;
+    let mut first = cluster.proxy().flags(&flags).start().await;
+    let second = cluster.proxy().flags(&flags).start().await;
+
     let client = Client::builder([first.url(), second.url()])
         .open_timeout(LONG)
         .patience(LONG)
@@ -201,6 +202,7 @@ async fn in_flight_release_at_a_draining_proxy_returns_freed() {
         .unwrap();
     let lease = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
     first.idle().await;
+
     cluster.nodes.iter().for_each(Redis::pause);
     let releasing = tokio::spawn(lease.release());
     until("the release on its way to every node", || async {
@@ -208,14 +210,14 @@ async fn in_flight_release_at_a_draining_proxy_returns_freed() {
         nodes.iter().all(|node| node.queued + node.in_flight > 0).then_some(())
     })
     .await;
+
     first.process.signal(Signal::SIGTERM);
-    until("a session at the other proxy", || async {
-        (second.metric("redlock_sessions").await == 1.0).then_some(())
-    })
-    .await;
+    second.wait_for_metric("redlock_sessions", 1).await;
+
     cluster.nodes.iter().for_each(Redis::resume);
     assert_eq!(releasing.await.unwrap(), Ok(Released::Freed));
     assert_eq!(first.process.wait_for_exit().await.code(), Some(0));
+
     let next = client.lock("orders/42").wait(LONG).acquire().await.unwrap();
     assert_eq!(next.release().await, Ok(Released::Freed));
     client.shutdown().await;
@@ -229,15 +231,17 @@ async fn waiter_fails_over_to_another_proxy() {
     let mut raw = second.client().await;
     let held =
         granted(&mut raw, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+
     let waiting = tokio::spawn(client.lock("orders/42").ttl(LONG).wait(Duration::MAX).acquire());
-    until("the waiter", || async { (first.metric("redlock_waiters").await == 1.0).then_some(()) })
-        .await;
+    first.wait_for_metric("redlock_waiters", 1).await;
+
     first.process.kill();
-    until("the waiter", || async { (second.metric("redlock_waiters").await == 1.0).then_some(()) })
-        .await;
+    second.wait_for_metric("redlock_waiters", 1).await;
+
     release(&mut raw, &held.lock_id).await;
     let lease = waiting.await.unwrap().unwrap();
     assert!(lease.token().unwrap().get() > token(&held));
+
     drop(lease);
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
@@ -247,16 +251,18 @@ async fn waiter_fails_over_to_another_proxy() {
 async fn leases_of_a_dead_proxy_are_released_through_another() {
     let (cluster, mut first, second) = start_two_proxies().await;
     let client = client_of(&[&first, &second]).await;
-    let record = HistoryRecorder::new();
-    let leases = acquire_all(&record, &client, LONG).await;
+    let recorder = HistoryRecorder::new();
+    let leases = acquire_all(&recorder, &client, LONG).await;
+
     first.process.kill();
     let releases = leases.into_iter().map(RecordedLease::release);
     for released in futures::future::join_all(releases).await {
         assert!(released.is_ok(), "{released:?}");
     }
+
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
-    assert_no_violations(&record, "releases through another proxy");
+    assert_no_violations(&recorder, "releases through another proxy");
 }
 
 #[tokio::test]
@@ -266,6 +272,7 @@ async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
     let request =
         client.lock("orders/42").ttl(Duration::from_secs(4)).notice(Duration::from_secs(1));
     let lease = request.acquire().await.unwrap();
+
     for proxy in [&first, &second] {
         proxy.process.signal(Signal::SIGSTOP);
     }
@@ -276,10 +283,12 @@ async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
     assert!(
         left == Duration::ZERO || cluster.nodes.iter().all(|node| node.pttl("orders/42").is_some())
     );
+
     for proxy in [&first, &second] {
         proxy.process.signal(Signal::SIGCONT);
     }
     assert!(!lease.is_valid(), "what is lost stays lost");
+
     drop(lease);
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
@@ -288,44 +297,48 @@ async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
 /// Kills two of three proxies in turn while eight workers compete for one lock.
 #[tokio::test]
 async fn mutual_exclusion_holds_while_proxies_are_killed() {
-    let cluster = Cluster::start(3);
-    let mut proxies = [
-        Proxy::start_all_voting(&cluster, &[]).await,
-        Proxy::start_all_voting(&cluster, &[]).await,
-    ];
-    let third = Proxy::start_all_voting(&cluster, &[]).await;
-    let record = HistoryRecorder::new();
-    let turns = Arc::new(AtomicU64::new(0));
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let mut proxies = [cluster.proxy().start().await, cluster.proxy().start().await];
+    let third = cluster.proxy().start().await;
+
+    let recorder = HistoryRecorder::new();
+    let grants = Arc::new(AtomicU64::new(0));
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..8 {
         let mut urls = [proxies[0].url(), proxies[1].url(), third.url()];
         urls.rotate_left(worker % 3);
-        let (record, turns) = (record.clone(), turns.clone());
+        let recorder = recorder.clone();
+        let grants = grants.clone();
         workers.spawn(async move {
             let client = Client::connect(urls).await.unwrap();
-            while turns.load(Ordering::SeqCst) < 300 {
+            while grants.load(Ordering::SeqCst) < 300 {
                 let request = client.lock("orders/42").ttl(Duration::from_secs(3)).wait(LONG);
-                let Ok(watched) =
-                    RecordedLease::take(&record, &format!("worker {worker}"), request).await
+                let Ok(recorded) =
+                    RecordedLease::acquire(&recorder, &format!("worker {worker}"), request).await
                 else {
                     continue;
                 };
+
                 tokio::time::sleep(Duration::from_millis(rand::random_range(0..20))).await;
-                watched.record_state();
-                turns.fetch_add(1, Ordering::SeqCst);
-                assert!(watched.release().await.is_ok());
+                recorded.record_state();
+                grants.fetch_add(1, Ordering::SeqCst);
+                assert!(recorded.release().await.is_ok());
             }
             client.shutdown().await;
         });
     }
+
     for proxy in &mut proxies {
-        let at = turns.load(Ordering::SeqCst);
-        until("some turns", || async { (turns.load(Ordering::SeqCst) >= at + 50).then_some(()) })
-            .await;
+        let before = grants.load(Ordering::SeqCst);
+        until("some turns", || async {
+            (grants.load(Ordering::SeqCst) >= before + 50).then_some(())
+        })
+        .await;
         proxy.process.kill();
     }
     workers.join_all().await;
+
     cluster.wait_for_no_keys().await;
-    let history = assert_no_violations(&record, "one lock, and proxies that die");
+    let history = assert_no_violations(&recorder, "one lock, and proxies that die");
     assert!(history.leases.len() >= 300);
 }

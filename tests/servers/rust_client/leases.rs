@@ -12,8 +12,7 @@ use super::{LONG, client_of};
 use crate::support::*;
 
 async fn start_one_proxy() -> (Cluster, Proxy, Client) {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let client = client_of(&[&proxy]).await;
     (cluster, proxy, client)
 }
@@ -21,23 +20,29 @@ async fn start_one_proxy() -> (Cluster, Proxy, Client) {
 #[tokio::test]
 async fn a_lock_is_taken_renewed_and_released() {
     let (cluster, proxy, client) = start_one_proxy().await;
+
     let sent = Instant::now();
     let lease = client.lock("orders/42").owner("ann").acquire().await.unwrap();
-    let first_end = lease.valid_until();
-    assert!(first_end > Instant::now() && first_end < Instant::now() + Duration::from_secs(10));
-    assert!(first_end <= sent + Duration::from_secs(10));
-    assert!(lease.is_valid() && lease.valid_for() > Duration::ZERO && lease.name() == "orders/42");
+    let first_expiry = lease.valid_until();
+    assert!(first_expiry > Instant::now());
+    assert!(first_expiry < Instant::now() + Duration::from_secs(10));
+    assert!(first_expiry <= sent + Duration::from_secs(10));
+    assert!(lease.is_valid());
+    assert!(lease.valid_for() > Duration::ZERO);
+    assert_eq!(lease.name(), "orders/42");
+
     assert_eq!(format!("{:?}", lease.lock_id()), "LockId(..)");
     assert!(!format!("{lease:?}").contains(&lease.lock_id().as_str()[4..]), "{lease:?}");
     let mut raw = proxy.client().await;
     assert!(is_held(&mut raw, lease.lock_id().as_str()).await);
 
-    let Err(AcquireError::Contended(by)) = client.lock("orders/42").acquire().await else {
+    let Err(AcquireError::Contended(holder)) = client.lock("orders/42").acquire().await else {
         panic!("not contended")
     };
-    assert_eq!(by.owner.as_deref(), Some("ann"));
+    assert_eq!(holder.owner.as_deref(), Some("ann"));
+
     until("a renewal", || async {
-        (lease.valid_until() > first_end + Duration::from_secs(2)).then_some(())
+        (lease.valid_until() > first_expiry + Duration::from_secs(2)).then_some(())
     })
     .await;
     assert!(lease.valid_until() <= Instant::now() + Duration::from_secs(10));
@@ -54,6 +59,7 @@ async fn a_lock_is_taken_renewed_and_released() {
 #[tokio::test]
 async fn invalid_requests_and_addresses_return_errors() {
     let (_cluster, _proxy, client) = start_one_proxy().await;
+
     for request in [
         client.lock("redlockd:x"),
         client.lock("x").ttl(Duration::from_secs(3_000)),
@@ -65,24 +71,26 @@ async fn invalid_requests_and_addresses_return_errors() {
     {
         assert!(matches!(request.acquire().await, Err(AcquireError::Invalid(_))));
     }
-    let nobody = format!("http://127.0.0.1:{}", free_port());
-    let error = Client::connect([nobody.clone()]).await.unwrap_err().to_string();
-    assert_contains(&error, &[&nobody, "refused"]);
-    assert!(
-        Client::connect(["http://"]).await.is_err()
-            && Client::connect(Vec::<String>::new()).await.is_err()
-    );
+
+    let closed_url = format!("http://127.0.0.1:{}", free_port());
+    let error = Client::connect([closed_url.clone()]).await.unwrap_err().to_string();
+    assert_contains(&error, &[&closed_url, "refused"]);
+
+    assert!(Client::connect(["http://"]).await.is_err());
+    assert!(Client::connect(Vec::<String>::new()).await.is_err());
 }
 
 #[tokio::test]
 async fn dropped_leases_are_released_before_shutdown_returns() {
-    let (cluster, proxy, client) = start_one_proxy().await;
+    let (_cluster, proxy, client) = start_one_proxy().await;
     let mut leases = Vec::new();
     for index in 0..50 {
         leases.push(client.lock(format!("orders/{index}")).ttl(LONG).acquire().await.unwrap());
     }
+
     drop(leases);
     client.shutdown().await;
+
     // Shutdown has waited for a quorum to confirm each release.
     let mut raw = proxy.client().await;
     for index in 0..50 {
@@ -92,11 +100,7 @@ async fn dropped_leases_are_released_before_shutdown_returns() {
         )
         .await;
     }
-    until("the end of the session", || async {
-        (proxy.metric("redlock_sessions").await == 0.0).then_some(())
-    })
-    .await;
-    drop(cluster);
+    proxy.wait_for_metric("redlock_sessions", 0).await;
 }
 
 #[tokio::test]
@@ -104,11 +108,10 @@ async fn dropped_request_leaves_no_waiter_or_lock() {
     let (cluster, proxy, client) = start_one_proxy().await;
     let held = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
     let waiting = tokio::spawn(client.lock("orders/42").ttl(LONG).wait(Duration::MAX).acquire());
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
-        .await;
+    proxy.wait_for_metric("redlock_waiters", 1).await;
+
     waiting.abort();
-    until("no waiter", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) })
-        .await;
+    proxy.wait_for_metric("redlock_waiters", 0).await;
     assert_eq!(held.release().await, Ok(Released::Freed));
     cluster.wait_for_no_keys().await;
 
@@ -128,11 +131,14 @@ async fn lease_with_deleted_keys_is_reported_lost_before_expiry() {
     let (cluster, _proxy, client) = start_one_proxy().await;
     let lease = client.lock("orders/42").acquire().await.unwrap();
     let lost = lease.lost();
+
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", "lock:orders/42"])));
     let reported_expiry = lease.valid_until();
     let lost = lost.await;
+
     assert_eq!(lost.reason, LossReason::NotHeld, "{lost}");
-    assert!(!lease.is_valid() && Instant::now() < reported_expiry);
+    assert!(!lease.is_valid());
+    assert!(Instant::now() < reported_expiry);
     assert_eq!(lease.lost().await, lost, "for ever");
     assert_eq!(lease.release().await, Ok(Released::NotHeld));
 }
@@ -149,7 +155,7 @@ impl Drop for DropFlag {
 #[tokio::test]
 async fn work_under_a_lock_is_cancelled_when_the_lease_is_lost() {
     let (cluster, proxy, client) = start_one_proxy().await;
-    let in_a_task = tokio::spawn({
+    let task = tokio::spawn({
         let client = client.clone();
         async move {
             let request = client.lock("orders/42").ttl(LONG);
@@ -158,19 +164,20 @@ async fn work_under_a_lock_is_cancelled_when_the_lease_is_lost() {
                 .await
         }
     });
-    assert!(in_a_task.await.unwrap().unwrap() > Some(0));
+    assert!(task.await.unwrap().unwrap() > Some(0));
     cluster.wait_for_no_keys().await;
 
     let is_dropped = Arc::new(AtomicBool::new(false));
-    let sign = DropFlag(is_dropped.clone());
+    let flag = DropFlag(is_dropped.clone());
     let request = client.lock("orders/42");
     let work = client.with_lock(request, async move |lease| {
-        let _sign = sign;
+        let _flag = flag;
         cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", "lock:orders/42"])));
         let name = lease.name().to_owned();
         std::future::pending::<()>().await;
         name
     });
+
     let error = work.await.unwrap_err();
     assert!(matches!(error, WithLockError::Lost(lost) if lost.reason == LossReason::NotHeld));
     assert!(is_dropped.load(Ordering::SeqCst));
@@ -182,16 +189,22 @@ async fn only_reentrant_requests_share_a_lease() {
     let (cluster, _proxy, client) = start_one_proxy().await;
     let first = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
     assert!(matches!(client.lock("orders/42").acquire().await, Err(AcquireError::Contended(_))));
+
     let second = client.clone().lock("orders/42").reentrant().acquire().await.unwrap();
-    assert_eq!((second.token(), second.lock_id()), (first.token(), first.lock_id()));
+    assert_eq!(second.token(), first.token());
+    assert_eq!(second.lock_id(), first.lock_id());
+
     assert_eq!(first.release().await, Ok(Released::Shared));
-    assert!(second.is_valid() && !cluster.keys_on(&[0, 1, 2]).is_empty());
+    assert!(second.is_valid());
+    assert!(!cluster.keys_on(&[0, 1, 2]).is_empty());
+
     let third = client.lock("orders/42").reentrant().acquire().await.unwrap();
     drop(second);
     assert_eq!(third.release().await, Ok(Released::Freed));
     cluster.wait_for_no_keys().await;
-    let anew = client.lock("orders/42").reentrant().acquire().await.unwrap();
-    assert!(anew.is_valid());
+
+    let fresh = client.lock("orders/42").reentrant().acquire().await.unwrap();
+    assert!(fresh.is_valid());
 }
 
 #[tokio::test]
@@ -203,6 +216,7 @@ async fn an_attached_lease_is_reentered_unless_that_would_weaken_the_request() {
         let lock_id = lease.detach().await.unwrap();
         let attached = client.attach(lock_id.as_str(), client.lock("").ttl(LONG)).await;
         let attached = attached.unwrap().unwrap();
+
         let inner = client.lock(name).reentrant().try_acquire().await.unwrap();
         assert_eq!(inner.map(|inner| inner.token()), (!is_shared).then(|| attached.token()));
     }
@@ -210,10 +224,11 @@ async fn an_attached_lease_is_reentered_unless_that_would_weaken_the_request() {
 
 #[tokio::test]
 async fn lease_without_a_token_requires_best_effort() {
-    let mut cluster = Cluster::start(3).with_counter_server();
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let Deployment { mut cluster, proxy } =
+        Deployment::nodes(3).patient().counter_server().start().await;
     let client = Client::builder([proxy.url()]).connect().await.unwrap();
     cluster.counter_mut().kill();
+
     let impatient = Client::builder([proxy.url()]).patience(Duration::from_secs(2));
     let impatient = impatient.connect().await.unwrap();
     let error = impatient.lock("orders/42").acquire().await.unwrap_err();
@@ -221,6 +236,7 @@ async fn lease_without_a_token_requires_best_effort() {
         matches!(&error, AcquireError::Unavailable { message, .. } if message.contains("token")),
         "{error}"
     );
+
     let lease = client.lock("orders/42").best_effort_token().wait(LONG).acquire().await.unwrap();
     assert_eq!(lease.token(), None);
 }
@@ -229,9 +245,11 @@ async fn lease_without_a_token_requires_best_effort() {
 async fn unrenewable_lease_is_reported_at_risk_and_then_lost() {
     let (mut cluster, _proxy, client) = start_one_proxy().await;
     let lease = client.lock("orders/42").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+
     cluster.nodes.truncate(1);
     let risk = lease.at_risk().await;
     assert!(!risk.is_empty());
+
     let lost = lease.lost().await;
     assert_eq!(lost.reason, LossReason::NotRenewed, "{lost}");
     assert_contains(&lost.detail, &["nodes"]);
@@ -247,16 +265,14 @@ async fn shutdown_notifies_holders_without_releasing_their_leases() {
     })
     .await;
     let waiting = tokio::spawn(client.lock("orders/42").wait(Duration::MAX).acquire());
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
-        .await;
+    proxy.wait_for_metric("redlock_waiters", 1).await;
+
     client.clone().shutdown().await;
     assert_eq!(lease.lost().await.reason, LossReason::Closed);
     assert_eq!(waiting.await.unwrap().unwrap_err(), AcquireError::Closed);
     assert_eq!(client.lock("x").acquire().await.unwrap_err(), AcquireError::Closed);
-    until("the end of the session", || async {
-        (proxy.metric("redlock_sessions").await == 0.0).then_some(())
-    })
-    .await;
+
+    proxy.wait_for_metric("redlock_sessions", 0).await;
     proxy.idle().await;
     assert_eq!(cluster.keys_on(&[0, 1, 2]).len(), 3);
     assert!(is_held(&mut proxy.client().await, lease.lock_id().as_str()).await);
@@ -266,8 +282,9 @@ async fn shutdown_notifies_holders_without_releasing_their_leases() {
 /// all leases.
 #[tokio::test]
 async fn dropping_the_runtime_releases_nothing() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+
     for _ in 0..10 {
         let url = proxy.url();
         let lease = tokio::task::spawn_blocking(|| {
@@ -282,33 +299,34 @@ async fn dropping_the_runtime_releases_nothing() {
             })
         });
         let lease = lease.await.unwrap();
-        until("the end of the session", || async {
-            (proxy.metric("redlock_sessions").await == 0.0).then_some(())
-        })
-        .await;
+
+        proxy.wait_for_metric("redlock_sessions", 0).await;
         proxy.idle().await;
+
         let mut raw = proxy.client().await;
-        assert!(lease.is_valid() && is_held(&mut raw, lease.lock_id().as_str()).await);
+        assert!(lease.is_valid());
+        assert!(is_held(&mut raw, lease.lock_id().as_str()).await);
         release(&mut raw, lease.lock_id().as_str()).await;
     }
 }
 
 #[tokio::test]
 async fn requests_beyond_max_calls_are_queued() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let client = Client::builder([proxy.url()]).max_calls(2).max_leases(3).connect().await.unwrap();
     let held = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
+
     let mut waiting = Vec::new();
     for _ in 0..4 {
         waiting.push(tokio::spawn(client.lock("orders/42").ttl(LONG).wait(LONG).acquire()));
     }
-    until("two waiters", || async { (proxy.metric("redlock_waiters").await == 2.0).then_some(()) })
-        .await;
+    proxy.wait_for_metric("redlock_waiters", 2).await;
+
     assert_eq!(held.release().await, Ok(Released::Freed));
     for waiter in waiting {
         drop(waiter.await.unwrap().unwrap());
     }
+
     client.shutdown().await;
     cluster.wait_for_no_keys().await;
 }

@@ -6,19 +6,12 @@ use nix::sys::signal::Signal;
 use redlockd::client::{AcquireError, Client, Lease, Released};
 use redlockd::proto::{AcquireRequest, LockMode};
 
-use super::{LONG, client_of};
+use super::{LONG, client_of, start_two_proxies};
 use crate::support::*;
 
-async fn start_two_proxies() -> (Cluster, Proxy, Proxy) {
-    let cluster = Cluster::start(3);
-    let first = Proxy::start_all_voting(&cluster, &[]).await;
-    let second = Proxy::start_all_voting(&cluster, &[]).await;
-    (cluster, first, second)
-}
-
 async fn assert_contended(client: &Client, name: &str) {
-    let answer = client.lock(name).acquire().await;
-    assert!(matches!(answer, Err(AcquireError::Contended(_))), "{name}: {answer:?}");
+    let result = client.lock(name).acquire().await;
+    assert!(matches!(result, Err(AcquireError::Contended(_))), "{name}: {result:?}");
 }
 
 #[tokio::test]
@@ -26,6 +19,7 @@ async fn leases_of_every_lock_type_fail_over() {
     let (cluster, first, second) = start_two_proxies().await;
     let client = client_of(&[&first, &second]).await;
     let rival = client_of(&[&second]).await;
+
     let ttl = Duration::from_secs(5);
     let lock = |name: &str| client.lock(name).ttl(ttl);
     let leases: Vec<Lease> = vec![
@@ -36,25 +30,26 @@ async fn leases_of_every_lock_type_fail_over() {
         lock("opened").acquire().await.unwrap(),
     ];
     leases[4].let_others_in().await.unwrap();
-    let before: Vec<_> = leases.iter().map(Lease::token).collect();
+    let tokens: Vec<_> = leases.iter().map(Lease::token).collect();
+
     first.process.signal(Signal::SIGKILL);
-    until("all leases at the other proxy", || async {
-        (second.metric("redlock_session_leases").await == leases.len() as f64).then_some(())
-    })
-    .await;
+    second.wait_for_metric("redlock_session_leases", leases.len().try_into().unwrap()).await;
+
     // Continue for longer than the TTL, so that the leases must be renewed.
-    let moved = tokio::time::Instant::now();
-    while moved.elapsed() < ttl + Duration::from_secs(1) {
+    let moved_at = tokio::time::Instant::now();
+    while moved_at.elapsed() < ttl + Duration::from_secs(1) {
         assert!(leases.iter().all(Lease::is_valid));
-        for taken in ["read", "a", "b", "c", "//w/eu/7", "//w", "opened"] {
-            assert_contended(&rival, taken).await;
+        for name in ["read", "a", "b", "c", "//w/eu/7", "//w", "opened"] {
+            assert_contended(&rival, name).await;
         }
     }
+
     for name in ["read", "opened"] {
-        let beside = rival.lock(name).shared().acquire().await.unwrap();
-        assert_eq!(beside.release().await, Ok(Released::Freed), "{name}");
+        let shared = rival.lock(name).shared().acquire().await.unwrap();
+        assert_eq!(shared.release().await, Ok(Released::Freed), "{name}");
     }
-    assert_eq!(leases.iter().map(Lease::token).collect::<Vec<_>>(), before);
+
+    assert_eq!(leases.iter().map(Lease::token).collect::<Vec<_>>(), tokens);
     for lease in leases {
         let name = lease.name().to_owned();
         assert_eq!(lease.release().await, Ok(Released::Freed), "{name}");
@@ -67,11 +62,14 @@ async fn reentrant_acquire_requires_the_same_set_of_names() {
     let (_cluster, first, _second) = start_two_proxies().await;
     let client = client_of(&[&first]).await;
     let both = client.lock("a").and("b").ttl(LONG).reentrant().acquire().await.unwrap();
+
     let again = client.lock("a").and("b").reentrant().acquire().await.unwrap();
     assert_eq!(again.token(), both.token());
+
     let Err(AcquireError::Contended(_)) = client.lock("a").reentrant().acquire().await else {
-        panic!("it has more than that")
+        panic!("the lease covers more names than the request")
     };
+
     drop((both, again));
     assert!(client.lock("a").wait(LONG).acquire().await.is_ok());
 }
@@ -81,39 +79,47 @@ async fn a_reentered_lease_is_downgraded_once_no_guard_may_write() {
     let (_cluster, first, _second) = start_two_proxies().await;
     let client = client_of(&[&first]).await;
     let enter = async || client.lock("a").ttl(LONG).reentrant().acquire().await.unwrap();
-    let (outer, inner, ended) = (enter().await, enter().await, enter().await);
+    let outer = enter().await;
+    let inner = enter().await;
+    let ended = enter().await;
+
     ended.downgrade().await.unwrap();
     drop(ended);
     for _ in 0..2 {
         inner.downgrade().await.unwrap();
         assert!(client.lock("a").shared().try_acquire().await.unwrap().is_none());
     }
+
     outer.downgrade().await.unwrap();
     assert!(client.lock("a").reentrant().try_acquire().await.unwrap().is_none());
-    until("a reader to get the lock", || async {
+    let reader = until("a reader to get the lock", || async {
         client.lock("a").shared().try_acquire().await.unwrap()
     })
-    .await
-    .release()
-    .await
-    .unwrap();
+    .await;
+    reader.release().await.unwrap();
 }
 
 /// A lock held through a proxy of one version must exclude clients of the other version.
 #[tokio::test]
 #[ignore = "make prove-upgrade builds the earlier version"]
 async fn old_proxies_respect_new_lock_types() {
-    let old = old_version::program();
-    let cluster = Cluster::start(3);
-    let [old, new] =
-        [Proxy::start_version(&old, &cluster).await, Proxy::start(&cluster, &[]).await];
-    for proxy in [&old, &new] {
-        proxy.ready().await;
-    }
-    let (mut before, mut client) = (old.client().await, new.client().await);
+    // The old version writes the first membership records, as in a real upgrade.
+    let cluster = Deployment::nodes(3).patient().named_nodes().without_bootstrap();
+    let old = cluster
+        .proxy()
+        .program(&old_version::program())
+        .flags(&BOOTSTRAP_NOW)
+        .flags(&["--fencing-counter", "quorum"])
+        .spawn()
+        .await;
+    old.ready().await;
+    let new = cluster.proxy().start().await;
+
+    let mut old_client = old.client().await;
+    let mut new_client = new.client().await;
     let long = |name: &str| AcquireRequest { ttl: seconds(200), ..request_for(name) };
     let mode = |mode: LockMode| mode.into();
-    let kinds = [
+    let requests = [
         ("a", long("a")),
         ("a", AcquireRequest { mode: mode(LockMode::Shared), ..long("a") }),
         ("a", AcquireRequest { slots: 1, ..long("a") }),
@@ -128,21 +134,24 @@ async fn old_proxies_respect_new_lock_types() {
         ("//a", AcquireRequest { mode: mode(LockMode::All), subtree: true, ..long("//a") }),
         ("//a/b", long("//a/b")),
     ];
-    for (name, kind) in kinds {
-        let lease = granted(&mut client, kind.clone()).await;
-        contended(&mut before, long(name)).await;
-        release(&mut client, &lease.lock_id).await;
-        let lease = granted(&mut before, long(name)).await;
-        contended(&mut client, kind.clone()).await;
+
+    for (name, request) in requests {
+        let lease = granted(&mut new_client, request.clone()).await;
+        contended(&mut old_client, long(name)).await;
+        release(&mut new_client, &lease.lock_id).await;
+
+        let lease = granted(&mut old_client, long(name)).await;
+        contended(&mut new_client, request.clone()).await;
         // An exclusive lease is valid at proxies of both versions.
-        assert!(is_held(&mut client, &lease.lock_id).await, "{kind:?}");
-        release(&mut client, &lease.lock_id).await;
+        assert!(is_held(&mut new_client, &lease.lock_id).await, "{request:?}");
+        release(&mut new_client, &lease.lock_id).await;
         // Otherwise the granting proxy would briefly report the lock as held from its cache.
-        release(&mut before, &lease.lock_id).await;
+        release(&mut old_client, &lease.lock_id).await;
     }
+
     if old_version::is_first() {
         let refused =
-            before.acquire(AcquireRequest { mode: mode(LockMode::All), ..long("a") }).await;
+            old_client.acquire(AcquireRequest { mode: mode(LockMode::All), ..long("a") }).await;
         assert_eq!(
             refused.unwrap_err().code(),
             tonic::Code::InvalidArgument,

@@ -10,11 +10,18 @@ mod resume;
 
 use std::time::Duration;
 
-use crate::support::Proxy;
 use redlockd::client::Client;
+
+use crate::support::{Cluster, Deployment, Proxy};
 
 /// A TTL or wait time that no test reaches.
 const LONG: Duration = Duration::from_secs(240);
+
+async fn start_two_proxies() -> (Cluster, Proxy, Proxy) {
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let second = cluster.proxy().start().await;
+    (cluster, proxy, second)
+}
 
 async fn client_of(proxies: &[&Proxy]) -> Client {
     Client::connect(proxies.iter().map(|proxy| proxy.url())).await.unwrap()

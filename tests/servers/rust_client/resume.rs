@@ -41,8 +41,7 @@ async fn patient_client(urls: &[String]) -> Client {
 
 #[tokio::test]
 async fn a_refused_acquire_changes_no_lock_id() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let gate = FaultGate::in_front_of(proxy.grpc.port()).await;
     let client = patient_client(&[url_of(&gate)]).await;
 
@@ -56,7 +55,8 @@ async fn a_refused_acquire_changes_no_lock_id() {
     until("a renewal", || async { (leases[0].valid_until() > granted_until).then_some(()) }).await;
 
     for (lease, id) in leases.iter().zip(&ids) {
-        assert!(lease.is_valid() && lease.lock_id() == *id, "{}", lease.name());
+        assert!(lease.is_valid(), "{}", lease.name());
+        assert_eq!(lease.lock_id(), *id, "{}", lease.name());
     }
     let mut raw = proxy.client().await;
     assert!(is_held(&mut raw, ids[0].as_str()).await);
@@ -65,8 +65,7 @@ async fn a_refused_acquire_changes_no_lock_id() {
 
 #[tokio::test]
 async fn the_current_proxy_is_tried_while_the_other_is_down() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let own = FaultGate::in_front_of(proxy.grpc.port()).await;
     let other = FaultGate::in_front_of(proxy.grpc.port()).await;
     other.refuse();
@@ -84,8 +83,7 @@ async fn the_current_proxy_is_tried_while_the_other_is_down() {
 
 #[tokio::test]
 async fn new_connections_that_time_out_do_not_take_over_the_session() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let gate = FaultGate::in_front_of(proxy.grpc.port()).await;
     let builder = Client::builder([url_of(&gate)]).open_timeout(Duration::from_millis(500));
     let client = builder.wait_for_proxy(LONG).connect().await.unwrap();
@@ -101,8 +99,7 @@ async fn new_connections_that_time_out_do_not_take_over_the_session() {
 
 #[tokio::test]
 async fn a_detached_lease_is_not_resumed() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let client = client_of(&[&proxy]).await;
     let kept = client.lock("kept").ttl(LONG).acquire().await.unwrap();
     let detached = client.lock("detached").ttl(Duration::from_secs(3)).acquire().await.unwrap();
