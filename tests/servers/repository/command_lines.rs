@@ -13,15 +13,17 @@ pub struct CommandLine {
 
 /// Returns the command lines in the code blocks and the inline code of `markdown`.
 ///
-/// Where a shell would not run `redlockd`, such as after an unknown wrapper, it counts only if one of
-/// `subcommands` follows.
+/// Where a shell would not run `redlockd`, such as after an unknown wrapper, it counts only if one
+/// of `subcommands` follows.
 pub fn find(markdown: &str, subcommands: &[&str]) -> Vec<CommandLine> {
     let mut found = Vec::new();
     for (code, is_inline) in code_lines(markdown) {
-        let (mut chars, mut commands) = (code.chars().peekable(), Vec::new());
+        let mut chars = code.chars().peekable();
+        let mut commands = Vec::new();
         while chars.peek().is_some() {
             split_commands(&mut chars, &mut commands);
         }
+
         for words in commands {
             let starts = (0..words.len()).filter(|at| starts_at(&words, *at, subcommands));
             found.extend(starts.map(|at| CommandLine { words: words[at..].to_vec(), is_inline }));
@@ -36,6 +38,7 @@ fn code_lines(markdown: &str) -> Vec<(String, bool)> {
     for prose in markdown.split("```").step_by(2).flat_map(|prose| prose.split("\n\n")) {
         found.extend(prose.split('`').skip(1).step_by(2).map(|span| (span.to_owned(), true)));
     }
+
     for block in markdown.split("```").skip(1).step_by(2) {
         let (language, body) = block.split_once('\n').unwrap_or_default();
         let body = body.replace("\\\n", " ");
@@ -54,6 +57,7 @@ fn starts_at(words: &[String], at: usize, subcommands: &[&str]) -> bool {
         word.contains('=') || ["$", "sudo", "exec"].contains(&word.as_str()) || is_cron_field(word)
     };
     let is_run = before.iter().all(is_prefix) || before.last().is_some_and(|word| word == "--");
+
     // This excludes `redlockd 0.1.0` and `redlockd COMMAND`.
     let is_name = first.chars().all(|c| c.is_ascii_lowercase() || c == '-');
     program.rsplit('/').next() == Some("redlockd")
@@ -61,10 +65,12 @@ fn starts_at(words: &[String], at: usize, subcommands: &[&str]) -> bool {
         && (subcommands.contains(&first.as_str()) || (is_run && is_name))
 }
 
-/// Splits shell code into commands and their words, without quotes, redirections and comments. Stops
-/// after an unmatched `)`.
+/// Splits shell code into commands and their words, without quotes, redirections and comments.
+/// Stops after an unmatched `)`.
 fn split_commands(chars: &mut Peekable<Chars<'_>>, commands: &mut Vec<Vec<String>>) {
-    let (mut command, mut quote) = (PartialCommand::default(), None);
+    let mut command = PartialCommand::default();
+    let mut quote = None;
+
     while let Some(c) = chars.next() {
         match c {
             _ if quote == Some(c) => quote = None,
@@ -92,6 +98,7 @@ fn split_commands(chars: &mut Peekable<Chars<'_>>, commands: &mut Vec<Vec<String
             _ => command.word().push(c),
         }
     }
+
     commands.push(command.into_words());
 }
 

@@ -83,7 +83,9 @@ fn key_rows(printed: &str) -> Vec<String> {
 
 #[test]
 fn the_documents_list_every_metric_and_no_other() {
-    let (readme, page) = (read("README.md"), read("docs/metrics.md"));
+    let readme = read("README.md");
+    let page = read("docs/metrics.md");
+
     for (name, _, help) in redlockd_cluster::metrics::CATALOGUE {
         let row = page.lines().find(|line| line.starts_with(&format!("| `{name}")));
         let row = row.unwrap_or_else(|| panic!("docs/metrics.md does not list {name}"));
@@ -92,6 +94,7 @@ fn the_documents_list_every_metric_and_no_other() {
             "docs/metrics.md describes {name} differently from its help text: {row}"
         );
     }
+
     for word in [readme, page]
         .concat()
         .split(|c: char| !c.is_alphanumeric() && c != '_')
@@ -106,8 +109,9 @@ fn the_documents_list_every_metric_and_no_other() {
 #[test]
 fn the_alerts_use_only_metrics_and_labels_that_exist() {
     use redlockd_cluster::metrics::{CATALOGUE, MetricKind};
+
     let alerts = read("deploy/prometheus/alerts.yml");
-    let mut named = 0;
+    let mut metrics = 0;
     for word in alerts
         .split(|c: char| !c.is_alphanumeric() && c != '_')
         .filter(|word| word.starts_with("redlock_"))
@@ -120,12 +124,13 @@ fn the_alerts_use_only_metrics_and_labels_that_exist() {
             }
         });
         assert!(known, "the alerts name {word}, which does not exist");
-        named += 1;
+        metrics += 1;
     }
+
     let code = ["mod.rs", "labels.rs", "node.rs"]
         .map(|name| code(&root().join("crates/cluster/src/metrics").join(name)))
         .concat();
-    let mut matched = 0;
+    let mut label_values = 0;
     let quoted: Vec<&str> = alerts.split('"').collect();
     for pair in quoted.windows(2) {
         let before = pair[0].trim_end_matches(['=', '!', '~']);
@@ -133,17 +138,17 @@ fn the_alerts_use_only_metrics_and_labels_that_exist() {
         if before == pair[0] || before.ends_with("job") {
             continue;
         }
+
         for value in pair[1].split('|') {
-            let wanted =
+            let expected =
                 if before.ends_with(",le") { format!(" {value},") } else { format!("\"{value}\"") };
-            assert!(code.contains(&wanted), "the alerts look for {value:?}, which no metric has");
-            matched += 1;
+            assert!(code.contains(&expected), "the alerts look for {value:?}, which no metric has");
+            label_values += 1;
         }
     }
-    assert!(
-        named > 20 && matched > 10,
-        "the test checked too little: {named} metrics, {matched} values of labels"
-    );
+
+    assert!(metrics > 20, "the test checked too little: {metrics} metrics");
+    assert!(label_values > 10, "the test checked too little: {label_values} label values");
 }
 
 fn first_word(text: &str) -> &str {
@@ -152,22 +157,26 @@ fn first_word(text: &str) -> &str {
 
 #[test]
 fn every_alert_is_tested_and_documented() {
-    let (alerts, page) = (read("deploy/prometheus/alerts.yml"), read("docs/metrics.md"));
+    let alerts = read("deploy/prometheus/alerts.yml");
+    let page = read("docs/metrics.md");
     let rules: Vec<&str> = alerts.split("- alert: ").skip(1).collect();
     let tests = read("deploy/prometheus/alerts_test.yml");
     let cases: Vec<&str> = tests.split("alertname: ").skip(1).collect();
+
     for rule in &rules {
         let name = first_word(rule);
-        for (what, sign) in [("fires", "exp_labels:"), ("does not fire", "exp_alerts: []")] {
-            let tested = cases.iter().any(|case| first_word(case) == name && case.contains(sign));
+        for (what, marker) in [("fires", "exp_labels:"), ("does not fire", "exp_alerts: []")] {
+            let tested = cases.iter().any(|case| first_word(case) == name && case.contains(marker));
             assert!(tested, "there is no test in which {name} {what}");
         }
+
         let severity = rule.split("severity: ").nth(1).map(first_word).unwrap_or_default();
         assert!(
             page.contains(&format!("| `{name}` | {severity} |")),
             "docs/metrics.md does not list {name} as {severity}"
         );
     }
+
     for case in &cases {
         let name = first_word(case);
         assert!(
@@ -175,6 +184,7 @@ fn every_alert_is_tested_and_documented() {
             "there is a test of {name}, which does not exist"
         );
     }
+
     assert_eq!(
         page.matches("| `Redlock").count(),
         rules.len(),
@@ -212,7 +222,9 @@ fn anchors(text: &str) -> Vec<String> {
 
 #[test]
 fn links_between_documents_resolve() {
-    let (mut links, mut headings) = (0, 0);
+    let mut links = 0;
+    let mut headings = 0;
+
     for document in documents(&root()) {
         let text = fs::read_to_string(&document).unwrap();
         // Every second part is a code block, in which `](` can be a generic call.
@@ -222,6 +234,7 @@ fn links_between_documents_resolve() {
             if file.contains("://") {
                 continue;
             }
+
             let path = if file.is_empty() {
                 document.clone()
             } else {
@@ -233,6 +246,7 @@ fn links_between_documents_resolve() {
                 document.display()
             );
             links += 1;
+
             if !heading.is_empty() {
                 let known = anchors(&fs::read_to_string(path).unwrap());
                 assert!(
@@ -244,18 +258,22 @@ fn links_between_documents_resolve() {
             }
         }
     }
-    assert!(links > 20 && headings > 3, "the test checked too little: {links}, {headings}");
+
+    assert!(links > 20, "the test checked too little: {links} links");
+    assert!(headings > 3, "the test checked too little: {headings} headings");
 }
 
 #[test]
 fn every_command_is_documented() {
-    let (page, cli) = (read("docs/commands.md"), redlockd::commands::args::command_line());
+    let page = read("docs/commands.md");
+    let cli = redlockd::commands::args::command_line();
     let commands: Vec<&str> = cli
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
         .map(|command| command.get_name())
         .collect();
     assert!(commands.len() >= 7, "{commands:?}");
+
     for command in commands {
         assert!(
             page.contains(&format!("`{command}")),
@@ -285,6 +303,7 @@ fn parse_error(line: &CommandLine) -> Option<String> {
     let has_placeholder = line.words.iter().any(is_placeholder);
     let parser = adapt_parser(redlockd::commands::args::command_line(), has_placeholder);
     let error = parser.try_get_matches_from(&line.words).err()?;
+
     let lacks_value =
         error.get(ContextKind::InvalidValue) == Some(&ContextValue::String(String::new()));
     let is_accepted = match error.kind() {
@@ -295,6 +314,7 @@ fn parse_error(line: &CommandLine) -> Option<String> {
         ErrorKind::InvalidValue => line.is_inline && lacks_value,
         _ => false,
     };
+
     let message = error.to_string();
     (!is_accepted).then(|| message.split("\n\n").next().unwrap().to_owned())
 }
@@ -319,7 +339,9 @@ fn the_parser_accepts_every_documented_command_line() {
         assert_eq!(lines.iter().filter_map(parse_error).count(), 1, "{wrong}");
     }
 
-    let (mut inline, mut in_blocks, mut errors) = (0, 0, Vec::new());
+    let mut inline = 0;
+    let mut in_blocks = 0;
+    let mut errors = Vec::new();
     for document in documents(&root()) {
         for line in command_lines::find(&fs::read_to_string(&document).unwrap(), &subcommands) {
             *if line.is_inline { &mut inline } else { &mut in_blocks } += 1;
@@ -328,8 +350,10 @@ fn the_parser_accepts_every_documented_command_line() {
             }
         }
     }
+
     assert!(errors.is_empty(), "the parser rejects these command lines:\n{}", errors.join("\n"));
-    assert!(inline > 100 && in_blocks > 50, "the test checked too little: {inline}, {in_blocks}");
+    assert!(inline > 100, "the test checked too little: {inline} inline");
+    assert!(in_blocks > 50, "the test checked too little: {in_blocks} in blocks");
 }
 
 #[test]

@@ -20,11 +20,13 @@ fn function_names_are_unique() {
         .filter(is_in_batch_script)
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
+
     let lines = || texts.iter().flat_map(|text| text.lines());
-    let own: Vec<&str> = lines()
+    let functions: Vec<&str> = lines()
         .filter_map(|line| line.strip_prefix("local function ")?.split('(').next())
         .collect();
-    for function in &own {
+
+    for function in &functions {
         let defines = |line: &&str| {
             let names = line
                 .strip_prefix("local function ")
@@ -41,5 +43,6 @@ fn function_names_are_unique() {
         };
         assert_eq!(lines().filter(defines).count(), 1, "{function} is defined more than once");
     }
-    assert!(own.len() > 5, "the test checked too little: {own:?}");
+
+    assert!(functions.len() > 5, "the test checked too little: {functions:?}");
 }

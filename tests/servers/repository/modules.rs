@@ -82,48 +82,54 @@ fn modules_use_only_their_allowed_dependencies() {
         ("crates/cluster/src", CLUSTER_RULES),
         ("crates/engine/src", ENGINE_RULES),
     ] {
-        let (directory, mut checked) = (root().join(directory), 0);
+        let directory = root().join(directory);
+        let mut checked = 0;
         for file in sources(&directory) {
             let top = file.strip_prefix(&directory).unwrap().iter().next().unwrap();
-            let own = top.to_str().unwrap().trim_end_matches(".rs");
-            if ["lib", "main", "compat"].contains(&own) {
+            let module = top.to_str().unwrap().trim_end_matches(".rs");
+            if ["lib", "main", "compat"].contains(&module) {
                 continue;
             }
+
             let (_, allowed) = rules
                 .iter()
-                .find(|(name, _)| *name == own)
-                .unwrap_or_else(|| panic!("no rule for {own}"));
+                .find(|(name, _)| *name == module)
+                .unwrap_or_else(|| panic!("no rule for {module}"));
             let code = code(&file)
                 .replace("pub use crate::compat::aliases", "")
                 .replace("crate::compat::log_targets", "");
-            for used in imported_names(&code, "crate::").into_iter().filter(|used| *used != own) {
+            for used in imported_names(&code, "crate::").into_iter().filter(|used| *used != module)
+            {
                 assert!(allowed.contains(&used), "{} uses crate::{used}", file.display());
                 checked += 1;
             }
         }
+
         assert!(checked > 20, "the test checked too little: {checked}");
     }
 }
 
 /// Returns the first path segment after each `prefix` in `code`, including those in `{..}` lists.
 fn imported_names<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
-    let word =
+    let word_length =
         |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
+
     let mut found = Vec::new();
     for (from, _) in code.match_indices(prefix).filter(|(from, _)| !code[..*from].ends_with(prefix))
     {
         let used = &code[from + prefix.len()..];
         let Some(list) = used.strip_prefix('{') else {
-            found.push(&used[..word(used)]);
+            found.push(&used[..word_length(used)]);
             continue;
         };
+
         let mut depth = 0;
         let parts = list.split_inclusive(|c| {
             depth += i32::from(c == '{') - i32::from(c == '}');
             depth < 0 || (c == ',' && depth == 0)
         });
         for part in parts.map(str::trim_start) {
-            found.push(&part[..word(part)]);
+            found.push(&part[..word_length(part)]);
             if part.ends_with('}') && part.matches('}').count() > part.matches('{').count() {
                 break;
             }
@@ -145,26 +151,22 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for file in all.iter().filter(|file| file.starts_with(directory)) {
         let inside = file.strip_prefix(directory).unwrap();
-        let own = inside
-            .components()
-            .next()
-            .unwrap()
-            .as_os_str()
-            .to_str()
-            .unwrap()
-            .trim_end_matches(".rs")
-            .to_owned();
-        if ["mod", "lib"].contains(&own.as_str()) {
+        let top = inside.iter().next().unwrap();
+        let module = top.to_str().unwrap().trim_end_matches(".rs").to_owned();
+        if ["mod", "lib"].contains(&module.as_str()) {
             continue;
         }
+
         let code = code(file);
         // In these files, `super` is the module in `directory`.
-        let is_child = inside.components().count() == 1 || inside == Path::new(&own).join("mod.rs");
+        let is_child =
+            inside.components().count() == 1 || inside == Path::new(&module).join("mod.rs");
         let relative = if is_child { imported_names(&code, "super::") } else { Vec::new() };
         let used = relative.into_iter().chain(imported_names(&code, &path)).map(str::to_owned);
-        match found.iter_mut().find(|(name, _)| *name == own) {
+
+        match found.iter_mut().find(|(name, _)| *name == module) {
             Some((_, all)) => all.extend(used),
-            None => found.push((own, used.collect())),
+            None => found.push((module, used.collect())),
         }
     }
     found
@@ -173,28 +175,34 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
 #[test]
 fn sibling_modules_have_no_import_cycle() {
     let all = library();
-    let mut seen = 0;
+    let mut rounds = 0;
     // The test above covers the top level of these crates, whose aliases form cycles with `compat`.
     let with_aliases = ["src/lib.rs", "crates/api/src/lib.rs"].map(|file| root().join(file));
     let is_parent = |file: &&PathBuf| {
         file.ends_with("mod.rs") || (file.ends_with("lib.rs") && !with_aliases.contains(file))
     };
+
     for directory in all.iter().filter(is_parent).map(|file| file.parent().unwrap()) {
-        let mut left = siblings(directory, &all);
+        let mut remaining = siblings(directory, &all);
         // Repeatedly remove the modules that import none of the remaining ones.
         loop {
-            let names: Vec<String> = left.iter().map(|(name, _)| name.clone()).collect();
-            left.retain(|(name, used)| {
+            let names: Vec<String> = remaining.iter().map(|(name, _)| name.clone()).collect();
+            remaining.retain(|(name, used)| {
                 used.iter().any(|used| used != name && names.contains(used))
             });
-            if left.len() == names.len() {
+            if remaining.len() == names.len() {
                 break;
             }
-            seen += 1;
+            rounds += 1;
         }
-        assert!(left.is_empty(), "{} has an import cycle among {left:?}", directory.display());
+        assert!(
+            remaining.is_empty(),
+            "{} has an import cycle among {remaining:?}",
+            directory.display()
+        );
     }
-    assert!(seen > 10, "the test checked too little: {seen}");
+
+    assert!(rounds > 10, "the test checked too little: {rounds}");
 }
 
 #[test]
@@ -203,13 +211,14 @@ fn the_engine_imports_no_clocks_threads_or_io_libraries() {
     let dependencies =
         "[dependencies]\nredlock-types.workspace = true\nsha1_smol.workspace = true\n\n";
     assert!(read("crates/engine/Cargo.toml").contains(dependencies));
+
     let mut imports = 0;
     for file in sources(&root().join("crates/engine/src"))
         .iter()
         .filter(|file| !file.ends_with("tests.rs") && !file.ends_with("mutants.rs"))
     {
         for line in code(file).lines().map(str::trim).filter(|line| line.starts_with("use ")) {
-            let clock = [
+            let is_forbidden = [
                 "::Instant",
                 " Instant",
                 "{Instant",
@@ -220,7 +229,7 @@ fn the_engine_imports_no_clocks_threads_or_io_libraries() {
             ]
             .iter()
             .any(|word| line.contains(word));
-            assert!(!clock, "{}: {line}", file.display());
+            assert!(!is_forbidden, "{}: {line}", file.display());
             imports += 1;
         }
     }

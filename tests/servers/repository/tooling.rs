@@ -69,6 +69,7 @@ fn the_makefile_runs_every_test_binary() {
     metadata.args(["metadata", "--no-deps", "--offline", "--format-version=1"]).current_dir(root());
     let metadata: serde_json::Value =
         serde_json::from_slice(&metadata.output().unwrap().stdout).unwrap();
+
     let packages = metadata["packages"].as_array().unwrap();
     let targets = packages.iter().flat_map(|package| package["targets"].as_array().unwrap());
     let names: Vec<&str> = targets
@@ -76,6 +77,7 @@ fn the_makefile_runs_every_test_binary() {
         .map(|target| target["name"].as_str().unwrap())
         .collect();
     assert!(names.len() > 5, "the test checked too little: {names:?}");
+
     let mut make = Command::new("make");
     make.args(["--dry-run", "test-all"]).env_remove("MAKEFLAGS").current_dir(root());
     let commands = String::from_utf8(make.output().unwrap().stdout).unwrap().replace('\n', " ");
