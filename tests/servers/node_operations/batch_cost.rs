@@ -2,7 +2,7 @@
 
 use redlockd_cluster::node::lua_scripts::RespValue;
 
-use super::shared_locks::{join, leave, prolong, swap};
+use super::shared_locks::{acquire_shared, release_shared, renew_shared, replace_shared};
 use super::*;
 
 const KEY: &str = "lock:a";
@@ -16,8 +16,8 @@ fn take_slot(slot: u32, request: u128) -> Operation {
     acquire(&key, &request_value(request, 1, 1), LONG)
 }
 
-fn join_as(request: u128, attempt: u32) -> Operation {
-    join(KEY, &request_value(request, attempt, 1), LONG, 0)
+fn acquire_shared_as(request: u128, attempt: u32) -> Operation {
+    acquire_shared(KEY, &request_value(request, attempt, 1), LONG, 0)
 }
 
 /// Runs `batch` in one script call, and returns the replies to its slot queries.
@@ -45,7 +45,7 @@ fn command_count(node: &mut NodeUnderTest, command: &str) -> i64 {
 async fn a_batch_of_retries_reads_each_member_once_per_index() {
     for server in real_servers::servers() {
         let node = &mut NodeUnderTest::real(&server).await;
-        node.call(&Vec::from_iter((1..=500).map(|request| join_as(request, 1)))).await;
+        node.call(&Vec::from_iter((1..=500).map(|request| acquire_shared_as(request, 1)))).await;
         let lookups_before = command_count(node, "zscore");
 
         let batch = Vec::from_iter((451..=550).flat_map(|request| {
@@ -53,9 +53,9 @@ async fn a_batch_of_retries_reads_each_member_once_per_index() {
             let adopted = request_value(request + 1_000, 2, 1);
             [
                 query(1, request),
-                join_as(request, 2),
+                acquire_shared_as(request, 2),
                 check(KEY, &missing),
-                swap(KEY, &missing, &adopted, Some(LONG)),
+                replace_shared(KEY, &missing, &adopted, Some(LONG)),
             ]
         }));
         node.call(&batch).await;
@@ -86,17 +86,17 @@ async fn a_batch_of_refusals_reads_each_slot_once() {
 #[tokio::test]
 async fn a_search_sees_the_members_that_its_batch_has_changed() {
     on_every_node(async |node| {
-        node.call(&[join_as(1, 1), join_as(2, 1)]).await;
+        node.call(&[acquire_shared_as(1, 1), acquire_shared_as(2, 1)]).await;
         let batch = [
             query(1, 1),
             query(1, 3),
-            join_as(3, 1),
-            join_as(3, 2),
-            join_as(3, 3),
+            acquire_shared_as(3, 1),
+            acquire_shared_as(3, 2),
+            acquire_shared_as(3, 3),
             query(1, 3),
-            leave(KEY, &request_value(3, 3, 1)),
+            release_shared(KEY, &request_value(3, 3, 1)),
             query(1, 3),
-            join_as(3, 1),
+            acquire_shared_as(3, 1),
             query(1, 3),
         ];
         assert_eq!(slot_states(node, &batch).await, ["2", "0", "2", "0", "2"]);
@@ -125,16 +125,21 @@ async fn a_query_sees_the_slots_that_its_batch_has_changed() {
 #[tokio::test]
 async fn renewals_in_one_batch_extend_each_member_and_the_set() {
     on_every_node(async |node| {
-        let renew = |number, ms| prolong(KEY, &value(number), Some(ttl(ms)));
-        let joins = [1, 2, 3].map(|number| join(KEY, &value(number), ttl(SLACK_MS), 0));
+        let renew = |number, ms| renew_shared(KEY, &value(number), Some(ttl(ms)));
+        let joins = [1, 2, 3].map(|number| acquire_shared(KEY, &value(number), ttl(SLACK_MS), 0));
         node.call(&joins).await;
 
-        let batch =
-            [renew(1, HALF), renew(2, HALF), renew(2, 100), renew(3, LONG_MS), renew(4, HALF)];
+        let batch = [
+            renew(1, HALF_MS),
+            renew(2, HALF_MS),
+            renew(2, 100),
+            renew(3, LONG_MS),
+            renew(4, HALF_MS),
+        ];
         assert_eq!(node.call(&batch).await.replies[4], Reply::Absent);
 
         let Reply::Held { left_ms } = node.one(check(KEY, &value(2))).await else { panic!("lost") };
-        assert_ttl_about(Some(left_ms), Some(HALF));
+        assert_ttl_about(Some(left_ms), Some(HALF_MS));
         let Reply::Other(lock) = node.one(inspect(KEY)).await else { panic!("the lock is free") };
         assert_ttl_about(lock.left_ms, Some(LONG_MS));
     })
@@ -144,7 +149,7 @@ async fn renewals_in_one_batch_extend_each_member_and_the_set() {
 #[tokio::test]
 async fn a_batch_of_renewals_continues_after_a_lost_lease() {
     on_every_node(async |node| {
-        node.call(&["a", "b", "c"].map(|key| acquire(key, &value(1), ttl(HALF)))).await;
+        node.call(&["a", "b", "c"].map(|key| acquire(key, &value(1), ttl(HALF_MS)))).await;
 
         let batch = [
             renew("a", &value(1), LONG),
@@ -154,10 +159,10 @@ async fn a_batch_of_renewals_continues_after_a_lost_lease() {
             renew("c", &value(1), LONG),
         ];
         let replies = node.call(&batch).await.replies;
-        assert_other_value(&replies[2], Some(value(1).as_str().as_bytes()), Some(HALF));
+        assert_other_lease(&replies[2], &value(1), Some(HALF_MS));
         assert_eq!(replies[3], Reply::Absent);
 
-        for (key, ttl_ms) in [("a", LONG_MS), ("b", HALF), ("c", LONG_MS)] {
+        for (key, ttl_ms) in [("a", LONG_MS), ("b", HALF_MS), ("c", LONG_MS)] {
             assert_held(&node.one(check(key, &value(1))).await, Some(ttl_ms));
         }
     })
@@ -183,7 +188,7 @@ async fn an_estimate_reads_few_ttls_and_finds_every_free_slot() {
 async fn matching_renewals_take_the_fast_path() {
     for server in real_servers::servers() {
         let node = &mut NodeUnderTest::real(&server).await;
-        node.call(&["a", "b"].map(|key| acquire(key, &value(1), ttl(HALF)))).await;
+        node.call(&["a", "b"].map(|key| acquire(key, &value(1), ttl(HALF_MS)))).await;
         let reads_before = command_count(node, "get");
 
         node.call(&["a", "b"].map(|key| renew(key, &value(1), LONG))).await;

@@ -8,7 +8,7 @@ use redlockd_cluster::node::lua_scripts::{MAX_BATCH, RECORD_KEY};
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::voting::reply::Reply;
 
-use super::operations::{BLOCK, give_block};
+use super::operations::{BLOCK, assign_block};
 use super::*;
 use crate::support::TEST_TIMEOUT;
 
@@ -39,9 +39,11 @@ async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
                     1 => work.sort_by_key(|(op, _)| format!("{op:?}").chars().next()),
                     _ => work.shuffle(&mut StdRng::seed_from_u64(1)),
                 }
+
                 let batch: Vec<Operation> = work.iter().map(|(op, _)| op.clone()).collect();
                 let replies = node.call(&batch).await.replies;
                 assert_eq!(replies.len(), size);
+
                 let mut last = 0;
                 for ((op, expected), reply) in work.iter().zip(replies) {
                     match &reply {
@@ -55,6 +57,7 @@ async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
                         reply => assert_eq!(reply, expected, "{op:?}"),
                     }
                 }
+
                 let cleanup: Vec<Operation> =
                     batch.iter().map(|op| release(op.key(), &value(1))).collect();
                 let freed = node
@@ -74,7 +77,8 @@ async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
 #[tokio::test]
 async fn the_operations_of_a_batch_run_in_their_order() {
     on_every_node(async |node| {
-        let (first, second) = (value(1), value(2));
+        let first = value(1);
+        let second = value(2);
         let batch = [
             acquire("a", &first, LONG),
             check("a", &first),
@@ -84,6 +88,7 @@ async fn the_operations_of_a_batch_run_in_their_order() {
             release("a", &first),
             release("a", &second),
         ];
+
         let replies = node.call(&batch).await.replies;
         assert_held(&replies[1], Some(LONG_MS));
         let others = [&replies[0], &replies[2], &replies[3], &replies[4], &replies[5], &replies[6]];
@@ -103,11 +108,12 @@ async fn calls_on_one_connection_take_effect_in_the_order_in_which_they_were_mad
             .flat_map(|n| [[acquire("a", &value(n), LONG)], [release("a", &value(n))]])
             .collect();
         let batches: Vec<[&Operation; 1]> = batches.iter().map(|[op]| [op]).collect();
+
         let calls = batches
             .iter()
             .map(|batch| node.connection.execute(batch, BatchRoundTripLimit::RoundTrips));
-        for (number, answer) in join_all(calls).await.into_iter().enumerate() {
-            assert_eq!(answer.unwrap().replies, [Reply::Yes], "call {number}");
+        for (number, result) in join_all(calls).await.into_iter().enumerate() {
+            assert_eq!(result.unwrap().replies, [Reply::Yes], "call {number}");
         }
     })
     .await;
@@ -119,6 +125,7 @@ async fn overlapping_calls_receive_their_own_replies() {
     on_every_node(async |node| {
         node.control.put("taken", b"other", None);
         node.call(&[]).await;
+
         let batch = |call: usize| -> Vec<Operation> {
             let own = (0..call * 32)
                 .map(|number| acquire(&format!("{call}/{number:0>900}"), &value(1), LONG));
@@ -126,11 +133,12 @@ async fn overlapping_calls_receive_their_own_replies() {
         };
         let batches: Vec<Vec<Operation>> = (0..16).map(batch).collect();
         let batches: Vec<Vec<&Operation>> = batches.iter().map(Vec::from_iter).collect();
+
         let calls = batches.iter().map(|batch| {
             node.connection.execute_overlapping(batch, BatchRoundTripLimit::RoundTrips)
         });
-        for (call, answer) in join_all(calls).await.into_iter().enumerate() {
-            let replies = answer.unwrap().replies;
+        for (call, result) in join_all(calls).await.into_iter().enumerate() {
+            let replies = result.unwrap().replies;
             let (own, taken) = replies.split_at(call * 32);
             assert!(own.iter().all(|reply| *reply == Reply::Yes), "call {call}");
             taken.iter().for_each(|reply| assert_other_value(reply, Some(b"other"), None));
@@ -143,8 +151,9 @@ async fn overlapping_calls_receive_their_own_replies() {
 async fn replies_carry_the_time_of_the_node() {
     on_every_node(async |node| {
         let mut last = node.call(&[]).await.time;
-        let off = last.micros.abs_diff(node.control.now().micros);
-        assert!(u128::from(off) < TEST_TIMEOUT.as_micros(), "{off} us off");
+        let offset = last.micros.abs_diff(node.control.now().micros);
+        assert!(u128::from(offset) < TEST_TIMEOUT.as_micros(), "{offset} us off");
+
         for _ in 0..5 {
             node.control.pause(1_000);
             let time = node.call(&[acquire("a", &value(1), LONG)]).await.time;
@@ -168,6 +177,7 @@ async fn a_failed_operation_does_not_affect_the_rest_of_its_batch() {
             release("a", &value(1)),
             tokens("counter", 1),
         ];
+
         let replies = node.call(&batch).await.replies;
         assert_eq!(replies[1], Reply::Absent, "a list is no lock of ours");
         assert_eq!(replies[3], Reply::NoBlock { run_id: node.run_id.clone() });
@@ -181,33 +191,38 @@ async fn a_failed_operation_does_not_affect_the_rest_of_its_batch() {
 #[tokio::test]
 async fn a_server_out_of_memory_rejects_acquires_but_releases_and_renews() {
     on_every_node(async |node| {
-        let (ours, retry) = (request_value(10, 1, 1), request_value(10, 2, 1));
+        let ours = request_value(10, 1, 1);
+        let retry = request_value(10, 2, 1);
         node.control.put("counter", &node.counter_state(41, 50), None);
-        node.one(acquire("a", &ours, ttl(HALF))).await;
-        node.one(acquire("b", &value(2), ttl(HALF))).await;
+        node.one(acquire("a", &ours, ttl(HALF_MS))).await;
+        node.one(acquire("b", &value(2), ttl(HALF_MS))).await;
         node.control.set_full(true);
-        let late = node.control.now().plus_millis(HALF);
+
+        let late = node.control.now().plus_millis(HALF_MS);
         let batch = [
             acquire("c", &value(3), LONG),
             acquire("a", &retry, LONG),
             acquire("b", &value(3), LONG),
             repair("d", &value(3), late),
             tokens("counter", 1),
-            give_block(1, BLOCK),
+            assign_block(1, BLOCK),
         ];
         for reply in node.call(&batch).await.replies {
             assert_error(&reply, "OOM");
         }
-        assert_held(&node.one(check("a", &ours)).await, Some(HALF));
-        assert_held(&node.one(renew("a", &ours, LONG)).await, Some(HALF));
+
+        assert_held(&node.one(check("a", &ours)).await, Some(HALF_MS));
+        assert_held(&node.one(renew("a", &ours, LONG)).await, Some(HALF_MS));
         assert_eq!(node.one(release("a", &ours)).await, Reply::Yes);
+
         // Releases also work when the script must be sent again, as after a restart.
-        node.control.forget_scripts();
+        node.control.flush_scripts();
         assert_eq!(node.one(release("b", &value(2))).await, Reply::Yes);
         assert_eq!(
             node.control.keys(),
             [("counter".to_owned(), Some(node.counter_state(41, 50)), None)]
         );
+
         node.control.set_full(false);
         assert_eq!(node.one(acquire("c", &value(3), LONG)).await, Reply::Yes);
     })
@@ -220,6 +235,7 @@ async fn maxmemory_does_not_stop_a_batch_after_a_release() {
     on_every_node(async |node| {
         node.one(acquire("a", &value(1), LONG)).await;
         node.control.set_full(true);
+
         let batch =
             [acquire("b", &value(2), LONG), release("a", &value(1)), acquire("c", &value(3), LONG)];
         let replies = node.call(&batch).await.replies;
@@ -235,11 +251,12 @@ async fn maxmemory_does_not_stop_a_batch_after_a_release() {
 #[tokio::test]
 async fn scripts_are_resent_after_a_script_flush() {
     on_every_node(async |node| {
-        let (ours, others) = (value(1), value(2));
-        node.one(acquire("held", &others, LONG)).await;
-        let kinds: [&[Operation]; 4] = [
-            &[release("a", &ours), release("b", &others)],
-            &[acquire("a", &ours, LONG), acquire("b", &others, LONG)],
+        let ours = value(1);
+        let theirs = value(2);
+        node.one(acquire("held", &theirs, LONG)).await;
+        let batches: [&[Operation]; 4] = [
+            &[release("a", &ours), release("b", &theirs)],
+            &[acquire("a", &ours, LONG), acquire("b", &theirs, LONG)],
             &[acquire("held", &ours, LONG)],
             &[
                 release("a", &ours),
@@ -249,22 +266,26 @@ async fn scripts_are_resent_after_a_script_flush() {
                 check("a", &ours),
             ],
         ];
-        for kind in kinds {
-            for (key, value) in [("a", &ours), ("b", &others)] {
+
+        for batch in batches {
+            for (key, value) in [("a", &ours), ("b", &theirs)] {
                 node.one(release(key, value)).await;
                 node.one(acquire(key, value, LONG)).await;
             }
-            let known = node.call(kind).await.replies;
-            for (key, value) in [("a", &ours), ("b", &others)] {
+            let before_flush = node.call(batch).await.replies;
+
+            for (key, value) in [("a", &ours), ("b", &theirs)] {
                 node.one(release(key, value)).await;
                 node.one(acquire(key, value, LONG)).await;
             }
-            node.control.forget_scripts();
-            let unknown = node.call(kind).await.replies;
+            node.control.flush_scripts();
+            let after_flush = node.call(batch).await.replies;
+
             let shape =
                 |replies: &[Reply]| replies.iter().map(std::mem::discriminant).collect::<Vec<_>>();
-            assert_eq!(shape(&known), shape(&unknown), "{kind:?}: {unknown:?}");
+            assert_eq!(shape(&before_flush), shape(&after_flush), "{batch:?}: {after_flush:?}");
         }
+
         node.restart().await;
         assert_eq!(node.one(release("a", &ours)).await, Reply::Absent);
     })
@@ -275,26 +296,31 @@ async fn scripts_are_resent_after_a_script_flush() {
 #[tokio::test]
 async fn a_refused_acquire_returns_the_holder_and_a_retry_replaces_its_earlier_attempt() {
     on_every_node(async |node| {
-        let (first, second, other) = (request_value(7, 1, 1), request_value(7, 2, 2), value(3));
+        let first = request_value(7, 1, 1);
+        let second = request_value(7, 2, 2);
+        let other = value(3);
         let batch = [
             acquire("a", &second, LONG),
             acquire("b", &second, LONG),
             acquire("c", &second, LONG),
             acquire("a", &first, LONG),
         ];
-        for course in [BatchRoundTripLimit::RoundTrips, BatchRoundTripLimit::OneRoundTrip] {
-            node.course = course;
+
+        for round_trip_limit in [BatchRoundTripLimit::RoundTrips, BatchRoundTripLimit::OneRoundTrip]
+        {
+            node.round_trip_limit = round_trip_limit;
             let replies = node
-                .call(&[acquire("a", &first, LONG), acquire("b", &other, ttl(HALF))])
+                .call(&[acquire("a", &first, LONG), acquire("b", &other, ttl(HALF_MS))])
                 .await
                 .replies;
             assert_eq!(replies, [Reply::Yes, Reply::Yes]);
+
             // After the first refusal, acquires go through the script.
             for _ in 0..2 {
                 let replies = node.call(&batch).await.replies;
                 assert_eq!([&replies[0], &replies[2]], [&Reply::Yes, &Reply::Yes]);
-                assert_other_value(&replies[1], Some(other.as_str().as_bytes()), Some(HALF));
-                assert_other_value(&replies[3], Some(second.as_str().as_bytes()), Some(LONG_MS));
+                assert_other_lease(&replies[1], &other, Some(HALF_MS));
+                assert_other_lease(&replies[3], &second, Some(LONG_MS));
                 node.call(&[
                     release("a", &second),
                     release("c", &second),
@@ -302,6 +328,7 @@ async fn a_refused_acquire_returns_the_holder_and_a_retry_replaces_its_earlier_a
                 ])
                 .await;
             }
+
             let replies = node.call(&[release("a", &first), release("b", &other)]).await.replies;
             assert_eq!(replies, [Reply::Yes, Reply::Yes]);
         }
@@ -338,9 +365,11 @@ async fn every_call_returns_the_membership_record_from_before_its_changes() {
             ),
             (&[], "two"),
         ];
+
         for (batch, expected) in calls {
             assert_eq!(&*node.call(batch).await.record, expected, "{batch:?}");
         }
+
         node.control.put_list(RECORD_KEY);
         for batch in [&[acquire("c", &value(1), LONG)][..], &[check("c", &value(1))]] {
             assert_eq!(&*node.call(batch).await.record, "", "a list is no marker");

@@ -14,7 +14,7 @@ fn adopted(value: &LockValue, attempt: u32) -> LockValue {
     value.adopted(AcquireAttemptId { request: 99, attempt, try_number: 1 })
 }
 
-fn join(value: &LockValue) -> Operation {
+fn acquire_shared(value: &LockValue) -> Operation {
     Operation::AcquireShared {
         key: KEY.into(),
         value: value.clone(),
@@ -25,7 +25,7 @@ fn join(value: &LockValue) -> Operation {
 }
 
 fn store(mode: HoldMode, value: &LockValue) -> Operation {
-    if mode == HoldMode::Alone { acquire(KEY, value, LONG) } else { join(value) }
+    if mode == HoldMode::Alone { acquire(KEY, value, LONG) } else { acquire_shared(value) }
 }
 
 fn add_tombstones(members: &str) -> Operation {
@@ -50,7 +50,7 @@ fn copy(mode: HoldMode, value: &LockValue) -> Operation {
 
 #[track_caller]
 fn assert_copy(reply: Reply, value: &LockValue) {
-    assert_other_value(&reply, Some(value.as_str().as_bytes()), Some(LONG_MS));
+    assert_other_lease(&reply, value, Some(LONG_MS));
 }
 
 #[tokio::test]
@@ -58,18 +58,20 @@ async fn a_revocation_finds_another_version_and_only_its_holder_releases_it() {
     on_every_node(async |node| {
         for mode in [HoldMode::Alone, HoldMode::Shared] {
             let first = request_value(1, 1, 1);
-            let (second, revoked) =
-                (adopted(&first, 1), adopted(&first, 1).in_form(LeaseForm::Revoked));
+            let second = adopted(&first, 1);
+            let revoked = adopted(&first, 1).in_form(LeaseForm::Revoked);
             node.one(store(mode, &second)).await;
             assert_copy(node.one(check(KEY, &first)).await, &second);
+
             assert_held(
                 &node.one(revoke(KEY, &first, &first.in_form(LeaseForm::Revoked))).await,
                 Some(LONG_MS),
             );
             assert_copy(node.one(check(KEY, &second)).await, &revoked);
-            assert_copy(node.one(keep(KEY, &first, &first, 0)).await, &revoked);
+
+            assert_copy(node.one(end_lease(KEY, &first, &first, 0)).await, &revoked);
             assert_eq!(
-                node.one(keep(KEY, &second, &second, 0)).await,
+                node.one(end_lease(KEY, &second, &second, 0)).await,
                 Reply::Released { heard: Some(0) }
             );
             assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
@@ -87,8 +89,10 @@ async fn exclusive_requests_accept_a_downgraded_lease_and_report_its_mode() {
             Operation::renew(HoldMode::Shared, KEY.into(), lease.clone(), LONG),
         ])
         .await;
+
         assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
         assert_copy(node.one(renew(KEY, &lease, LONG)).await, &lease);
+
         for attempt in [1, 2] {
             assert_copy(
                 node.one(adopt(KEY, &lease, &adopted(&lease, attempt), LONG)).await,
@@ -113,6 +117,7 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
             let lease = LockValue::with_head(number << 32 | 0xffff_ffff, None, None);
             let time =
                 node.call(&[add_tombstones(&kind.member(KEY, &adopted(&lease, 1)))]).await.time;
+
             for mode in [HoldMode::Alone, HoldMode::Shared] {
                 let repair =
                     Operation::repair(mode, KEY.into(), lease.clone(), time.plus_millis(LONG_MS));
@@ -123,6 +128,7 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
                 );
             }
         }
+
         assert_eq!(node.one(copy(HoldMode::Alone, &value(9))).await, Reply::Yes);
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=4;a>eu nodes=a+b", None);
         assert_eq!(
@@ -138,6 +144,7 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
 async fn a_tombstone_stops_renewals_adoptions_and_checks_of_a_stored_copy() {
     use HoldMode::{Alone, Shared};
     use TombstoneKind::{Closed, Deleted, Released};
+
     on_every_node(async |node| {
         let cases = [Released, Closed, Deleted].map(|kind| [(kind, Alone), (kind, Shared)]);
         for (number, (kind, mode)) in (1..).zip(cases.concat()) {
@@ -145,12 +152,14 @@ async fn a_tombstone_stops_renewals_adoptions_and_checks_of_a_stored_copy() {
             node.control.delete(KEY);
             node.one(store(mode, &lease)).await;
             assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
+
             node.one(add_tombstones(&kind.member(KEY, &lease))).await;
             let extend = |mode| {
                 let adopt =
                     Operation::adopt(mode, KEY.into(), lease.clone(), adopted(&lease, 1), LONG);
                 [Operation::renew(mode, KEY.into(), lease.clone(), LONG), adopt]
             };
+
             for op in extend(Alone).into_iter().chain(extend(Shared)).chain([check(KEY, &lease)]) {
                 match node.one(op).await {
                     reply if kind == Closed => {
@@ -169,16 +178,20 @@ async fn a_tombstone_stops_renewals_adoptions_and_checks_of_a_stored_copy() {
 async fn repairs_and_copies_add_no_second_version_of_a_shared_lease() {
     on_every_node(async |node| {
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=2;a>default~eu nodes=a", None);
-        let (old, other) = (request_value(1, 1, 1), request_value(2, 1, 1));
-        let (new, ends_at) = (adopted(&old, 1), node.control.now().plus_millis(LONG_MS));
+        let old = request_value(1, 1, 1);
+        let other = request_value(2, 1, 1);
+        let new = adopted(&old, 1);
+        let ends_at = node.control.now().plus_millis(LONG_MS);
         let repair = |value: &LockValue| {
             Operation::repair(HoldMode::Shared, KEY.into(), value.clone(), ends_at)
         };
-        node.one(join(&new)).await;
+
+        node.one(acquire_shared(&new)).await;
         assert_eq!(node.one(repair(&old)).await, Reply::Absent);
         assert_copy(node.one(copy(HoldMode::Shared, &old)).await, &new);
         assert_eq!(node.one(repair(&other)).await, Reply::Yes);
-        node.one(keep(KEY, &new, &new, 0)).await;
+
+        node.one(end_lease(KEY, &new, &new, 0)).await;
         // A batch reads the set only once, and must still notice its own writes.
         let replies = node.call(&[repair(&old), repair(&new), repair(&old)]).await.replies;
         assert_eq!(replies, [Reply::Yes, Reply::Yes, Reply::Absent]);
@@ -198,18 +211,20 @@ async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member
         };
         let many = Vec::from_iter((0..600).map(|number| format!("many{number}"))).join(" ");
         let batch = [
-            add("short", HALF),
+            add("short", HALF_MS),
             add(&many, LONG_MS),
             add("short long", LONG_MS),
             inspect("other"),
-            add("last", HALF),
+            add("last", HALF_MS),
         ];
+
         assert_eq!(
             node.call(&batch).await.replies,
             [Reply::Yes, Reply::Yes, Reply::Yes, Reply::Absent, Reply::Yes]
         );
+
         for (member, ms) in
-            [("short", HALF), ("many599", LONG_MS), ("long", LONG_MS), ("last", HALF)]
+            [("short", HALF_MS), ("many599", LONG_MS), ("long", LONG_MS), ("last", HALF_MS)]
         {
             let script = "return tonumber(redis.call('ZSCORE', 'redlockd:ended', ARGV[1]))";
             let Ok(RespValue::Integer(ends)) = node.control.eval(script, &[member.as_bytes()])
@@ -218,8 +233,9 @@ async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member
             };
             assert_ttl_about(Some(ends.unsigned_abs() - node.control.now().as_millis()), Some(ms));
         }
+
         node.control.put(TOMBSTONES, b"text", None);
-        node.call(&[add("a", HALF), add("b", HALF)])
+        node.call(&[add("a", HALF_MS), add("b", HALF_MS)])
             .await
             .replies
             .iter()
@@ -237,6 +253,7 @@ async fn only_the_long_hold_among_merged_tombstones_gets_one_in_the_hold_index()
         let ends = node.control.now().plus_millis(10 * LONG_MS).as_millis().to_string();
         let store = "return redis.call('ZADD', 'redlockd:holds', ARGV[1], ARGV[2])";
         node.control.eval(store, &[ends.as_bytes(), entry.as_bytes()]).unwrap();
+
         let add = |(key, member): (&str, &String)| {
             let packed_keys = format!("{}:{key}", key.len()).into();
             Operation::AddTombstones {
@@ -248,6 +265,7 @@ async fn only_the_long_hold_among_merged_tombstones_gets_one_in_the_hold_index()
         };
         let batch = Vec::from_iter(keys.into_iter().zip(&members).map(add));
         assert_eq!(node.call(&batch).await.replies, [Reply::Yes, Reply::Yes, Reply::Yes]);
+
         let mut has = |set: &str, member: &String| {
             let script = "return redis.call('ZSCORE', ARGV[1], ARGV[2]) and 1 or 0";
             node.control.eval(script, &[set.as_bytes(), member.as_bytes()])
@@ -271,9 +289,11 @@ async fn only_an_operator_can_delete_a_minimum_hold_after_a_revocation() {
         let revoked = hold.in_form(LeaseForm::Revoked);
         node.control.put(KEY, hold.as_str().as_bytes(), Some(LONG_MS));
         assert_held(&node.one(revoke(KEY, &hold, &revoked)).await, Some(LONG_MS));
-        let release = node.one(keep(KEY, &ours, &ours, 0)).await;
-        assert_other_value(&release, Some(hold.as_str().as_bytes()), Some(LONG_MS));
-        node.one(keep(KEY, &revoked, &hold, 0)).await;
+
+        let release = node.one(end_lease(KEY, &ours, &ours, 0)).await;
+        assert_other_lease(&release, &hold, Some(LONG_MS));
+
+        node.one(end_lease(KEY, &revoked, &hold, 0)).await;
         assert_eq!(node.control.keys(), []);
     })
     .await;

@@ -103,25 +103,27 @@ const FAILING: [&str; 8] = [
 async fn lua_scripts_return_the_same_results_as_on_real_servers() {
     let mut simulated = Vec::new();
     on_every_node(async |node| {
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for script in SCRIPTS.iter().chain(&FAILING) {
             for key in ["a", "big", "new"] {
                 node.control.delete(key);
             }
             node.control.put("counter", b"41", None);
             node.control.put_list("list");
-            let answer = node.control.eval(script, &[b"\0\xff\r\n", b"x"]);
+
+            let result = node.control.eval(script, &[b"\0\xff\r\n", b"x"]);
             assert_eq!(
-                answer.is_err(),
+                result.is_err(),
                 FAILING.contains(script) || script.contains("{err"),
-                "{script}: {answer:?}"
+                "{script}: {result:?}"
             );
-            answers.push((*script, answer.map_err(|_| "each server has its own words")));
+            results.push((*script, result.map_err(|_| "each server has its own words")));
         }
+
         if simulated.is_empty() {
-            simulated = answers;
+            simulated = results;
         } else {
-            simulated.iter().zip(&answers).for_each(|(ours, theirs)| assert_eq!(ours, theirs));
+            simulated.iter().zip(&results).for_each(|(ours, theirs)| assert_eq!(ours, theirs));
         }
     })
     .await;

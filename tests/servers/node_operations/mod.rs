@@ -38,7 +38,7 @@ async fn on_every_node(mut body: impl AsyncFnMut(&mut NodeUnderTest)) {
 /// A TTL of one hour, so that no key expires during a test.
 const LONG: Ttl = Ttl::LONGEST;
 const LONG_MS: u64 = 3_600_000;
-const HALF: u64 = LONG_MS / 2;
+const HALF_MS: u64 = LONG_MS / 2;
 /// The tolerance for remaining times on slow machines. No test runs this long.
 const SLACK_MS: u64 = 10 * 60 * 1_000;
 
@@ -93,7 +93,7 @@ fn revoke(key: &str, old: &LockValue, new: &LockValue) -> Operation {
     Operation::Revoke { key: key.into(), old: old.clone(), new: new.clone() }
 }
 
-fn keep(key: &str, value: &LockValue, keeper: &LockValue, ms: u64) -> Operation {
+fn end_lease(key: &str, value: &LockValue, keeper: &LockValue, ms: u64) -> Operation {
     Operation::EndLease { key: key.into(), value: value.clone(), keeper: keeper.clone(), ms }
 }
 
@@ -138,6 +138,12 @@ fn assert_other_value(reply: &Reply, value: Option<&[u8]>, left_ms: Option<u64>)
     assert_ttl_about(*found_left, left_ms);
 }
 
+/// Asserts that the key holds `lease`, as [`assert_other_value`] does for any bytes.
+#[track_caller]
+fn assert_other_lease(reply: &Reply, lease: &LockValue, left_ms: Option<u64>) {
+    assert_other_value(reply, Some(lease.as_str().as_bytes()), left_ms);
+}
+
 #[track_caller]
 fn assert_ttl_about(found: Option<u64>, expected: Option<u64>) {
     match (found, expected) {
@@ -151,9 +157,10 @@ fn assert_ttl_about(found: Option<u64>, expected: Option<u64>) {
     }
 }
 
-/// Asserts that the operation failed with an error that contains `what`.
+/// Asserts that the operation failed with an error that contains `text`.
 #[track_caller]
-fn assert_error(reply: &Reply, what: &str) {
-    let Reply::Unknown(why) = reply else { panic!("{reply:?}") };
-    assert!(why.kind.to_string().contains(what) && why.may_have_landed, "{why:?}");
+fn assert_error(reply: &Reply, text: &str) {
+    let Reply::Unknown(error) = reply else { panic!("{reply:?}") };
+    assert!(error.kind.to_string().contains(text), "{error:?}");
+    assert!(error.may_have_landed, "{error:?}");
 }

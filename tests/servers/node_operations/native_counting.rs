@@ -15,13 +15,13 @@ fn counted_in(bucket: u16, key: &str, number: u128) -> Operation {
 }
 
 async fn raise_base(node: &NodeUnderTest, base: u64) {
-    let lift = Operation::RaiseCounters {
+    let raise = Operation::RaiseCounters {
         key: COUNTERS_KEY.into(),
         recovery_id: "".into(),
         base,
         numbers: "".into(),
     };
-    assert_eq!(node.one(lift).await, Reply::Yes);
+    assert_eq!(node.one(raise).await, Reply::Yes);
 }
 
 /// Uses the bucket once, after which its acquires are sent in a transaction.
@@ -34,6 +34,7 @@ async fn initialize(node: &NodeUnderTest) {
 async fn a_transaction_grants_counts_and_refuses_like_the_script() {
     on_every_node(async |node| {
         initialize(node).await;
+
         let batch =
             [counted("a", 2), acquire("plain", &value(3), LONG), counted("b", 4), counted("a", 5)];
         let replies = node.call(&batch).await.replies;
@@ -41,8 +42,9 @@ async fn a_transaction_grants_counts_and_refuses_like_the_script() {
             replies[..3],
             [Reply::Counted { number: BASE + 2 }, Reply::Yes, Reply::Counted { number: BASE + 3 }]
         );
-        assert_other_value(&replies[3], Some(value(2).as_str().as_bytes()), Some(LONG_MS));
+        assert_other_lease(&replies[3], &value(2), Some(LONG_MS));
         assert_held(&node.one(check("b", &value(4))).await, Some(LONG_MS));
+
         // Only a transaction increments the bucket for a refused acquire.
         assert_eq!(node.one(counted("c", 6)).await, Reply::Counted { number: BASE + 5 });
     })
@@ -59,6 +61,7 @@ async fn a_retry_replaces_its_earlier_attempt_after_the_transaction_has_refused_
             ttl: LONG,
             bucket: Some(7),
         };
+
         assert_eq!(node.one(attempt(1)).await, Reply::Counted { number: BASE + 2 });
         assert_eq!(node.one(attempt(2)).await, Reply::Counted { number: BASE + 4 });
         assert_held(&node.one(check("a", &request_value(9, 2, 1))).await, Some(LONG_MS));
@@ -71,11 +74,11 @@ async fn a_bucket_below_a_raised_base_is_raised_before_the_vote_is_returned() {
     on_every_node(async |node| {
         initialize(node).await;
         raise_base(node, BASE + 100).await;
+
         let replies = node.call(&[counted("a", 2)]).await;
-        assert_eq!(
-            (replies.replies, replies.earlier.len()),
-            (vec![Reply::Counted { number: BASE + 101 }], 1)
-        );
+        assert_eq!(replies.replies, vec![Reply::Counted { number: BASE + 101 }]);
+        assert_eq!(replies.earlier.len(), 1);
+
         assert_eq!(node.one(release("a", &value(2))).await, Reply::Yes);
         assert_eq!(node.one(counted("a", 3)).await, Reply::Counted { number: BASE + 102 });
     })
@@ -86,9 +89,11 @@ async fn a_bucket_below_a_raised_base_is_raised_before_the_vote_is_returned() {
 async fn a_node_that_has_lost_its_counters_does_not_vote() {
     on_every_node(async |node| {
         initialize(node).await;
+
         node.control.delete(COUNTERS_KEY);
         assert_error(&node.one(counted("a", 2)).await, "NOCOUNTERS");
         assert_error(&node.one(counted("b", 3)).await, "NOCOUNTERS");
+
         node.control.put(COUNTERS_KEY, b"text", None);
         assert_error(&node.one(counted("c", 4)).await, "WRONGTYPE");
     })
@@ -99,10 +104,12 @@ async fn a_node_that_has_lost_its_counters_does_not_vote() {
 async fn an_aborted_transaction_reports_the_cause_and_is_used_again_later() {
     on_every_node(async |node| {
         initialize(node).await;
+
         node.control.set_full(true);
         for _ in 0..2 {
             assert_error(&node.one(counted("a", 2)).await, "OOM");
         }
+
         node.control.set_full(false);
         assert_eq!(node.one(counted("a", 2)).await, Reply::Counted { number: BASE + 2 });
         assert_eq!(

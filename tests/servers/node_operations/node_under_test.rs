@@ -33,7 +33,7 @@ pub trait ServerControl {
     /// Returns all keys, sorted by name.
     fn keys(&mut self) -> Vec<StoredKey>;
     /// Runs `SCRIPT FLUSH`.
-    fn forget_scripts(&mut self);
+    fn flush_scripts(&mut self);
     /// Sets whether the server has reached `maxmemory`.
     fn set_full(&mut self, full: bool);
     /// Restarts the server without data.
@@ -54,29 +54,38 @@ pub struct NodeUnderTest {
     pub control: Box<dyn ServerControl>,
     pub run_id: Arc<str>,
     pub connection: Box<dyn Connection>,
-    pub course: BatchRoundTripLimit,
+    pub round_trip_limit: BatchRoundTripLimit,
     node: Box<dyn Node>,
 }
 
 impl NodeUnderTest {
     pub async fn simulated() -> Self {
         let simulated = SimulatedNode::new();
-        Self::of(Box::new(simulated.clone()), Box::new(simulated)).await
+        Self::new(Box::new(simulated.clone()), Box::new(simulated)).await
     }
 
     pub async fn real(server: &ServerVersion) -> Self {
         let real = RunningServer::start(server);
-        Self::of(Box::new(real.node()), Box::new(real)).await
+        Self::new(Box::new(real.node()), Box::new(real)).await
     }
 
-    async fn of(node: Box<dyn Node>, control: Box<dyn ServerControl>) -> Self {
+    async fn new(node: Box<dyn Node>, control: Box<dyn ServerControl>) -> Self {
         let (connection, run_id) = connect(&*node).await;
-        Self { control, connection, course: BatchRoundTripLimit::RoundTrips, run_id, node }
+        Self {
+            control,
+            connection,
+            round_trip_limit: BatchRoundTripLimit::RoundTrips,
+            run_id,
+            node,
+        }
     }
 
     /// Runs operations in one call.
     pub async fn call(&self, batch: &[Operation]) -> BatchReplies {
-        self.connection.execute(&batch.iter().collect::<Vec<_>>(), self.course).await.unwrap()
+        self.connection
+            .execute(&batch.iter().collect::<Vec<_>>(), self.round_trip_limit)
+            .await
+            .unwrap()
     }
 
     /// Runs one operation.
@@ -92,6 +101,7 @@ impl NodeUnderTest {
             if replies.replies[0] == *expected {
                 return replies.time;
             }
+
             let waited = replies.time.micros.saturating_sub(start.micros);
             assert!(Duration::from_micros(waited) < TEST_TIMEOUT, "still {:?}", replies.replies[0]);
             self.control.pause(1_000);
@@ -217,13 +227,14 @@ impl Connection for SimulatedConnection {
     fn execute<'a>(
         &'a self,
         batch: &'a [&'a Operation],
-        course: BatchRoundTripLimit,
+        round_trip_limit: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async move {
             let call = |server: &mut Server, now: &mut NodeTimestamp| {
-                (server.call(*now, &self.planner, batch, course), server.take_published())
+                (server.call(*now, &self.planner, batch, round_trip_limit), server.take_published())
             };
             let (outcome, published) = self.node.with(call);
+
             let subscriptions = self.node.subscriptions.lock().unwrap();
             for Published { message, to } in published {
                 to.iter().for_each(|subscription| {
@@ -266,7 +277,7 @@ impl ServerControl for SimulatedNode {
         })
     }
 
-    fn forget_scripts(&mut self) {
+    fn flush_scripts(&mut self) {
         self.with(|server, _| server.flush_scripts());
     }
 

@@ -12,7 +12,10 @@ use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_engine::voting::reply::Reply;
 
 use super::node_under_test::{ServerControl, StoredKey};
-use super::operations::{BLOCK, give_block};
+use super::operations::{BLOCK, assign_block};
+use super::shared_locks::{
+    acquire_shared, release_shared, renew_shared, repair_shared, replace_shared, writer_intent,
+};
 use super::*;
 
 const BATCHES: usize = 120;
@@ -51,6 +54,7 @@ impl OpGenerator {
             1 => self.0.random_range(-1_000..1_000).to_string().into_bytes(),
             _ => self.value().as_str().as_bytes().to_vec(),
         };
+
         for _ in 0..self.0.random_range(0..3) {
             let at = self.0.random_range(0..=bytes.len());
             match self.0.random() {
@@ -62,14 +66,17 @@ impl OpGenerator {
     }
 
     fn op(&mut self, now: NodeTimestamp) -> Operation {
-        let (key, value, ttl_ms) = (*self.pick(&KEYS), self.value(), self.ttl());
+        let key = *self.pick(&KEYS);
+        let value = self.value();
+        let ttl_ms = self.ttl();
+
         match self.0.random_range(0..8) {
             0 | 1 => acquire(key, &value, ttl(ttl_ms)),
             // Never release the counter's key, so that it stays identical on both servers.
             2 => release(KEYS[self.0.random_range(0..3)], &value),
             3 if self.one_in(2) => renew(key, &value, ttl(ttl_ms)),
             3 if self.one_in(3) => revoke(key, &value, &self.value()),
-            3 if self.one_in(3) => keep(key, &value, &self.value(), ttl_ms),
+            3 if self.one_in(3) => end_lease(key, &value, &self.value(), ttl_ms),
             3 => adopt(key, &value, &self.value(), ttl(ttl_ms)),
             4 if self.one_in(2) => self.shared(key, &value, ttl_ms, now),
             4 if self.one_in(4) => {
@@ -80,7 +87,7 @@ impl OpGenerator {
             5 => check(key, &value),
             6 => inspect(key),
             _ => match self.0.random_range(0..6) {
-                0 => give_block(self.0.random_range(0..100), self.0.random_range(1..5) * BLOCK),
+                0 => assign_block(self.0.random_range(0..100), self.0.random_range(1..5) * BLOCK),
                 _ => tokens("counter", self.0.random_range(0..100)),
             },
         }
@@ -95,19 +102,17 @@ impl OpGenerator {
         now: NodeTimestamp,
     ) -> Operation {
         match self.0.random_range(0..8) {
-            0..3 => {
-                shared_locks::join(key, value, ttl(ttl_ms), STEP_MS * self.0.random_range(0..3))
-            }
-            3 => shared_locks::leave(key, value),
-            4 => shared_locks::prolong(key, value, Some(ttl(ttl_ms)).filter(|_| self.one_in(2))),
-            5 => shared_locks::restore(key, value, now.plus_millis(ttl_ms)),
-            6 => shared_locks::swap(
+            0..3 => acquire_shared(key, value, ttl(ttl_ms), STEP_MS * self.0.random_range(0..3)),
+            3 => release_shared(key, value),
+            4 => renew_shared(key, value, Some(ttl(ttl_ms)).filter(|_| self.one_in(2))),
+            5 => repair_shared(key, value, now.plus_millis(ttl_ms)),
+            6 => replace_shared(
                 key,
                 value,
                 &self.value(),
                 Some(ttl(ttl_ms)).filter(|_| self.one_in(2)),
             ),
-            _ => shared_locks::writer_intent(
+            _ => writer_intent(
                 key,
                 "somebody",
                 STEP_MS + STEP_MS / 2,
@@ -117,16 +122,20 @@ impl OpGenerator {
     }
 
     fn batch(&mut self, now: NodeTimestamp) -> Vec<Operation> {
-        let most = if self.one_in(20) { MAX_BATCH } else { 12 };
-        (0..self.0.random_range(0..=most)).map(|_| self.op(now)).collect()
+        let max_size = if self.one_in(20) { MAX_BATCH } else { 12 };
+        (0..self.0.random_range(0..=max_size)).map(|_| self.op(now)).collect()
     }
 
     /// Applies the same random change to both servers, as another program might.
-    fn interfere(&mut self, both: [&mut dyn ServerControl; 2]) {
-        let (key, bytes, end) = (*self.pick(&KEYS), self.bytes(), self.ttl());
-        let (what, left_ms) = (self.0.random_range(0..8), (!self.one_in(3)).then_some(end));
-        for server in both {
-            match what {
+    fn interfere(&mut self, servers: [&mut dyn ServerControl; 2]) {
+        let key = *self.pick(&KEYS);
+        let bytes = self.bytes();
+        let ttl_ms = self.ttl();
+        let change = self.0.random_range(0..8);
+        let left_ms = (!self.one_in(3)).then_some(ttl_ms);
+
+        for server in servers {
+            match change {
                 0 | 1 => server.put(key, &bytes, left_ms),
                 2 => server.put_list(key),
                 3..=5 if key != "counter" => server.delete(key),
@@ -191,6 +200,7 @@ fn assert_same_keys(simulated: &[StoredKey], real: &[StoredKey], run_ids: [&str;
         };
         keys.iter().map(known).collect::<Vec<_>>()
     };
+
     assert_eq!(names(simulated, run_ids[0]), names(real, run_ids[1]));
     for (a, b) in simulated.iter().zip(real) {
         assert!(same_time(a.2, b.2), "{a:?} {b:?}");
@@ -210,24 +220,28 @@ async fn compare(
     for node in [&mut *simulated, &mut *real] {
         node.control.put("counter", &node.counter_state(0, 200), None);
     }
+
     for number in 0..BATCHES {
         if generator.one_in(2) {
             generator.interfere([&mut *simulated.control, &mut *real.control]);
         }
         let full = generator.one_in(10);
+
         // The batches are identical except for the times, which come from each server's clock.
         let our_batch = generator.clone().batch(simulated.control.now());
         let batch = generator.batch(real.control.now());
         let ours = call(simulated, &our_batch, full).await;
         let theirs = call(real, &batch, full).await;
+
         assert_eq!(ours.len(), theirs.len());
         for ((op, ours), theirs) in batch.iter().zip(&ours).zip(&theirs) {
-            let ((kind, left), (expected, expected_left)) =
-                (parts(ours, &simulated.run_id), parts(theirs, &real.run_id));
+            let (kind, left) = parts(ours, &simulated.run_id);
+            let (expected, expected_left) = parts(theirs, &real.run_id);
             let same = kind == expected && same_time(left, expected_left);
             assert!(same, "batch {number}, full {full}, {op:?}: {ours:?}, really {theirs:?}");
             *seen.entry(kind.split(' ').next().unwrap().to_owned()).or_default() += 1;
         }
+
         assert_same_keys(
             &simulated.control.keys(),
             &real.control.keys(),
@@ -253,14 +267,16 @@ async fn the_simulated_node_matches_real_servers() {
         Ok(seed) => vec![seed.parse().unwrap()],
         Err(_) => (0..3).collect(),
     };
+
     for server in real_servers::servers() {
         let mut total = ReplyCounts::new();
         for seed in &seeds {
             println!("{} SEED={seed}", server.name);
-            let (mut simulated, mut real) =
-                (NodeUnderTest::simulated().await, NodeUnderTest::real(&server).await);
+            let mut simulated = NodeUnderTest::simulated().await;
+            let mut real = NodeUnderTest::real(&server).await;
             compare(&mut simulated, &mut real, *seed, &mut total).await;
         }
+
         println!("{total:?}");
         assert!(
             seeds.len() == 1 || total.values().filter(|count| **count > 20).count() >= 8,

@@ -35,11 +35,13 @@ pub fn servers() -> Vec<ServerVersion> {
     let program = crate::support::redis_server_program();
     let installed =
         ServerVersion { name: program.trim_end_matches("-server"), program: program.into() };
+
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/servers");
     let others = SERVERS.iter().filter(|(.., always)| all || *always);
     let others =
         others.map(|(name, program, _)| ServerVersion { name, program: folder.join(program) });
-    let is_there = |server: &ServerVersion| {
+
+    let is_installed = |server: &ServerVersion| {
         // Redis 6.0 can be installed only on Debian.
         if server.name == "redis 6.0" {
             return server.program.exists();
@@ -52,7 +54,7 @@ pub fn servers() -> Vec<ServerVersion> {
         );
         crate::support::toolchains::check(server.name, server.program.exists())
     };
-    std::iter::once(installed).chain(others.filter(is_there)).collect()
+    std::iter::once(installed).chain(others.filter(is_installed)).collect()
 }
 
 /// A running real server, with a direct connection for test setup and inspection.
@@ -116,30 +118,29 @@ impl RunningServer {
 
     /// Returns a key's value and TTL. A sorted set yields one entry per member, with its score as
     /// the expiry.
-    fn found(&mut self, key: String) -> Vec<StoredKey> {
+    fn entries(&mut self, key: String) -> Vec<StoredKey> {
         if self.command(&[b"TYPE", key.as_bytes()]) != RespValue::Bytes(b"zset".as_slice().into()) {
-            return self.found_one(key).into_iter().collect();
+            return self.plain_entry(key).into_iter().collect();
         }
-        let (now, now_ms) = (self.command(&[b"TIME"]), |words| {
-            redlockd_cluster::node::script_replies::time(words).unwrap().as_millis()
-        });
-        let (RespValue::List(now), RespValue::List(members)) =
-            (now, self.command(&[b"ZRANGE", key.as_bytes(), b"0", b"-1", b"WITHSCORES"]))
-        else {
-            panic!("no lists")
-        };
-        let (now_ms, members) =
-            (now_ms(&mut now.into_iter()), members.into_iter().map(text).collect::<Vec<_>>());
+
+        let RespValue::List(time) = self.command(&[b"TIME"]) else { panic!("TIME is not a list") };
+        let now = redlockd_cluster::node::script_replies::time(&mut time.into_iter()).unwrap();
+        let now_ms = now.as_millis();
+
+        let reply = self.command(&[b"ZRANGE", key.as_bytes(), b"0", b"-1", b"WITHSCORES"]);
+        let RespValue::List(members) = reply else { panic!("ZRANGE is not a list") };
+        let members: Vec<String> = members.into_iter().map(text).collect();
+
         let member = |pair: &[String]| {
             let left = pair[1].parse::<u64>().unwrap().saturating_sub(now_ms);
             (left > 0).then(|| (key.clone(), Some(pair[0].clone().into_bytes()), Some(left)))
         };
-        let mut found: Vec<StoredKey> = members.chunks(2).filter_map(member).collect();
-        found.sort();
-        found
+        let mut entries: Vec<StoredKey> = members.chunks(2).filter_map(member).collect();
+        entries.sort();
+        entries
     }
 
-    fn found_one(&mut self, key: String) -> Option<StoredKey> {
+    fn plain_entry(&mut self, key: String) -> Option<StoredKey> {
         let left = self.command(&[b"PTTL", key.as_bytes()]);
         let bytes = match self.command(&[b"TYPE", key.as_bytes()]) {
             RespValue::Bytes(kind) if &*kind == b"string" => {
@@ -150,6 +151,7 @@ impl RunningServer {
             }
             _ => None,
         };
+
         match left {
             RespValue::Integer(-2) => None,
             RespValue::Integer(left) => Some((key, bytes, left.try_into().ok())),
@@ -191,10 +193,10 @@ impl ServerControl for RunningServer {
         };
         let mut names: Vec<String> = names.into_iter().map(text).collect();
         names.sort();
-        names.into_iter().flat_map(|key| self.found(key)).collect()
+        names.into_iter().flat_map(|key| self.entries(key)).collect()
     }
 
-    fn forget_scripts(&mut self) {
+    fn flush_scripts(&mut self) {
         self.command(&[b"SCRIPT", b"FLUSH"]);
     }
 

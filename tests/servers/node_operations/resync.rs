@@ -14,7 +14,7 @@ fn resync(resync_op: ResyncOp) -> Operation {
     Operation::Resync { key: KEY.into(), recovery_id: "m".into(), resync_op }
 }
 
-fn join(value: &LockValue) -> Operation {
+fn acquire_shared(value: &LockValue) -> Operation {
     Operation::AcquireShared {
         key: KEY.into(),
         value: value.clone(),
@@ -36,9 +36,11 @@ async fn keys_of_other_programs_are_never_changed() {
         ("redis.call('ZADD', ARGV[1], 7, ARGV[2])", DIGEST),
         ("redis.call('ZADD', ARGV[1], 7, ARGV[2]) redis.call('PEXPIRE', ARGV[1], 900000)", DIGEST),
     ];
+
     on_every_node(async |node| {
         node.control.put(RECORD_KEY, RECOVERING, None);
         let lease = request_value(1, 1, 1);
+
         for (script, text) in foreign {
             node.control
                 .eval(
@@ -46,23 +48,22 @@ async fn keys_of_other_programs_are_never_changed() {
                     &[KEY.as_bytes(), text.as_bytes()],
                 )
                 .unwrap();
+
             node.call(&[
                 resync(ResyncOp::Drop(text.into())),
                 resync(ResyncOp::Unshare(text.into())),
             ])
             .await;
+
             let [hold, share] = [ResyncOp::Hold, ResyncOp::Share]
                 .map(|write| resync(write(lease.as_str().into(), LONG_MS)));
-            for op in [inspect(KEY), hold, share, join(&lease), inspect(KEY)] {
+            for op in [inspect(KEY), hold, share, acquire_shared(&lease), inspect(KEY)] {
                 let Reply::Other(stored) = node.one(op.clone()).await else {
                     panic!("{op:?} after {script}")
                 };
                 let expected = script.contains("'SET'").then_some(text.as_bytes());
-                assert_eq!(
-                    (stored.value.as_deref(), stored.left_ms.is_some()),
-                    (expected, script.contains("900000")),
-                    "{script}"
-                );
+                assert_eq!(stored.value.as_deref(), expected, "{script}");
+                assert_eq!(stored.left_ms.is_some(), script.contains("900000"), "{script}");
             }
         }
     })
@@ -76,6 +77,7 @@ async fn a_guard_never_reports_a_lease_as_absent() {
         let [lease, other] = [1, 2].map(|request| request_value(request, 1, 1));
         let string = ResyncOp::Hold(format!("blocked:{DIGEST}").into(), LONG_MS);
         let member = ResyncOp::Share(format!("{:032}.blocked", 0).into(), LONG_MS);
+
         for (mode, guard) in [
             (HoldMode::Alone, string.clone()),
             (HoldMode::Shared, string),
@@ -91,6 +93,7 @@ async fn a_guard_never_reports_a_lease_as_absent() {
                 acquire(KEY, &other, LONG),
                 release,
             ];
+
             for (op, reply) in ops.iter().zip(node.call(&ops).await.replies) {
                 let Reply::Other(stored) = reply else { panic!("{op:?}: {reply:?}") };
                 assert!(
@@ -101,12 +104,14 @@ async fn a_guard_never_reports_a_lease_as_absent() {
         }
 
         assert_eq!(
-            node.one(join(&other)).await,
+            node.one(acquire_shared(&other)).await,
             Reply::Yes,
             "a guard among shared holders admits more of them"
         );
         let Reply::Other(stored) = node.one(inspect(KEY)).await else { panic!("the key is gone") };
-        assert_eq!((stored.value.as_deref(), stored.sharers), (Some(other.as_str().as_bytes()), 1));
+        assert_eq!(stored.value.as_deref(), Some(other.as_str().as_bytes()));
+        assert_eq!(stored.sharers, 1);
+
         node.one(Operation::release(HoldMode::Shared, KEY.into(), other.clone(), None)).await;
         assert!(
             matches!(node.one(acquire(KEY, &other, LONG)).await, Reply::Other(_)),

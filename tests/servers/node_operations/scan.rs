@@ -17,24 +17,26 @@ fn scan(prefix: &str, from: Arc<str>) -> Operation {
     Operation::Scan { key: prefix.into(), from, all: false }
 }
 
-/// Scans all locks with a prefix, calling `meanwhile` between pages. Returns the locks and the page
-/// count.
+/// Scans all locks with a prefix, calling `between_pages` between pages. Returns the locks and the
+/// page count.
 async fn scan_all(
     node: &mut NodeUnderTest,
     prefix: &str,
-    mut meanwhile: impl FnMut(&mut NodeUnderTest, usize),
+    mut between_pages: impl FnMut(&mut NodeUnderTest, usize),
 ) -> (Locks, usize) {
-    let (mut all, mut from, mut parts) = (Locks::new(), Arc::from("0"), 0);
+    let mut all = Locks::new();
+    let mut from = Arc::from("0");
+    let mut pages = 0;
     loop {
         let reply = node.one(scan(prefix, from)).await;
         let Reply::Scanned { next, locks } = reply else { panic!("{reply:?}") };
-        assert!(locks.len() < MAX_PAGE_SIZE, "{} in one part", locks.len());
+        assert!(locks.len() < MAX_PAGE_SIZE, "{} in one page", locks.len());
         all.extend(locks.into_iter().map(|(key, stored)| (key.to_string(), stored)));
-        parts += 1;
+        pages += 1;
         if &*next == "0" {
-            return (all, parts);
+            return (all, pages);
         }
-        meanwhile(node, parts);
+        between_pages(node, pages);
         from = next;
     }
 }
@@ -46,31 +48,34 @@ async fn keys(node: &mut NodeUnderTest, prefix: &str) -> Vec<String> {
 #[tokio::test]
 async fn one_operation_reads_all_slots_of_a_semaphore() {
     on_every_node(async |node| {
-        let look = |slots, request: &str| Operation::Slots {
+        let query = |slots, request: &str| Operation::Slots {
             key: "lock:s".into(),
             slots,
             request: request.into(),
         };
         let slots_reply =
             |taken: &str, full_for_ms| Reply::Slots { taken: taken.as_bytes().into(), full_for_ms };
-        assert_eq!(node.one(look(3, "")).await, slots_reply("000", None));
-        let of_request = request_value(10, 1, 1);
-        node.one(acquire("lock:s#1", &of_request, LONG)).await;
-        node.one(acquire("lock:s", &value(1), ttl(HALF))).await;
-        assert_eq!(node.one(look(3, "")).await, slots_reply("110", None));
-        assert_eq!(node.one(look(3, &of_request.as_str()[..33])).await, slots_reply("120", None));
+        assert_eq!(node.one(query(3, "")).await, slots_reply("000", None));
+
+        let own_value = request_value(10, 1, 1);
+        node.one(acquire("lock:s#1", &own_value, LONG)).await;
+        node.one(acquire("lock:s", &value(1), ttl(HALF_MS))).await;
+        assert_eq!(node.one(query(3, "")).await, slots_reply("110", None));
+        assert_eq!(node.one(query(3, &own_value.as_str()[..33])).await, slots_reply("120", None));
         assert_eq!(
-            node.one(look(1_000, "")).await,
+            node.one(query(1_000, "")).await,
             slots_reply(&format!("11{}", "0".repeat(998)), None)
         );
-        let Reply::Slots { taken, full_for_ms } = node.one(look(2, "")).await else {
+
+        let Reply::Slots { taken, full_for_ms } = node.one(query(2, "")).await else {
             panic!("no slots")
         };
         assert_eq!(&*taken, b"11");
-        assert_ttl_about(full_for_ms, Some(HALF));
+        assert_ttl_about(full_for_ms, Some(HALF_MS));
+
         node.control.put("lock:s", b"x", None);
         node.control.put("lock:s#1", b"x", None);
-        assert_eq!(node.one(look(2, "")).await, slots_reply("11", None), "they have no end");
+        assert_eq!(node.one(query(2, "")).await, slots_reply("11", None), "they have no end");
     })
     .await;
 }
@@ -81,21 +86,23 @@ async fn a_scan_returns_the_value_and_ttl_of_every_lock_with_the_prefix() {
         let lock = |number: u32| (format!("lock:orders/{number}"), format!("value {number}"));
         for number in 0..1_000 {
             let (key, value) = lock(number);
-            node.control.put(&key, value.as_bytes(), (number % 7 > 0).then_some(HALF));
+            node.control.put(&key, value.as_bytes(), (number % 7 > 0).then_some(HALF_MS));
             node.control.put(&format!("other:orders/{number}"), b"x", None);
         }
         node.control.put("lock:order", b"x", None);
         node.control.put_list("lock:orders/list");
-        let (locks, parts) = scan_all(node, "lock:orders/", |_, _| {}).await;
-        assert!(parts >= 2_001 / MAX_PAGE_SIZE, "{parts} parts");
+
+        let (locks, pages) = scan_all(node, "lock:orders/", |_, _| {}).await;
+        assert!(pages >= 2_001 / MAX_PAGE_SIZE, "{pages} pages");
         assert_eq!(locks.len(), 1_001);
         assert_eq!(locks["lock:orders/list"], StoredLock::default(), "of another type");
         for number in 0..1_000 {
             let (key, value) = lock(number);
             let stored = &locks[&key];
             assert_eq!(stored.value.as_deref(), Some(value.as_bytes()));
-            assert_ttl_about(stored.left_ms, (number % 7 > 0).then_some(HALF));
+            assert_ttl_about(stored.left_ms, (number % 7 > 0).then_some(HALF_MS));
         }
+
         assert_eq!(keys(node, "nothing").await, Vec::<String>::new());
         assert_eq!(keys(node, "").await.len(), 2_002, "the list too");
     })
@@ -107,8 +114,11 @@ async fn a_scan_skips_other_keys_in_larger_steps_and_can_read_given_keys() {
     on_every_node(async |node| {
         (0..1_500).for_each(|number| node.control.put(&format!("cache:{number}"), b"x", None));
         ["lock:a", "lock:b"].iter().for_each(|key| node.control.put(key, b"x", None));
-        let (locks, parts) = scan_all(node, "lock:", |_, _| {}).await;
-        assert_eq!((locks.len(), parts), (2, 2));
+
+        let (locks, pages) = scan_all(node, "lock:", |_, _| {}).await;
+        assert_eq!(locks.len(), 2);
+        assert_eq!(pages, 2);
+
         let keys = lua_scripts::pack(&["lock:b", "lock:gone"].map(Arc::from));
         let locks = vec![("lock:b".into(), locks["lock:b"].clone())];
         assert_eq!(
@@ -124,24 +134,28 @@ async fn a_multi_key_read_returns_the_requested_locks() {
     on_every_node(async |node| {
         let keys = ["lock:a", "lock:12:b", "lock:", "lock:ü\n:7:", "lock:list", "lock:gone"]
             .map(Arc::from);
-        keys[..4].iter().for_each(|key| node.control.put(key, key.as_bytes(), Some(HALF)));
+        keys[..4].iter().for_each(|key| node.control.put(key, key.as_bytes(), Some(HALF_MS)));
         node.control.put_list("lock:list");
         node.control.put("lock:other", b"x", None);
-        let look = |keys: &[Arc<str>]| Operation::ReadLocks {
+
+        let read_locks = |keys: &[Arc<str>]| Operation::ReadLocks {
             key: "lock:".into(),
             keys: lua_scripts::pack(keys),
         };
-        let Reply::Scanned { next, locks } = node.one(look(&keys)).await else {
+        let Reply::Scanned { next, locks } = node.one(read_locks(&keys)).await else {
             panic!("it is no scan")
         };
-        assert_eq!((&*next, locks.len()), ("0", 5));
-        for ((key, stored), wanted) in locks.iter().zip(&keys[..4]) {
-            assert_eq!((key, stored.value.as_deref()), (wanted, Some(wanted.as_bytes())));
-            assert_ttl_about(stored.left_ms, Some(HALF));
+        assert_eq!(&*next, "0");
+        assert_eq!(locks.len(), 5);
+        for ((key, stored), expected) in locks.iter().zip(&keys[..4]) {
+            assert_eq!(key, expected);
+            assert_eq!(stored.value.as_deref(), Some(expected.as_bytes()));
+            assert_ttl_about(stored.left_ms, Some(HALF_MS));
         }
         assert_eq!(locks[4], ("lock:list".into(), StoredLock::default()));
+
         assert_eq!(
-            node.one(look(&[])).await,
+            node.one(read_locks(&[])).await,
             Reply::Scanned { next: "0".into(), locks: Vec::new() }
         );
     })
@@ -160,6 +174,7 @@ async fn a_scan_prefix_is_not_treated_as_a_glob() {
                 node.control.put(&format!("lock:{name}{more}"), b"x", None);
             }
         }
+
         let all: Vec<String> = node.control.keys().into_iter().map(|(key, ..)| key).collect();
         for name in names {
             let prefix = format!("lock:{name}");
@@ -176,20 +191,22 @@ async fn a_scan_prefix_is_not_treated_as_a_glob() {
 async fn a_scan_returns_all_stable_keys_despite_concurrent_changes() {
     on_every_node(async |node| {
         for number in 0..1_000 {
-            node.control.put(&format!("lock:stays/{number}"), b"x", Some(HALF));
-            node.control.put(&format!("lock:goes/{number}"), b"x", Some(HALF));
+            node.control.put(&format!("lock:stays/{number}"), b"x", Some(HALF_MS));
+            node.control.put(&format!("lock:goes/{number}"), b"x", Some(HALF_MS));
         }
+
         // Make the server's hash table grow and shrink during the scan.
-        let churn = |node: &mut NodeUnderTest, part: usize| {
-            for number in (part % 10 * 100)..(part % 10 * 100 + 100) {
+        let churn = |node: &mut NodeUnderTest, page: usize| {
+            for number in (page % 10 * 100)..(page % 10 * 100 + 100) {
                 node.control.delete(&format!("lock:goes/{number}"));
                 (0..8).for_each(|more| {
-                    node.control.put(&format!("lock:new/{number}/{more}"), b"x", Some(HALF))
+                    node.control.put(&format!("lock:new/{number}/{more}"), b"x", Some(HALF_MS))
                 });
             }
         };
-        let (locks, parts) = scan_all(node, "lock:", churn).await;
-        assert!(parts >= 2_000 / MAX_PAGE_SIZE, "{parts} parts");
+
+        let (locks, pages) = scan_all(node, "lock:", churn).await;
+        assert!(pages >= 2_000 / MAX_PAGE_SIZE, "{pages} pages");
         let missing: Vec<u32> = (0..1_000)
             .filter(|number| !locks.contains_key(&format!("lock:stays/{number}")))
             .collect();
@@ -212,6 +229,7 @@ async fn a_scan_returns_values_unchanged_up_to_256_bytes() {
         );
         let values: [&[u8]; 4] =
             [b"", b"\0\xff\r\n", longest_of_ours.as_str().as_bytes(), &[7; 256]];
+
         for value in values {
             node.control.put("lock:a", value, None);
             let (locks, _) = scan_all(node, "lock:", |_, _| {}).await;
@@ -220,6 +238,7 @@ async fn a_scan_returns_values_unchanged_up_to_256_bytes() {
                 StoredLock { value: Some(value.into()), ..StoredLock::default() }
             );
         }
+
         node.control.put("lock:a", &[7; 100_000], None);
         let (locks, _) = scan_all(node, "lock:", |_, _| {}).await;
         assert_eq!(
@@ -234,7 +253,7 @@ async fn a_scan_returns_values_unchanged_up_to_256_bytes() {
 async fn a_scan_omits_expired_keys() {
     on_every_node(async |node| {
         node.control.put("lock:ends", b"x", Some(20));
-        node.control.put("lock:stays", b"x", Some(HALF));
+        node.control.put("lock:stays", b"x", Some(HALF_MS));
         node.until(inspect("lock:ends"), &Reply::Absent).await;
         assert_eq!(keys(node, "lock:").await, ["lock:stays"]);
     })
@@ -249,18 +268,20 @@ async fn patterns_mean_the_same_on_every_node() {
         "a\\", "", "**c", "a[b",
     ];
     let keys = ["abc", "axc", "a*c", "a]c", "a-c", "ac", "a[", "a\\", "ab"];
+
     let mut simulated = Vec::new();
     on_every_node(async |node| {
         keys.iter().for_each(|key| node.control.put(key, b"x", None));
         let script = "local k = redis.call('SCAN', '0', 'MATCH', ARGV[1], 'COUNT', 1000) table.sort(k[2]) return k";
-        let answers: Vec<_> = patterns.iter().map(|pattern| node.control.eval(script, &[pattern.as_bytes()])).collect();
+        let results: Vec<_> = patterns.iter().map(|pattern| node.control.eval(script, &[pattern.as_bytes()])).collect();
         if simulated.is_empty() {
-            simulated = answers;
+            simulated = results;
         } else {
-            patterns.iter().zip(simulated.iter().zip(answers)).for_each(|(p, (ours, theirs))| assert_eq!(*ours, theirs, "{p}"));
+            patterns.iter().zip(simulated.iter().zip(results)).for_each(|(p, (ours, theirs))| assert_eq!(*ours, theirs, "{p}"));
         }
     })
     .await;
+
     let refused = ["'x'", "'0', 'COUNT', 0", "'0', 'MATCH'", "'0', 'FROM', 'x'"];
     on_every_node(async |node| {
         for words in refused {

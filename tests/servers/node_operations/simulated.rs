@@ -37,8 +37,10 @@ fn call(server: &mut Server, now: NodeTimestamp, op: Operation) -> Reply {
 #[test]
 fn key_changes_are_recorded() {
     let mut server = Server::new("one");
-    let (key, end) = ("lock:a".to_owned(), START.as_millis() + 1_000);
+    let key = "lock:a".to_owned();
+    let end = START.as_millis() + 1_000;
     let [first, second] = [1, 2].map(|attempt| value(attempt).as_str().as_bytes().to_vec());
+
     call(&mut server, START, acquire(1));
     let set = KeyChange::Set {
         key: key.clone(),
@@ -47,6 +49,7 @@ fn key_changes_are_recorded() {
         over: None,
     };
     assert_eq!(server.take_changes(), [set]);
+
     call(&mut server, START, acquire(2));
     let over = KeyChange::Set {
         key: key.clone(),
@@ -55,8 +58,10 @@ fn key_changes_are_recorded() {
         over: Some(first),
     };
     assert_eq!(server.take_changes(), [over]);
+
     call(&mut server, START, acquire(1));
     assert_eq!(server.take_changes(), []);
+
     let ttl = Ttl::from_millis(2_000, Ttl::LONGEST).unwrap();
     call(&mut server, START, Operation::Renew { key: "lock:a".into(), value: value(2), ttl });
     let renewed = KeyChange::Expiry {
@@ -65,6 +70,7 @@ fn key_changes_are_recorded() {
         ends_at_ms: Some(end + 1_000),
     };
     assert_eq!(server.take_changes(), [renewed]);
+
     call(
         &mut server,
         START,
@@ -83,15 +89,15 @@ fn a_restart_drops_the_scripts_and_unselected_keys() {
         !format!("{:?}", server.answer(START, ping.as_bytes())).contains("NOSCRIPT")
     };
     assert!(!knows_script(&mut server));
-    let (planner, release) = (
-        PipelinePlanner::new(scripts(), true),
-        Operation::Release { key: "lock:c".into(), value: value(1), wake: None },
-    );
+
+    let planner = PipelinePlanner::new(scripts(), true);
+    let release = Operation::Release { key: "lock:c".into(), value: value(1), wake: None };
     // The first call of a connection uses only the batch script.
     for _ in 0..2 {
         server.call(START, &planner, &[&release], BatchRoundTripLimit::RoundTrips).unwrap();
     }
     assert!(knows_script(&mut server));
+
     server.restart("two", |key| key == "lock:b");
     assert_eq!(&*server.probe().run_id, "two");
     assert_eq!(server.keys(START), [("lock:b".to_owned(), Some(b"x".to_vec()), None)]);
@@ -103,6 +109,7 @@ fn a_snapshot_restores_the_earlier_keys() {
     let mut server = Server::new("one");
     server.put("lock:a", b"x", Some(START.as_millis() + 1_000));
     let snapshot = server.snapshot();
+
     server.delete("lock:a");
     server.put("lock:b", b"y", None);
     server.restore(snapshot);
@@ -110,6 +117,7 @@ fn a_snapshot_restores_the_earlier_keys() {
         server.keys(START),
         [("lock:a".to_owned(), Some(b"x".to_vec()), Some(START.as_millis() + 1_000))]
     );
+
     let later = START.plus_millis(1_001);
     assert_eq!(server.keys(later), []);
     assert_eq!(

@@ -31,13 +31,13 @@ async fn acquire_and_release(node: &NodeUnderTest, channel: u8) -> Reply {
 /// Parses a wake-up message into its sender, without the lease ID, and its key.
 fn parse_wake(message: &str) -> (&str, &str) {
     let WaiterWakeupMessage { sender, key } = WaiterWakeupMessage::read(message).unwrap();
-    let (who, lease) = sender.split_once('.').unwrap();
+    let (proxy, lease) = sender.split_once('.').unwrap();
     assert_eq!(lease.len(), 16, "{message}");
-    (who, key)
+    (proxy, key)
 }
 
-fn released_to(released_to: u32) -> Reply {
-    Reply::Released { heard: Some(released_to) }
+fn released_to(subscribers: u32) -> Reply {
+    Reply::Released { heard: Some(subscribers) }
 }
 
 async fn next(subscription: &mut dyn PubSubConnection) -> std::sync::Arc<str> {
@@ -48,7 +48,9 @@ async fn next(subscription: &mut dyn PubSubConnection) -> std::sync::Arc<str> {
 async fn a_release_wakes_the_subscribers_of_its_channel() {
     on_every_node(async |node| {
         assert_eq!(acquire_and_release(node, 7).await, released_to(0), "nobody listens");
-        let (mut one, mut other) = (node.listen().await, node.listen().await);
+
+        let mut one = node.listen().await;
+        let mut other = node.listen().await;
         one.subscribe(&[
             PubSubChannel::Wake(7),
             PubSubChannel::Wake(9),
@@ -58,6 +60,7 @@ async fn a_release_wakes_the_subscribers_of_its_channel() {
         .await
         .unwrap();
         other.subscribe(&[PubSubChannel::Wake(8), PubSubChannel::Waiters]).await.unwrap();
+
         assert_eq!(acquire_and_release(node, 7).await, released_to(1));
         let message = next(&mut *one).await;
         assert_eq!(parse_wake(&message), ("me", &*key_on(7)));
@@ -69,6 +72,7 @@ async fn a_release_wakes_the_subscribers_of_its_channel() {
         assert_eq!(acquire_and_release(node, 7).await, released_to(2));
         next(&mut *one).await;
         next(&mut *other).await;
+
         one.unsubscribe(&[PubSubChannel::Wake(7)]).await.unwrap();
         assert_eq!(acquire_and_release(node, 7).await, released_to(1));
         assert_eq!(acquire_and_release(node, 255).await, released_to(1));
@@ -86,9 +90,11 @@ async fn nothing_is_published_without_a_subscriber_to_the_waiters_channel() {
         let mut subscription = node.listen().await;
         subscription.subscribe(&[PubSubChannel::Wake(7)]).await.unwrap();
         assert_eq!(acquire_and_release(node, 7).await, released_to(0));
+
         subscription.subscribe(&[PubSubChannel::Waiters]).await.unwrap();
         assert_eq!(acquire_and_release(node, 7).await, released_to(1));
         next(&mut *subscription).await;
+
         subscription.unsubscribe(&[PubSubChannel::Waiters]).await.unwrap();
         assert_eq!(acquire_and_release(node, 7).await, released_to(0));
     })
@@ -100,11 +106,13 @@ async fn a_failed_release_publishes_nothing() {
     on_every_node(async |node| {
         let mut subscription = node.listen().await;
         subscription.subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Waiters]).await.unwrap();
+
         assert_eq!(
             node.one(release_with_wake(&value(1), 7)).await,
             Reply::Absent,
             "nothing is there"
         );
+
         node.one(acquire(&key_on(7), &value(2), LONG)).await;
         assert_eq!(
             node.one(release_with_wake(&value(1), 7)).await,
@@ -116,6 +124,7 @@ async fn a_failed_release_publishes_nothing() {
             Reply::Yes,
             "nobody is to know of it"
         );
+
         assert_eq!(acquire_and_release(node, 7).await, released_to(1));
         assert_eq!(parse_wake(&next(&mut *subscription).await), ("me", &*key_on(7)));
         let more =
@@ -130,6 +139,7 @@ async fn a_server_restart_closes_its_subscriptions() {
     on_every_node(async |node| {
         let mut subscription = node.listen().await;
         subscription.subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Waiters]).await.unwrap();
+
         node.restart().await;
         let end = tokio::time::timeout(TEST_TIMEOUT, subscription.next()).await.expect("an end");
         assert!(matches!(end, Err(ConnectionError::Closed(_))), "{end:?}");
@@ -146,11 +156,13 @@ async fn the_cleanup_of_a_failed_attempt_publishes_nothing() {
             .subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Wake(8), PubSubChannel::Waiters])
             .await
             .unwrap();
+
         // In the first round, the connection does not yet know that there are waiters.
         for _ in 0..3 {
             for channel in [6, 7, 8, 9] {
                 node.one(acquire(&key_on(channel), &value(1), LONG)).await;
             }
+
             let releases = [
                 release_with_wake(&value(1), 9),
                 release(&key_on(8), &value(1)),
@@ -172,6 +184,7 @@ async fn each_release_in_a_batch_has_its_own_reply_and_wake_up() {
         for (channel, owner) in [(1, 1), (2, 9), (4, 1)] {
             node.one(acquire(&key_on(channel), &value(owner), LONG)).await;
         }
+
         // The second key has another holder, the third is missing, and the last repeats the first.
         let releases = [1, 2, 3, 4, 1].map(|channel| release_with_wake(&value(1), channel));
         let mut subscription = node.listen().await;
@@ -184,6 +197,7 @@ async fn each_release_in_a_batch_has_its_own_reply_and_wake_up() {
             ])
             .await
             .unwrap();
+
         let replies = node.call(&releases).await.replies;
         assert_eq!(
             replies,
@@ -191,6 +205,7 @@ async fn each_release_in_a_batch_has_its_own_reply_and_wake_up() {
         );
         assert_eq!(parse_wake(&next(&mut *subscription).await), ("me", &*key_on(1)));
         assert_eq!(parse_wake(&next(&mut *subscription).await), ("me", &*key_on(4)));
+
         subscription.unsubscribe(&[PubSubChannel::Waiters]).await.unwrap();
         node.one(acquire(&key_on(1), &value(1), LONG)).await;
         assert_eq!(

@@ -31,28 +31,36 @@ async fn watchers_receive_grants_handovers_and_releases() {
         let channel = PubSubChannel::Watch(channel_number("lock:", "a name with blanks"));
         let mut subscription = node.listen().await;
         subscription.subscribe(&[channel]).await.unwrap();
+
         // Nothing is published until a client subscribes to the watchers channel.
         node.one(acquire(KEY, &value(9), LONG)).await;
         assert_eq!(node.one(release(KEY, &value(9))).await, Reply::Yes);
 
         subscription.subscribe(&[PubSubChannel::Watchers]).await.unwrap();
-        let (first, second) = (owned(1), value(2));
+        let first = owned(1);
+        let second = value(2);
         node.one(acquire(KEY, &first, LONG)).await;
-        let (what, lease, ms, owner, key) = parse_event(&next(&mut *subscription).await);
-        assert_eq!((what, ms, &*owner, &*key), (LockEventKind::Granted, LONG_MS, "an owner", KEY));
+        let (kind, lease, ms, owner, key) = parse_event(&next(&mut *subscription).await);
+        assert_eq!(kind, LockEventKind::Granted);
+        assert_eq!(ms, LONG_MS);
+        assert_eq!(&*owner, "an owner");
+        assert_eq!(&*key, KEY);
         assert!(!first.as_str().contains(&lease), "an id is no part of the secret");
 
         // Operations that change nothing publish no event.
         node.one(acquire(KEY, &second, LONG)).await;
         node.one(release(KEY, &second)).await;
         node.one(handover(KEY, &first, &second, LONG)).await;
-        let (what, heir, ms, owner, _) = parse_event(&next(&mut *subscription).await);
-        assert_eq!((what, ms, &*owner), (LockEventKind::HandedOver, LONG_MS, ""));
-        assert_ne!(lease, heir);
+        let (kind, next_lease, ms, owner, _) = parse_event(&next(&mut *subscription).await);
+        assert_eq!(kind, LockEventKind::HandedOver);
+        assert_eq!(ms, LONG_MS);
+        assert_eq!(&*owner, "");
+        assert_ne!(lease, next_lease);
+
         node.one(release(KEY, &second)).await;
         assert_eq!(
             parse_event(&next(&mut *subscription).await),
-            (LockEventKind::Released, heir, 0, String::new(), KEY.to_owned())
+            (LockEventKind::Released, next_lease, 0, String::new(), KEY.to_owned())
         );
     })
     .await;
@@ -72,6 +80,7 @@ async fn the_channel_of_a_key_is_the_same_in_rust_and_in_lua() {
                 ])
                 .await
                 .unwrap();
+
             let key = format!("lock:{name}");
             node.one(acquire(&key, &value(1), LONG)).await;
             assert_eq!(parse_event(&next(&mut *subscription).await).4, key);
