@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::run::ran;
-use super::{CONFLICT, DONE, UNAVAILABLE, USAGE, assert_failed};
+use super::run::run_job;
+use super::{CONFLICT, DONE, UNAVAILABLE, USAGE, assert_failed, assert_succeeded};
 use crate::support::*;
 
 /// Start delay of each simulated machine in milliseconds, which models clock skew.
@@ -20,6 +20,7 @@ fn cron_command(period: Duration, job: &str) -> String {
         .lines()
         .find(|line| line.contains("* * * *") && line.contains("--at-most-every"))
         .unwrap();
+
     let (_, command) = line.split_once("*  ").unwrap();
     let job = format!("sh -c '{job}'");
     command
@@ -32,94 +33,91 @@ fn cron_command(period: Duration, job: &str) -> String {
 ///
 /// Returns `None` if a machine was so slow that `run` gave up.
 async fn run_on_all_machines(proxy: &Proxy, period: Duration, job: &str) -> Option<Duration> {
-    let (began, command) = (Instant::now(), cron_command(period, job));
-    let machines = CLOCK_SKEWS_MS.map(|late| {
+    let started = Instant::now();
+    let command = cron_command(period, job);
+    let machines = CLOCK_SKEWS_MS.map(|skew_ms| {
         let mut cron = Command::new("sh");
-        let program = Path::new(redlockd().get_program()).parent().unwrap().to_owned();
+        let program = Path::new(PROGRAM).parent().unwrap().to_owned();
         let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
         cron.args(["-c", &command]).env("PATH", path).env("REDLOCKD_SERVER", proxy.url());
+
         async move {
-            tokio::time::sleep(Duration::from_millis(late)).await;
-            let ran: CommandOutput =
+            tokio::time::sleep(Duration::from_millis(skew_ms)).await;
+            let output: CommandOutput =
                 tokio::task::spawn_blocking(move || cron.output().unwrap()).await.unwrap().into();
-            if ran.stderr.contains("no proxy granted the lock within") {
+            if output.stderr.contains("no proxy granted the lock within") {
                 return false;
             }
-            assert_eq!(
-                (ran.code, ran.stdout + &ran.stderr),
-                (DONE, String::new()),
-                "there is nothing to mail"
-            );
+
+            assert_succeeded(&output);
+            assert_eq!(output.stdout, "", "there is nothing to mail");
             true
         }
     });
+
     let were_in_time = futures::future::join_all(machines).await;
-    (!were_in_time.contains(&false)).then(|| began.elapsed())
+    (!were_in_time.contains(&false)).then(|| started.elapsed())
 }
 
-fn lines(file: &Path) -> usize {
+fn count_lines(file: &Path) -> usize {
     std::fs::read_to_string(file).unwrap_or_default().lines().count()
 }
 
 async fn is_free(proxy: &Proxy) -> Option<()> {
-    let ran: CommandOutput =
-        redlockd().args(["get", "report", "--server", &proxy.url()]).output().unwrap().into();
-    ran.stdout.starts_with("free").then_some(())
+    run(proxy, &["get", "report"]).stdout.starts_with("free").then_some(())
 }
 
 #[tokio::test]
 async fn cron_job_runs_once_per_period_on_five_skewed_machines() {
-    let (cluster, folder) = (Cluster::start(3), tempfile::tempdir().unwrap());
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (file, mut period, mut firings) = (folder.path().join("done"), Duration::from_secs(3), 0);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("done");
     let job = format!("echo done >> {}", file.display());
+
+    let mut period = Duration::from_secs(3);
+    let mut firings = 0;
     while firings < 2 {
-        let before = lines(&file);
-        let took = run_on_all_machines(&proxy, period, &job).await;
+        let before = count_lines(&file);
+        let took = run_on_all_machines(&deployment.proxy, period, &job).await;
         if took.is_some_and(|took| took < period) {
-            assert_eq!(lines(&file) - before, 1, "in {took:?}");
+            assert_eq!(count_lines(&file) - before, 1, "in {took:?}");
             firings += 1;
         } else {
             // This machine is too slow for the period, so retry with a longer one.
             period *= 2;
         }
-        until("the period to be over", || is_free(&proxy)).await;
+        until("the period to be over", || is_free(&deployment.proxy)).await;
     }
 }
 
 #[tokio::test]
 async fn retries_end_before_they_could_repeat_a_firing() {
-    let mut cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { mut cluster, proxy } = Deployment::nodes(1).patient().start().await;
     cluster.nodes[0].kill();
-    let delayed = ran(&proxy, &["-q", "-E", "0", "--at-most-every", "2s"], &["echo", "ran"]);
+    let delayed = run_job(&proxy, &["-q", "-E", "0", "--at-most-every", "2s"], &["echo", "ran"]);
     assert_failed(&delayed, UNAVAILABLE, &["within 1s", "could repeat"]);
 }
 
 #[tokio::test]
 async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let often = ["--at-most-every", "4m"];
-    assert_eq!(ran(&proxy, &often, &["false"]).code, 1);
-    assert_eq!(ran(&proxy, &often, &["sh", "-c", "exit 7"]).code, 7, "it was free");
-    assert_eq!(
-        ran(&proxy, &[&often[..], &["--also-after-failure"]].concat(), &["sh", "-c", "exit 7"])
-            .code,
-        7
-    );
-    assert_failed(&ran(&proxy, &often, &["true"]), CONFLICT, &["orders/42 is held by"]);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let period = ["--at-most-every", "4m"];
+
+    assert_eq!(run_job(proxy, &period, &["false"]).code, 1);
+    assert_eq!(run_job(proxy, &period, &["sh", "-c", "exit 7"]).code, 7, "it was free");
+
+    let also_after_failure = [&period[..], &["--also-after-failure"]].concat();
+    assert_eq!(run_job(proxy, &also_after_failure, &["sh", "-c", "exit 7"]).code, 7);
+    assert_failed(&run_job(proxy, &period, &["true"]), CONFLICT, &["orders/42 is held by"]);
+
     // The lease is released, but its minimum hold still blocks the lock until it is revoked.
-    let revoked: CommandOutput = redlockd()
-        .args(["revoke", "orders/42", "--now", "--reason", "again", "--server", &proxy.url()])
-        .output()
-        .unwrap()
-        .into();
+    let revoked = run(proxy, &["revoke", "orders/42", "--now", "--reason", "again"]);
     assert_eq!(revoked.code, DONE, "{}", revoked.stderr);
-    assert_eq!(ran(&proxy, &often, &["true"]).code, DONE);
+    assert_eq!(run_job(proxy, &period, &["true"]).code, DONE);
 
     assert_failed(
-        &ran(&proxy, &["--at-most-every", "36d"], &["true"]),
+        &run_job(proxy, &["--at-most-every", "36d"], &["true"]),
         USAGE,
         &["--at-most-every", "limits.max_hold", "35d"],
     );
@@ -127,19 +125,21 @@ async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
 
 #[tokio::test]
 async fn a_signal_that_reopens_the_period_is_reported() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
     let script = "trap 'exit 0' TERM; kill $REDLOCK_RUN; while :; do sleep 0.05; done";
     let job = ["sh", "-c", script];
 
-    let without_period = ran(&proxy, &[], &job);
-    assert_eq!((without_period.code, without_period.stderr.contains("interrupted")), (DONE, false));
+    let without_period = run_job(proxy, &[], &job);
+    assert_eq!(without_period.code, DONE, "{}", without_period.stderr);
+    assert!(!without_period.stderr.contains("interrupted"));
 
-    let reopened = ran(&proxy, &["-q", "--at-most-every", "4m"], &job);
+    let reopened = run_job(proxy, &["-q", "--at-most-every", "4m"], &job);
     assert_eq!(reopened.code, DONE);
     assert_contains(&reopened.stderr, &["can run again", "SIGTERM interrupted"]);
 
-    let counted = ran(&proxy, &["--at-most-every", "4m", "--also-after-failure"], &job);
-    assert_eq!((counted.code, counted.stderr.contains("interrupted")), (DONE, false));
-    assert_eq!(ran(&proxy, &["--at-most-every", "4m"], &["true"]).code, CONFLICT);
+    let counted = run_job(proxy, &["--at-most-every", "4m", "--also-after-failure"], &job);
+    assert_eq!(counted.code, DONE, "{}", counted.stderr);
+    assert!(!counted.stderr.contains("interrupted"));
+    assert_eq!(run_job(proxy, &["--at-most-every", "4m"], &["true"]).code, CONFLICT);
 }

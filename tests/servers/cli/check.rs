@@ -1,6 +1,7 @@
 //! Tests `redlockd check` against healthy and deliberately misconfigured Redis servers, and the
 //! same checks at `serve` startup.
-use std::process::Stdio;
+
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::support::clock::FakeWallClock;
@@ -8,37 +9,50 @@ use crate::support::fault_gate::{self, GateFaults};
 use crate::support::*;
 use serde_json::Value;
 
-/// Starts a healthy three-node cluster.
-fn healthy_cluster() -> Cluster {
-    Cluster::start(3).with_counter_server()
+const ANY_PORTS: [&str; 4] = ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"];
+
+/// Bootstraps `count` nodes and a counter server. The nodes have names, so that a test can replace
+/// their URLs.
+async fn healthy_cluster(count: usize) -> Cluster {
+    Deployment::nodes(count).named_nodes().counter_server().patient().bootstrap().await
 }
 
-/// Runs `redlockd check -o json` on these servers, with additional flags.
-fn check(urls: &[String], fence: &str, flags: &[&str]) -> CommandOutput {
-    let names = (1..=urls.len()).map(|number| format!("n{number}")).collect::<Vec<_>>().join(",");
+/// Builds the command `redlockd SUBCOMMAND` for named nodes at `urls`.
+fn command_for(subcommand: &str, urls: &[String]) -> Command {
     let mut command = redlockd();
-    command.args(["check", "-o", "json", "--nodes-urls", &urls.join(","), "--fencing-url", fence]);
-    for (flag, value) in [("--nodes-names", names.as_str()), ("--nodes-timeout", "1s")] {
-        if !flags.contains(&flag) {
-            command.args([flag, value]);
-        }
-    }
-    command.args(flags).stdin(Stdio::null()).output().unwrap().into()
+    command.arg(subcommand).stdin(Stdio::null());
+    command.args(["--nodes-urls", &urls.join(","), "--nodes-names", &node_names(urls.len())]);
+    command
+}
+
+/// Builds the command `redlockd check` for the nodes at `urls` and a counter server.
+fn check_command(urls: &[String], counter: &Redis) -> Command {
+    let mut command = command_for("check", urls);
+    command.args(["--fencing-url", &counter.url()]);
+    command
+}
+
+/// Runs `redlockd check -o json` on the nodes at `urls` and a counter server.
+fn check_urls(urls: &[String], counter: &Redis) -> CommandOutput {
+    check_command(urls, counter).args(["-o", "json"]).args(PATIENT).output().unwrap().into()
+}
+
+/// Runs `redlockd check -o json` on the servers of `cluster`.
+fn check(cluster: &Cluster) -> CommandOutput {
+    check_urls(&cluster.urls(), cluster.counter())
 }
 
 /// Parses the name, severity and node of each finding from the JSON output.
-fn findings(ran: &CommandOutput) -> Vec<(String, String, String)> {
-    let lines = ran.stdout.lines().map(|line| {
-        serde_json::from_str::<Value>(line).unwrap_or_else(|_| panic!("{}", ran.stdout))
+fn findings(output: &CommandOutput) -> Vec<(String, String, String)> {
+    let lines = output.stdout.lines().map(|line| {
+        serde_json::from_str::<Value>(line).unwrap_or_else(|_| panic!("{}", output.stdout))
     });
     let text = |line: &Value, field: &str| line[field].as_str().unwrap_or_default().to_owned();
     let found = lines.filter(|line| line.get("finding").is_some());
     found
         .map(|line| {
-            assert!(
-                !text(&line, "value").is_empty() && !text(&line, "advice").is_empty(),
-                "{line}"
-            );
+            assert!(!text(&line, "value").is_empty(), "{line}");
+            assert!(!text(&line, "advice").is_empty(), "{line}");
             (text(&line, "finding"), text(&line, "severity"), text(&line, "node"))
         })
         .collect()
@@ -46,75 +60,61 @@ fn findings(ran: &CommandOutput) -> Vec<(String, String, String)> {
 
 /// Asserts that the check reported exactly this one finding and exited with code 1.
 #[track_caller]
-fn assert_only_finding(ran: &CommandOutput, name: &str, severity: &str, node: &str) {
+fn assert_only_finding(output: &CommandOutput, name: &str, severity: &str, node: &str) {
     assert_eq!(
-        findings(ran),
+        findings(output),
         [(name.to_owned(), severity.to_owned(), node.to_owned())],
         "{} {}",
-        ran.stdout,
-        ran.stderr
+        output.stdout,
+        output.stderr
     );
-    assert_eq!(ran.code, 1);
+    assert_eq!(output.code, 1);
 }
 
-/// Starts a cluster, runs the Redis command `setting` on its second node, and checks the cluster.
-fn check_with_setting(setting: &[&str]) -> (Cluster, CommandOutput) {
-    let cluster = healthy_cluster();
-    assert_eq!(cluster.nodes[1].cli(setting), "OK");
-    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
-    (cluster, ran)
+/// Asserts that the check reported nothing and exited with code 0.
+#[track_caller]
+fn assert_no_findings(output: &CommandOutput) {
+    assert_eq!(findings(output), [], "{}", output.stdout);
+    assert_eq!(output.code, 0, "{}", output.stderr);
 }
 
-/// Checks a cluster in which one node has a memory limit and the eviction policy `policy`.
-fn check_with_eviction(policy: &str) -> (Cluster, CommandOutput) {
-    check_with_setting(&["CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", policy])
+/// Starts a cluster whose second node has a memory limit and the eviction policy `policy`.
+async fn cluster_with_eviction(policy: &str) -> Cluster {
+    let cluster = healthy_cluster(3).await;
+    let setting = ["CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", policy];
+    assert_eq!(cluster.nodes[1].cli(&setting), "OK");
+    cluster
 }
 
-#[test]
-fn healthy_cluster_has_no_findings() {
-    let cluster = healthy_cluster();
-    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
-    assert_eq!((ran.code, findings(&ran)), (0, vec![]), "{} {}", ran.stdout, ran.stderr);
-    assert_eq!(ran.stdout.lines().count(), 4, "a line for each server: {}", ran.stdout);
+#[tokio::test]
+async fn healthy_cluster_has_no_findings() {
+    let cluster = healthy_cluster(3).await;
+    let output = check(&cluster);
+    assert_no_findings(&output);
+    assert_eq!(output.stdout.lines().count(), 4, "a line for each server: {}", output.stdout);
+
     // Servers that have never been used pass too.
-    let nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&DURABLE)).collect();
-    let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
-    let ran = check(&urls, &cluster.counter().url(), &[]);
-    assert_eq!((ran.code, findings(&ran)), (0, vec![]), "{}", ran.stdout);
-    let keys = |redis: &Redis| redis.cli(&["KEYS", "*"]);
-    until_blocking(|| nodes.iter().all(|node| keys(node).is_empty()));
+    let unused =
+        Deployment::on((0..3).map(|_| Redis::start(&DURABLE)).collect()).without_bootstrap();
+    assert_no_findings(&check_urls(&unused.urls(), cluster.counter()));
+
+    until("the probe keys to expire", || async {
+        unused.nodes.iter().all(|node| node.cli(&["KEYS", "*"]).is_empty()).then_some(())
+    })
+    .await;
 }
 
-/// Blocks until `condition` holds. Used to wait for the check's probe keys, which expire within a
-/// second.
-fn until_blocking(condition: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TEST_TIMEOUT);
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
+#[tokio::test]
+async fn text_output_has_a_table_and_advice() {
+    let cluster = cluster_with_eviction("allkeys-lru").await;
 
-#[test]
-fn text_output_has_a_table_and_advice() {
-    let (cluster, _) = check_with_eviction("allkeys-lru");
-    let args = [
-        "check",
-        "--nodes-urls",
-        &cluster.urls().join(","),
-        "--fencing-url",
-        &cluster.counter().url(),
-    ];
-    let ran: CommandOutput = redlockd()
-        .args(args)
-        .args(["--nodes-names", "n1,n2,n3", "--nodes-timeout", "1s"])
-        .output()
-        .unwrap()
-        .into();
-    assert_eq!(ran.code, 1, "{}", ran.stderr);
+    let mut command = check_command(&cluster.urls(), cluster.counter());
+    let output: CommandOutput = command.args(PATIENT).output().unwrap().into();
+
+    assert_eq!(output.code, 1, "{}", output.stderr);
     let node = cluster.nodes[1].address();
     assert_contains(
-        &ran.stdout,
+        &output.stdout,
         &[
             "ROUND TRIP",
             "PERSISTENCE",
@@ -124,149 +124,152 @@ fn text_output_has_a_table_and_advice() {
             "1 finding",
         ],
     );
-    let rows = ran
+
+    let rows = output
         .stdout
         .lines()
         .filter(|line| line.starts_with("lock ") || line.starts_with("fence "))
         .count();
-    assert_eq!(rows, 4, "{}", ran.stdout);
+    assert_eq!(rows, 4, "{}", output.stdout);
 }
 
 #[test]
 fn a_server_with_snapshots_is_not_shown_as_without_persistence() {
     let node = Redis::start(&["--appendonly", "no", "--save", "3600", "1"]);
     let args = ["check", "--nodes-urls", &node.url(), "--nodes-timeout", "1s"];
-    let ran: CommandOutput = redlockd().args(args).output().unwrap().into();
-    assert_contains(&ran.stdout, &["noeviction   no-aof "]);
+    let output: CommandOutput = redlockd().args(args).output().unwrap().into();
+    assert_contains(&output.stdout, &["noeviction   no-aof "]);
 }
 
 #[test]
 fn one_server_listed_twice_is_found_through_different_addresses() {
-    let cluster = healthy_cluster();
+    // A bootstrapped server stores its name, so a second name would be another finding.
+    let cluster = Deployment::nodes(3).counter_server().without_bootstrap();
     let mut urls = cluster.urls();
     urls[2] = format!("redis://localhost:{}", cluster.nodes[0].port);
-    let ran = check(&urls, &cluster.counter().url(), &[]);
+
+    let output = check_urls(&urls, cluster.counter());
     assert_only_finding(
-        &ran,
+        &output,
         "same-server",
         "unsafe",
         &format!("localhost:{}", cluster.nodes[0].port),
     );
 }
 
-#[test]
-fn a_replica_is_found() {
-    let cluster = healthy_cluster();
-    let master = Redis::start(&DURABLE);
+#[tokio::test]
+async fn a_replica_is_found() {
+    let cluster = healthy_cluster(3).await;
+    let primary = Redis::start(&DURABLE);
     let replica = Redis::start(
-        &[&DURABLE[..], &["--replicaof", "127.0.0.1", &master.port.to_string()]].concat(),
+        &[&DURABLE[..], &["--replicaof", "127.0.0.1", &primary.port.to_string()]].concat(),
     );
     let urls = [&cluster.urls()[..2], &[replica.url()]].concat();
-    let ran = check(&urls, &cluster.counter().url(), &[]);
-    let found = findings(&ran);
+
+    let output = check_urls(&urls, cluster.counter());
+    let found = findings(&output);
     assert!(
         found.contains(&("replica".to_owned(), "unsafe".to_owned(), replica.address())),
         "{found:?}"
     );
-    assert_eq!(ran.code, 1);
+    assert_eq!(output.code, 1);
 }
 
-#[test]
-fn cluster_mode_is_found() {
-    let cluster = healthy_cluster();
+#[tokio::test]
+async fn cluster_mode_is_found() {
+    let cluster = healthy_cluster(3).await;
     let port = free_port().to_string();
-    let odd = Redis::start(
+    let sharded = Redis::start(
         &[&DURABLE[..], &["--cluster-enabled", "yes", "--cluster-port", &port]].concat(),
     );
-    let urls = [&cluster.urls()[..2], &[odd.url()]].concat();
-    let found = findings(&check(&urls, &cluster.counter().url(), &[]));
+    let urls = [&cluster.urls()[..2], &[sharded.url()]].concat();
+
+    let found = findings(&check_urls(&urls, cluster.counter()));
     assert!(
-        found.contains(&("cluster-mode".to_owned(), "unsafe".to_owned(), odd.address())),
+        found.contains(&("cluster-mode".to_owned(), "unsafe".to_owned(), sharded.address())),
         "{found:?}"
     );
 }
 
-#[test]
-fn eviction_is_found() {
+#[tokio::test]
+async fn eviction_is_found() {
     for (policy, severity) in [("volatile-ttl", "warning"), ("allkeys-lru", "unsafe")] {
-        let (cluster, ran) = check_with_eviction(policy);
-        assert_only_finding(&ran, "eviction", severity, &cluster.nodes[1].address());
+        let cluster = cluster_with_eviction(policy).await;
+        let output = check(&cluster);
+        assert_only_finding(&output, "eviction", severity, &cluster.nodes[1].address());
     }
-    let (_, unlimited) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"]);
-    assert_eq!((unlimited.code, findings(&unlimited)), (0, vec![]));
+
+    // A server without a memory limit evicts nothing.
+    let unlimited = healthy_cluster(3).await;
+    assert_eq!(unlimited.nodes[1].cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"]), "OK");
+    assert_no_findings(&check(&unlimited));
 }
 
 #[tokio::test]
 async fn replicas_are_found() {
-    let cluster = healthy_cluster();
+    let cluster = healthy_cluster(3).await;
     let replica = Redis::start(&["--replicaof", "127.0.0.1", &cluster.nodes[1].port.to_string()]);
     until("the replica to be there", || async {
         cluster.nodes[1].cli(&["INFO", "replication"]).contains("connected_slaves:1").then_some(())
     })
     .await;
+
     // The first replica changes the replication ID. No proxy saw that happen, so it looks like a
     // failover and the node has to recover.
     let warning = |name: &str| (name.to_owned(), "warning".to_owned(), cluster.nodes[1].address());
-    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
+    let output = check(&cluster);
+    assert_eq!(output.code, 1, "{}", output.stdout);
     assert_eq!(
-        (ran.code, findings(&ran)),
-        (1, vec![warning("replicas"), warning("quarantined")]),
+        findings(&output),
+        vec![warning("replicas"), warning("quarantined")],
         "{}",
-        ran.stdout
+        output.stdout
     );
     drop(replica);
 }
 
 #[tokio::test]
 async fn the_empty_key_prefix_of_another_proxy_is_found() {
-    let cluster = healthy_cluster();
-    let _stray = Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", ""]).await;
-    let found = findings(&check(&cluster.urls(), &cluster.counter().url(), &[]));
+    let cluster = healthy_cluster(3).await;
+    let _stray = cluster.proxy().flags(&["--nodes-key-prefix", ""]).start().await;
+
+    let found = findings(&check(&cluster));
     assert!(found.iter().any(|(name, ..)| name == "empty-prefix"), "{found:?}");
 }
 
-#[test]
-fn an_even_number_of_nodes_is_found() {
-    let cluster = Cluster::start(4).with_counter_server();
-    assert_only_finding(
-        &check(&cluster.urls(), &cluster.counter().url(), &[]),
-        "even",
-        "warning",
-        "",
-    );
+#[tokio::test]
+async fn an_even_number_of_nodes_is_found() {
+    let cluster = healthy_cluster(4).await;
+    assert_only_finding(&check(&cluster), "even", "warning", "");
 }
 
-#[test]
+#[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-fn clock_offset_is_found() {
-    let cluster = healthy_cluster();
+async fn clock_offset_is_found() {
     let clock = FakeWallClock::new();
-    let off = Redis::start_with_env(&DURABLE, &[], clock.environment());
-    off.seed_membership(3);
-    off.seed_counter_server();
+    let skewed = Redis::start_with_env(&DURABLE, &[], clock.environment());
+    let nodes = vec![Redis::start(&[]), Redis::start(&[]), skewed];
+    let cluster = Deployment::on(nodes).named_nodes().counter_server().patient().bootstrap().await;
+
     clock.set_offset(40_000_000);
-    let urls = [&cluster.urls()[..2], &[off.url()]].concat();
-    assert_only_finding(
-        &check(&urls, &cluster.counter().url(), &[]),
-        "clock-offset",
-        "warning",
-        &off.address(),
-    );
+
+    assert_only_finding(&check(&cluster), "clock-offset", "warning", &cluster.nodes[2].address());
 }
 
 #[tokio::test]
 async fn slow_round_trip_is_found() {
-    let cluster = healthy_cluster();
+    let cluster = healthy_cluster(3).await;
     let gates = fault_gate::in_front_of_all([cluster.nodes[2].port].into_iter()).await;
     gates[0].set(GateFaults { delay: Duration::from_millis(100), ..GateFaults::default() });
     let urls = [&cluster.urls()[..2], &[gates[0].url()]].concat();
-    let fence = cluster.counter().url();
-    // The others are far below their time-out also on a busy machine.
-    let ran =
-        tokio::task::spawn_blocking(move || check(&urls, &fence, &["--nodes-timeout", "150ms"]))
-            .await
-            .unwrap();
-    let found = findings(&ran);
+
+    // The other nodes are far below this timeout, even on a busy machine.
+    let mut command = check_command(&urls, cluster.counter());
+    command.args(["-o", "json", "--nodes-timeout", "150ms"]);
+    let output: CommandOutput =
+        tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap().into();
+
+    let found = findings(&output);
     assert!(
         found.iter().any(|(name, severity, node)| name == "round-trip"
             && severity == "warning"
@@ -275,113 +278,79 @@ async fn slow_round_trip_is_found() {
     );
 }
 
-#[test]
-fn a_missing_permission_is_found() {
-    let cluster = healthy_cluster();
-    let (node, fence) = (&cluster.nodes[1], cluster.counter());
-    node.cli(&["ACL", "SETUSER", "default", "-pexpire"]);
-    assert_only_finding(
-        &check(&cluster.urls(), &fence.url(), &[]),
-        "permission",
-        "warning",
-        &node.address(),
-    );
-    node.cli(&["ACL", "SETUSER", "default", "+pexpire", "-scan"]);
-    assert_only_finding(
-        &check(&cluster.urls(), &fence.url(), &[]),
-        "permission",
-        "warning",
-        &node.address(),
-    );
-    for (allowed, refused) in [("+scan", "-publish"), ("+publish", "-subscribe")] {
-        node.cli(&["ACL", "SETUSER", "default", allowed, refused]);
-        assert_only_finding(
-            &check(&cluster.urls(), &fence.url(), &[]),
-            "permission",
-            "warning",
-            &node.address(),
-        );
+#[tokio::test]
+async fn a_missing_permission_is_found() {
+    let cluster = healthy_cluster(3).await;
+    let node = &cluster.nodes[1];
+
+    for denied in ["-pexpire", "-scan", "-publish", "-subscribe"] {
+        node.cli(&["ACL", "SETUSER", "default", "+@all", denied]);
+        assert_only_finding(&check(&cluster), "permission", "warning", &node.address());
     }
-    node.cli(&["ACL", "SETUSER", "default", "+subscribe", "-config"]);
-    assert_eq!(
-        findings(&check(&cluster.urls(), &fence.url(), &[])),
-        [],
-        "INFO also reports the eviction policy"
-    );
+
+    node.cli(&["ACL", "SETUSER", "default", "+@all", "-config"]);
+    assert_eq!(findings(&check(&cluster)), [], "INFO also reports the eviction policy");
+
     node.cli(&["ACL", "SETUSER", "default", "+config"]);
-    fence.cli(&["ACL", "SETUSER", "default", "-set"]);
-    assert_only_finding(
-        &check(&cluster.urls(), &fence.url(), &[]),
-        "permission",
-        "warning",
-        &fence.address(),
-    );
+    cluster.counter().cli(&["ACL", "SETUSER", "default", "-set"]);
+    assert_only_finding(&check(&cluster), "permission", "warning", &cluster.counter().address());
 }
 
-#[test]
-fn unreachable_server_is_reported() {
-    let mut cluster = healthy_cluster();
+#[tokio::test]
+async fn unreachable_server_is_reported() {
+    let mut cluster = healthy_cluster(3).await;
     cluster.nodes[1].kill();
-    let ran = check(&cluster.urls(), &cluster.counter().url(), &[]);
-    assert_eq!(ran.code, 69);
+
+    let output = check(&cluster);
+    assert_eq!(output.code, 69);
     assert_eq!(
-        findings(&ran),
+        findings(&output),
         [("unreachable".to_owned(), "unreachable".to_owned(), cluster.nodes[1].address())]
     );
 }
 
-#[test]
-fn nodes_of_another_cluster_are_found() {
-    let cluster = healthy_cluster();
-    let found = || findings(&check(&cluster.urls(), &cluster.counter().url(), &[]));
+#[tokio::test]
+async fn nodes_of_another_cluster_are_found() {
+    let cluster = healthy_cluster(3).await;
+    let found = || findings(&check(&cluster));
     let foreign = |severity: &str, node: usize| {
         ("foreign".to_owned(), severity.to_owned(), cluster.nodes[node].address())
     };
+
     cluster.nodes[1].seed_membership(9);
     cluster.nodes[1].seed_counter_server();
     assert_eq!(found(), [foreign("warning", 1)], "one that was left behind");
+
     cluster.nodes[2].cli(&["SET", "redlockd:member", "redlockd/7 what comes after us"]);
     assert_eq!(found(), [foreign("unsafe", 1), foreign("unsafe", 2)]);
 }
 
-#[test]
-fn nodes_that_do_not_vote_are_found() {
-    let mut cluster = Cluster::start(3).with_counter_server();
+#[tokio::test]
+async fn nodes_that_do_not_vote_are_found() {
+    let mut cluster = healthy_cluster(3).await;
     let found = |cluster: &Cluster| -> Vec<(String, String)> {
-        let found = findings(&check(&cluster.urls(), &cluster.counter().url(), &[]));
+        let found = findings(&check(cluster));
         found.into_iter().map(|(name, _, node)| (name, node)).collect()
     };
+
+    // The snapshot restores a membership record with the previous run ID.
+    assert_eq!(cluster.nodes[1].cli(&["SAVE"]), "OK");
     cluster.nodes[1].restart();
-    assert_eq!(found(&cluster), [("no-marker".to_owned(), String::new())]);
-    let copy = cluster.nodes[2].cli(&["GET", "redlockd:member"]);
-    cluster.nodes[1].cli(&["SET", "redlockd:member", &copy]);
     assert_eq!(found(&cluster), [("quarantined".to_owned(), cluster.nodes[1].address())]);
+
+    cluster.nodes[1].restart_empty();
+    assert_eq!(found(&cluster), [("no-marker".to_owned(), String::new())]);
 }
 
 #[tokio::test]
 async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
-    let (cluster, _) = check_with_eviction("allkeys-random");
+    let cluster = cluster_with_eviction("allkeys-random").await;
     let serve = |flags: &[&str]| -> CommandOutput {
-        let mut command = redlockd();
-        command.args([
-            "serve",
-            "--listen",
-            "127.0.0.1:0",
-            "--metrics-listen",
-            "127.0.0.1:0",
-            "--nodes-names",
-            "n1,n2,n3",
-        ]);
-        command
-            .args([
-                "--nodes-urls",
-                &cluster.urls().join(","),
-                "--fencing-url",
-                &cluster.counter().url(),
-            ])
-            .args(flags);
-        command.stdin(Stdio::null()).output().unwrap().into()
+        let mut command = command_for("serve", &cluster.urls());
+        command.args(["--fencing-url", &cluster.counter().url()]).args(ANY_PORTS).args(flags);
+        command.output().unwrap().into()
     };
+
     let refused = serve(&[]);
     assert_eq!(refused.code, 69, "{}", refused.stderr);
     assert_contains(
@@ -389,72 +358,59 @@ async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
         &["eviction", &cluster.nodes[1].address(), "allkeys-random", "noeviction"],
     );
     assert!(!refused.stdout.contains("listening"), "{}", refused.stdout);
+
     assert_contains(
         &serve(&["--allow-unsafe", "evictions"]).stderr,
         &["evictions", "eviction", "replica"],
     );
+
     // Allowing a different finding does not help.
     assert_eq!(serve(&["--allow-unsafe", "replica"]).code, 69);
-    let proxy = Proxy::start(&cluster, &["--allow-unsafe", "eviction"]).await;
+
+    let proxy = cluster.proxy().flags(&["--allow-unsafe", "eviction"]).start().await;
     assert_contains(&proxy.log(), &["eviction", "allkeys-random"]);
     granted(&mut proxy.client().await, request_for("a")).await;
 }
 
 /// Runs a command that must refuse to start on these nodes, and returns its error output.
-fn refusal(command: &str, urls: &[String]) -> String {
-    let nodes = [
-        "--nodes-urls",
-        &urls.join(","),
-        "--nodes-names",
-        &node_names(urls.len()),
-        "--fencing-counter",
-        "quorum",
-    ];
-    let ports = ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"];
-    let ran: CommandOutput = redlockd()
-        .arg(command)
-        .args(nodes)
-        .args(ports)
-        .stdin(Stdio::null())
-        .output()
-        .unwrap()
-        .into();
-    assert_eq!(ran.code, 69, "{}", ran.stderr);
-    ran.stderr
+fn refusal(subcommand: &str, urls: &[String]) -> String {
+    let mut command = command_for(subcommand, urls);
+    command.args(["--fencing-counter", "quorum"]).args(ANY_PORTS);
+
+    let output: CommandOutput = command.output().unwrap().into();
+    assert_eq!(output.code, 69, "{}", output.stderr);
+    output.stderr
 }
 
 #[tokio::test]
 async fn allow_unsafe_is_advised_only_if_locks_are_granted_with_it() {
-    let cluster = healthy_cluster();
+    let cluster = healthy_cluster(3).await;
     let sharded =
         Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()]);
     let minority = [&cluster.urls()[..2], &[sharded.url()]].concat();
+
     for refused in [refusal("serve", &[sharded.url()]), refusal("bootstrap", &minority)] {
-        assert!(
-            refused.contains("cluster-mode") && !refused.contains("--allow-unsafe"),
-            "{refused}"
-        );
+        assert!(refused.contains("cluster-mode"), "{refused}");
+        assert!(!refused.contains("--allow-unsafe"), "{refused}");
     }
+
     let empty = [Redis::start(&[]), Redis::start(&[])];
     assert_contains(
         &refusal("serve", &[empty[0].url(), empty[1].url(), sharded.url()]),
         &["--allow-unsafe cluster-mode"],
     );
-    let proxy = Proxy::start_unready(
-        &minority,
-        &cluster.counter().url(),
-        &["--allow-unsafe", "cluster-mode"],
-    )
-    .await;
+
+    let proxy =
+        cluster.proxy().urls(&minority).flags(&["--allow-unsafe", "cluster-mode"]).spawn().await;
     proxy.ready().await;
     granted(&mut proxy.client().await, request_for("a")).await;
 }
 
-#[test]
-fn watchers_need_no_pubsub_command() {
-    let cluster = Cluster::start(5).with_counter_server();
+#[tokio::test]
+async fn watchers_need_no_pubsub_command() {
+    let cluster = healthy_cluster(5).await;
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", "-pubsub"])));
-    assert_eq!(findings(&check(&cluster.urls(), &cluster.counter().url(), &[])), []);
+    assert_eq!(findings(&check(&cluster)), []);
 }
 
 /// Denies each command of the documented ACL rule in turn.
@@ -469,6 +425,7 @@ fn every_required_command_is_checked() {
         .find(|line| line.contains("~lock:* ~redlockd:*"))
         .unwrap();
     let documented = rule.split(' ').filter_map(|word| word.strip_prefix('+'));
+
     let node = Redis::start(&[]);
     let args = [
         "check",
@@ -487,18 +444,20 @@ fn every_required_command_is_checked() {
             .any(|(name, ..)| name == "permission")
     };
     assert!(!is_reported());
+
     for command in documented {
         if !NOT_A_PERMISSION_FINDING.contains(&command) {
             node.cli(&["ACL", "SETUSER", "default", "+@all", &format!("-{command}")]);
             assert!(is_reported(), "{command}");
         }
     }
+
     assert_eq!(node.cli(&["KEYS", "*scratch"]), "");
 }
 
-#[test]
-fn the_designated_counter_needs_no_hash_commands() {
-    let cluster = healthy_cluster();
+#[tokio::test]
+async fn the_designated_counter_needs_no_hash_commands() {
+    let cluster = healthy_cluster(3).await;
     cluster.nodes[0].cli(&["ACL", "SETUSER", "default", "-@hash"]);
-    assert_eq!(findings(&check(&cluster.urls(), &cluster.counter().url(), &[])), []);
+    assert_eq!(findings(&check(&cluster)), []);
 }

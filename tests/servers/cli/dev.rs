@@ -16,7 +16,7 @@ use crate::support::*;
 /// A Redis server listed in the output of `redlockd dev`.
 #[derive(Debug)]
 struct DevServer {
-    fence: bool,
+    is_counter: bool,
     address: String,
     pid: u32,
 }
@@ -55,14 +55,16 @@ impl DevProcess {
         let mut process = Process::spawn(
             dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(Stdio::null()),
         );
+
         let mut lines = BufReader::new(process.stdout()).lines();
-        let (mut servers, mut url) = (Vec::new(), None);
+        let mut servers = Vec::new();
+        let mut url = None;
         while url.is_none() {
             let line = lines.next().expect("the line with what to type next").unwrap();
             match line.split(' ').collect::<Vec<_>>()[..] {
                 [role @ ("node" | "fence"), address, "pid", pid] => {
                     servers.push(DevServer {
-                        fence: role == "fence",
+                        is_counter: role == "fence",
                         address: address.to_owned(),
                         pid: pid.parse().unwrap(),
                     });
@@ -73,6 +75,7 @@ impl DevProcess {
                 _ => assert_contains(&line, &["listening"]),
             }
         }
+
         Self { process, servers, url: url.unwrap(), temporary, _lines: lines }
     }
 
@@ -81,7 +84,7 @@ impl DevProcess {
     }
 
     fn nodes(&self) -> Vec<&DevServer> {
-        self.servers.iter().filter(|server| !server.fence).collect()
+        self.servers.iter().filter(|server| !server.is_counter).collect()
     }
 
     /// Waits until all servers, helper processes and temporary files are gone.
@@ -108,9 +111,10 @@ async fn wait_until_unused(temporary: &Path) {
 async fn dev_starts_redis_servers_and_a_proxy() {
     let dev = DevProcess::start(&["--nodes", "3"]);
     assert_eq!(
-        dev.servers.iter().map(|server| server.fence).collect::<Vec<_>>(),
+        dev.servers.iter().map(|server| server.is_counter).collect::<Vec<_>>(),
         [false, false, false, true]
     );
+
     let mut identities = BTreeSet::new();
     for server in &dev.servers {
         let info = server.cli(&["INFO", "server"]);
@@ -121,6 +125,7 @@ async fn dev_starts_redis_servers_and_a_proxy() {
                 .trim()
                 .to_owned()
         };
+
         assert_eq!(field("process_id:"), server.pid.to_string(), "{info}");
         identities.insert(field("run_id:"));
         assert!(server.address.starts_with("127.0.0.1:"), "{server:?}");
@@ -128,17 +133,20 @@ async fn dev_starts_redis_servers_and_a_proxy() {
     }
     assert_eq!(identities.len(), 4);
 
-    let is_up = |ran: &CommandOutput| objects(ran).iter().all(|server| server["state"] == "up");
+    let is_up =
+        |output: &CommandOutput| objects(output).iter().all(|server| server["state"] == "up");
     until("every server to be up", || async { is_up(&dev.run(&["nodes"])).then_some(()) }).await;
+
     let granted = dev.run(&["acquire", "orders/42", "--ttl", "2m"]);
     assert_eq!(granted.code, DONE, "{}", granted.stderr);
-    let holding = || {
+    let copies = || {
         dev.nodes()
             .iter()
             .filter(|node| node.cli(&["EXISTS", "lock:orders/42"]).trim() == "1")
             .count()
     };
-    until("the lock on every node", || async { (holding() == 3).then_some(()) }).await;
+    until("the lock on every node", || async { (copies() == 3).then_some(()) }).await;
+
     let lines = objects(&dev.run(&["nodes"]));
     let seen: Vec<&str> = lines.iter().map(|line| line["node"].as_str().unwrap()).collect();
     assert_eq!(seen, dev.servers.iter().map(|server| server.address.as_str()).collect::<Vec<_>>());
@@ -147,13 +155,14 @@ async fn dev_starts_redis_servers_and_a_proxy() {
 #[tokio::test]
 async fn first_start_prints_a_summary_and_logs_nothing_unless_asked() {
     let log_until_ready = |args: &[&str]| {
-        let (temporary, log) =
-            (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let temporary = tempfile::tempdir().unwrap();
+        let log = tempfile::NamedTempFile::new().unwrap();
         // On a busy machine, the default timeouts would cause warnings.
         let args = [args, &["--nodes-timeout", "5s", "--fencing-timeout", "5s"]].concat();
         let mut process = Process::spawn(
             dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(log.reopen().unwrap()),
         );
+
         let mut lines = BufReader::new(process.stdout()).lines();
         lines
             .find(|line| line.as_ref().unwrap().starts_with("status page: http://"))
@@ -161,11 +170,14 @@ async fn first_start_prints_a_summary_and_logs_nothing_unless_asked() {
             .unwrap();
         std::fs::read_to_string(log.path()).unwrap()
     };
+
     assert_eq!(log_until_ready(&[]), "");
+
     let log = log_until_ready(&["--log-level", "info"]);
     assert_contains(&log, &["INFO", "node can vote"]);
     assert_eq!(log.contains("this build is unoptimized"), env!("BUILD_OPT_LEVEL") == "0", "{log}");
-    assert!(!log.contains("WARN") && !log.contains("ERROR"), "{log}");
+    assert!(!log.contains("WARN"), "{log}");
+    assert!(!log.contains("ERROR"), "{log}");
 }
 
 #[test]
@@ -173,8 +185,10 @@ fn the_summary_reports_an_unoptimized_build() {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = dev(temporary.path());
     let mut process = Process::spawn(command.args(["--nodes", "1"]).stdout(Stdio::piped()));
+
     let mut lines = BufReader::new(process.stdout()).lines().map(Result::unwrap);
     lines.find(|line| line.starts_with("status page: ")).expect("the summary");
+
     process.signal(Signal::SIGTERM);
     let has_notice = lines.any(|line| line.contains("this build is unoptimized"));
     assert_eq!(has_notice, env!("BUILD_OPT_LEVEL") == "0");
@@ -182,9 +196,8 @@ fn the_summary_reports_an_unoptimized_build() {
 
 #[tokio::test]
 async fn list_nodes_reports_an_unoptimized_build() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
-    assert_eq!(proxy.nodes().await.unoptimized_build, env!("BUILD_OPT_LEVEL") == "0");
+    let deployment = Deployment::nodes(1).patient().start().await;
+    assert_eq!(deployment.proxy.nodes().await.unoptimized_build, env!("BUILD_OPT_LEVEL") == "0");
 }
 
 #[tokio::test]
@@ -202,12 +215,14 @@ async fn five_nodes_are_the_default_and_one_may_die() {
     })
     .await;
     assert!(!is_running(victim));
+
     let second = dev.run(&["acquire", "orders/43", "--wait", "1m"]);
     assert_eq!(second.code, DONE, "{}", second.stderr);
     assert!(
         objects(&second)[0]["fencing_token"].as_u64()
             > objects(&first)[0]["fencing_token"].as_u64()
     );
+
     assert_eq!(dev.process.exit_status(), None, "it survives the death of a server");
     assert_eq!(objects(&dev.run(&["nodes"]))[2]["state"], "down", "it is not started again");
 }
@@ -217,6 +232,7 @@ async fn sigkill_leaves_no_servers_or_files() {
     let mut dev = DevProcess::start(&["--nodes", "3"]);
     assert!(dev.servers.iter().all(|server| is_running(server.pid)));
     assert!(std::fs::read_dir(dev.temporary.path()).unwrap().next().is_some());
+
     dev.process.kill();
     dev.wait_for_cleanup().await;
 }
@@ -225,6 +241,7 @@ async fn sigkill_leaves_no_servers_or_files() {
 async fn graceful_shutdown_leaves_no_servers_or_files() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let mut dev = DevProcess::start(&["--nodes", "1"]);
+
         dev.process.signal(signal);
         assert_eq!(dev.process.wait_for_exit().await.code(), Some(DONE));
         assert!(
@@ -240,14 +257,17 @@ async fn failed_start_leaves_no_servers_or_files() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let temporary = tempfile::tempdir().unwrap();
+
     let mut command = redlockd();
     command.args(["dev", "--nodes", "1", "--listen", &address, "--metrics-listen", "127.0.0.1:0"]);
-    let ran: CommandOutput = command.env("TMPDIR", temporary.path()).output().unwrap().into();
-    assert_eq!(ran.code, UNAVAILABLE, "{}", ran.stderr);
-    assert_contains(&ran.stderr, &[&address, "--listen", "in use"]);
-    let pids = ran.stdout.lines().filter_map(|line| line.rsplit_once(" pid ")?.1.parse().ok());
+    let output: CommandOutput = command.env("TMPDIR", temporary.path()).output().unwrap().into();
+
+    assert_eq!(output.code, UNAVAILABLE, "{}", output.stderr);
+    assert_contains(&output.stderr, &[&address, "--listen", "in use"]);
+
+    let pids = output.stdout.lines().filter_map(|line| line.rsplit_once(" pid ")?.1.parse().ok());
     let pids: Vec<u32> = pids.collect();
-    assert_eq!(pids.len(), 2, "{}", ran.stdout);
+    assert_eq!(pids.len(), 2, "{}", output.stdout);
     assert!(!pids.into_iter().any(is_running));
     wait_until_unused(temporary.path()).await;
 }
@@ -255,10 +275,10 @@ async fn failed_start_leaves_no_servers_or_files() {
 #[tokio::test]
 async fn missing_redis_binary_error_explains_how_to_install_it() {
     let temporary = tempfile::tempdir().unwrap();
-    let ran: CommandOutput =
+    let output: CommandOutput =
         dev(temporary.path()).env("PATH", temporary.path()).output().unwrap().into();
     assert_failed(
-        &ran,
+        &output,
         UNAVAILABLE,
         &[
             "redis-server",
@@ -268,7 +288,7 @@ async fn missing_redis_binary_error_explains_how_to_install_it() {
             "--redis-server",
         ],
     );
-    assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
+    assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
 
     let missing: CommandOutput = dev(temporary.path())
         .args(["--redis-server", "/nonexistent/server"])
@@ -276,6 +296,7 @@ async fn missing_redis_binary_error_explains_how_to_install_it() {
         .unwrap()
         .into();
     assert_failed(&missing, UNAVAILABLE, &["--redis-server", "/nonexistent/server"]);
+
     // A program that is not a Redis server fails promptly, and the error names it.
     let other: CommandOutput =
         dev(temporary.path()).args(["--redis-server", "false"]).output().unwrap().into();
@@ -338,9 +359,11 @@ fn a_wrong_flag_starts_nothing() {
         (&["--nodes-urls", "redis://r1"], &["--nodes-urls"]),
         (&["--threads", "many"], &["threads", "many", "1 to 64"]),
     ];
-    for (args, facts) in cases {
-        let ran: CommandOutput = dev(temporary.path()).args(args).output().unwrap().into();
-        assert_failed(&ran, USAGE, facts);
+
+    for (args, fragments) in cases {
+        let output: CommandOutput = dev(temporary.path()).args(args).output().unwrap().into();
+        assert_failed(&output, USAGE, fragments);
     }
+
     assert!(std::fs::read_dir(temporary.path()).unwrap().next().is_none());
 }

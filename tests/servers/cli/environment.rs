@@ -15,8 +15,8 @@ async fn empty_variables_are_ignored() {
             .unwrap()
             .into()
     };
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     let serve = [
         "serve",
         "--check-config",
@@ -25,10 +25,12 @@ async fn empty_variables_are_ignored() {
         "--fencing-counter",
         "quorum",
     ];
+
     for args in [&serve[..], &["nodes", "--server", &proxy.url()]] {
-        let ran = run(args);
-        assert_eq!(ran.code, DONE, "{args:?}: {}", ran.stderr);
+        let output = run(args);
+        assert_eq!(output.code, DONE, "{args:?}: {}", output.stderr);
     }
+
     // An empty flag is usually a mistake in a script, so it stays an error.
     assert_failed(&run(&[&serve[..], &["--config", ""]].concat()), USAGE, &["--config"]);
 }

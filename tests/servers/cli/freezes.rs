@@ -20,16 +20,10 @@ fn job(name: &str) -> AcquireRequest {
 
 #[tokio::test]
 async fn a_hold_is_extended_and_shortened_without_a_gap() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    assert_eq!(
-        run(
-            &proxy,
-            &["hold", "deploy", "--for", "4h", "--replace", "-w", "1m", "--reason", "release"]
-        )
-        .code,
-        DONE
-    );
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+    let hold = ["hold", "deploy", "--for", "4h", "--replace", "-w", "1m", "--reason", "release"];
+    assert_eq!(run(&proxy, &hold).code, DONE);
+
     let mut client = proxy.client().await;
     let request = AcquireRequest { wait: seconds(240), ..request_for("deploy") };
     let waiter = tokio::spawn(async move { granted(&mut client, request).await });
@@ -53,6 +47,7 @@ async fn a_hold_is_extended_and_shortened_without_a_gap() {
         }
         assert_contains(&run(&proxy, &["list"]).stdout, &["hold until 20", ": release"]);
     }
+
     assert_eq!(
         run(&proxy, &["hold", "deploy", "--for", "1h", "--replace", "--reason", "incident"]).code,
         DONE
@@ -69,20 +64,22 @@ async fn a_hold_is_extended_and_shortened_without_a_gap() {
 
 #[tokio::test]
 async fn the_hold_of_a_running_job_is_neither_changed_nor_lifted() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
     let mut client = proxy.client().await;
     let lease = granted(&mut client, job("backup")).await;
+
     assert_contains(
-        &run(&proxy, &["get", "backup"]).stdout,
+        &run(proxy, &["get", "backup"]).stdout,
         &["not released: the job is still running or has crashed"],
     );
+
     assert_failed(
-        &run(&proxy, &["hold", "backup", "--for", "1h", "--replace"]),
+        &run(proxy, &["hold", "backup", "--for", "1h", "--replace"]),
         CONFLICT,
         &["still running", "revoke --now"],
     );
-    assert_eq!(run(&proxy, &["unhold", "backup"]).code, CONFLICT);
+    assert_eq!(run(proxy, &["unhold", "backup"]).code, CONFLICT);
     assert!(is_held(&mut client, &lease.lock_id).await);
 
     // The key's remaining time does not show a renewal, so only the metadata tells a running job from
@@ -96,6 +93,7 @@ async fn the_hold_of_a_running_job_is_neither_changed_nor_lifted() {
         renewed_ago(client.clone()).await.filter(|ago| ago.as_secs() >= 2)
     })
     .await;
+
     let sent = Instant::now();
     renew(&mut client, &lease.lock_id, seconds(1)).await;
     until("the renewal", || async {
@@ -106,22 +104,22 @@ async fn the_hold_of_a_running_job_is_neither_changed_nor_lifted() {
     .await;
 
     granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("plain") }).await;
-    assert_eq!(run(&proxy, &["hold", "plain", "--for", "1h", "--replace"]).code, CONFLICT);
-    assert_eq!(
-        (run(&proxy, &["unhold", "plain"]).code, run(&proxy, &["unhold", "free"]).code),
-        (CONFLICT, DONE)
-    );
+    assert_eq!(run(proxy, &["hold", "plain", "--for", "1h", "--replace"]).code, CONFLICT);
+    assert_eq!(run(proxy, &["unhold", "plain"]).code, CONFLICT);
+    assert_eq!(run(proxy, &["unhold", "free"]).code, DONE);
 }
 
 #[tokio::test]
 async fn every_view_shows_the_reason_the_end_and_the_identity_of_a_hold() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let cluster = Deployment::nodes(3).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[
         ("worker", "lock = [\"*\"]\nsee = [\"*\"]\nforce = [\"*\"]\noperate = true"),
         ("public", "lock = [\"*\"]"),
     ]);
     let proxy = access.proxy(&cluster, &[]).await;
     let command = |args: &[&str]| access.run_as(&proxy, "worker", args);
+
     let hold = [
         "hold",
         "deploy",
@@ -141,10 +139,9 @@ async fn every_view_shows_the_reason_the_end_and_the_identity_of_a_hold() {
     );
 
     let listed = &objects(&command(&["list", "-o", "json"]))[0];
-    assert_eq!(
-        (listed["identity"].as_str(), listed["reason"].as_str()),
-        (Some("public"), Some("release freeze"))
-    );
+    assert_eq!(listed["identity"].as_str(), Some("public"));
+    assert_eq!(listed["reason"].as_str(), Some("release freeze"));
+
     let left = humantime::parse_rfc3339(listed["until"].as_str().unwrap())
         .unwrap()
         .duration_since(SystemTime::now())
@@ -156,6 +153,7 @@ async fn every_view_shows_the_reason_the_end_and_the_identity_of_a_hold() {
         left.abs_diff(stored).as_secs() < 60,
         "the listed end is {left:?} away, and the nodes' end {stored:?}"
     );
+
     assert_contains(&command(&["list"]).stdout, &["hold until 20", " by public: release freeze"]);
     assert_contains(
         &command(&["get", "deploy"]).stdout,
@@ -168,6 +166,7 @@ async fn every_view_shows_the_reason_the_end_and_the_identity_of_a_hold() {
 
     assert_eq!(command(&["hold", "deploy", "--for", "1h", "--replace"]).code, DONE);
     assert_contains(&command(&["list"]).stdout, &[" by worker: release freeze"]);
+
     let history = objects(&command(&["history", "deploy", "-o", "json"]));
     let details = Vec::from_iter(history.iter().map(|event| event["detail"].as_str().unwrap()));
     assert_eq!(details.len(), 3, "{details:?}");
@@ -178,16 +177,16 @@ async fn every_view_shows_the_reason_the_end_and_the_identity_of_a_hold() {
 
 #[tokio::test]
 async fn a_hold_is_lifted_on_a_full_server() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     assert_eq!(run(&proxy, &["hold", "finished", "--for", "1h", "-w", "1m"]).code, DONE);
     granted(&mut proxy.client().await, job("crashed")).await;
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["CONFIG", "SET", "maxmemory", "1"])));
+
     for command in
         [&["unhold", "finished"][..], &["revoke", "crashed", "--now", "--reason", "full"]]
     {
-        let ran = run(&proxy, command);
-        assert_eq!(ran.code, DONE, "{}", ran.stderr);
+        let output = run(&proxy, command);
+        assert_eq!(output.code, DONE, "{}", output.stderr);
     }
     cluster.wait_for_no_keys().await;
 }
@@ -196,15 +195,14 @@ async fn a_hold_is_lifted_on_a_full_server() {
 /// ended. Each step therefore has its own proxy, so that no repair is pending when a hold ends.
 #[tokio::test]
 async fn an_ended_hold_leaves_no_lasting_data() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let cancelled = granted(&mut proxy.client().await, job("cancelled")).await;
     assert_eq!(run(&proxy, &["hold", "lifted", "--for", "30d", "--reason", "freeze"]).code, DONE);
     proxy.idle().await;
     drop(proxy);
 
     // A proxy that has seen no hold waits five probe intervals before its first repair.
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "2m"]).await;
+    let proxy = cluster.proxy().flags(&["--nodes-probe-interval", "2m"]).start().await;
     release(&mut proxy.client().await, &cancelled.lock_id).await;
     proxy.idle().await;
     drop(proxy);
@@ -213,7 +211,8 @@ async fn an_ended_hold_leaves_no_lasting_data() {
     let shorten = "for _, key in ipairs(redis.call('KEYS', 'redlockd:about:*')) do \
                    redis.call('EXPIRE', key, 1800) end";
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["EVAL", shorten, "0"])));
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "200ms"]).await;
+    let proxy = cluster.proxy().flags(&["--nodes-probe-interval", "200ms"]).start().await;
+
     let script = "local count = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
                   if redis.call('TTL', key) > 3600 then count = count + 1 end end return count";
     let lasting_keys = || {
@@ -225,6 +224,7 @@ async fn an_ended_hold_leaves_no_lasting_data() {
         (lasting_keys() == ["3"; 3]).then_some(())
     })
     .await;
+
     assert_eq!(run(&proxy, &["unhold", "lifted"]).code, DONE);
     until("the data to be deleted", || async { (lasting_keys() == ["0"; 3]).then_some(()) }).await;
 }

@@ -31,11 +31,11 @@ const UNAVAILABLE: i32 = 69;
 const TEMPORARY: i32 = 75;
 
 /// Parses `-o json` output, which has one object per line.
-fn objects(ran: &CommandOutput) -> Vec<Value> {
+fn objects(output: &CommandOutput) -> Vec<Value> {
     let parse = |line: &str| {
         serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line:?}"))
     };
-    ran.stdout.lines().map(parse).collect()
+    output.stdout.lines().map(parse).collect()
 }
 
 /// Returns the keys of a JSON object in their printed order.
@@ -43,11 +43,18 @@ fn fields(object: &Value) -> Vec<&str> {
     object.as_object().expect("an object").keys().map(String::as_str).collect()
 }
 
+/// Asserts that a command succeeded and printed nothing on stderr.
+#[track_caller]
+fn assert_succeeded(output: &CommandOutput) {
+    assert_eq!(output.code, DONE, "stdout: {}\nstderr: {}", output.stdout, output.stderr);
+    assert_eq!(output.stderr, "");
+}
+
 /// Asserts that a command exited with `code`, printed nothing on stdout, and printed all
 /// `fragments` on stderr.
 #[track_caller]
-fn assert_failed(ran: &CommandOutput, code: i32, fragments: &[&str]) {
-    assert_eq!(ran.code, code, "stdout: {}\nstderr: {}", ran.stdout, ran.stderr);
-    assert_eq!(ran.stdout, "", "an error goes to stderr");
-    crate::support::assert_contains(&ran.stderr, fragments);
+fn assert_failed(output: &CommandOutput, code: i32, fragments: &[&str]) {
+    assert_eq!(output.code, code, "stdout: {}\nstderr: {}", output.stdout, output.stderr);
+    assert_eq!(output.stdout, "", "an error goes to stderr");
+    crate::support::assert_contains(&output.stderr, fragments);
 }

@@ -21,8 +21,8 @@ async fn restart(proxy: &mut Proxy, signal: Signal) {
 
 #[tokio::test]
 async fn acquire_and_hold_keep_waiting_while_their_proxy_restarts() {
-    let cluster = Cluster::start(1);
-    let mut proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &mut deployment.proxy;
 
     let mut waiters = Vec::new();
     for (name, args) in [("a", &["acquire"][..]), ("b", &["hold", "--for", "1h"])] {
@@ -35,11 +35,8 @@ async fn acquire_and_hold_keep_waiting_while_their_proxy_restarts() {
     }
 
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        until("both waiters", || async {
-            (proxy.metric("redlock_waiters").await == 2.0).then_some(())
-        })
-        .await;
-        restart(&mut proxy, signal).await;
+        proxy.wait_for_metric("redlock_waiters", 2).await;
+        restart(proxy, signal).await;
     }
 
     for (held, mut waiter) in waiters {
@@ -62,8 +59,8 @@ async fn wait_for_events(output: &NamedTempFile, expected: &[&str]) {
 
 #[tokio::test]
 async fn watch_reports_a_gap_and_continues_when_its_stream_ends() {
-    let cluster = Cluster::start(1);
-    let mut proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let mut deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &mut deployment.proxy;
     let gate = FaultGate::in_front_of(proxy.grpc.port()).await;
 
     let output = NamedTempFile::new().unwrap();
@@ -77,7 +74,7 @@ async fn watch_reports_a_gap_and_continues_when_its_stream_ends() {
     expected.extend(["gap", "complete"]);
     wait_for_events(&output, &expected).await;
 
-    restart(&mut proxy, Signal::SIGTERM).await;
+    restart(proxy, Signal::SIGTERM).await;
     expected.extend(["gap", "complete"]);
     wait_for_events(&output, &expected).await;
 

@@ -28,17 +28,19 @@ struct PtyShell {
 
 impl PtyShell {
     /// Starts bash with `script`, which receives the `redlockd run` command in `"$@"` and a
-    /// directory for marker files in `$SIGNS`.
+    /// directory for marker files in `$MARKERS`.
     fn start(proxy: &Proxy, flags: &[&str], script: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let read = directory.path().join("read");
         let run = run_command(&[proxy], flags, &["sh", "-c", READER, "x", read.to_str().unwrap()]);
+
         let mut shell = Command::new("bash");
         start_terminal_session(reset_signals(&mut shell))
             .args(["--norc", "-m", "-c", script, "shell"])
             .arg(run.get_program())
             .args(run.get_args());
-        shell.env("SIGNS", directory.path());
+        shell.env("MARKERS", directory.path());
+
         let terminal = openpty(None, None).unwrap();
         let [input, output, errors] = [(); 3].map(|()| terminal.slave.try_clone().unwrap());
         shell.stdin(input).stdout(output).stderr(errors);
@@ -72,10 +74,10 @@ impl PtyShell {
 const BACKGROUND: &str = r#"
 "$@" &
 wait %1
-echo $? > "$SIGNS/stopped"
-while [ ! -e "$SIGNS/go" ]; do sleep 0.05; done
+echo $? > "$MARKERS/stopped"
+while [ ! -e "$MARKERS/go" ]; do sleep 0.05; done
 fg %1
-echo $? > "$SIGNS/end""#;
+echo $? > "$MARKERS/end""#;
 
 fn touch(path: &Path) {
     std::fs::write(path, "").unwrap();
@@ -83,8 +85,8 @@ fn touch(path: &Path) {
 
 #[tokio::test]
 async fn background_job_stops_on_read_and_resumes_in_the_foreground() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], BACKGROUND);
     assert_eq!(
         shell.exit_code("stopped").await,
@@ -92,6 +94,7 @@ async fn background_job_stops_on_read_and_resumes_in_the_foreground() {
         "as a job of one group"
     );
     contended(&mut proxy.client().await, request_for("orders/42")).await;
+
     touch(&shell.marker_path("go"));
     shell.keyboard.write_all(b"hello\n").unwrap();
     assert_eq!(wait_for_line(&shell.marker_path("read")).await, "hello");
@@ -101,9 +104,9 @@ async fn background_job_stops_on_read_and_resumes_in_the_foreground() {
 
 #[tokio::test]
 async fn ctrl_c_ends_the_command_and_releases_the_lock() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
-    let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], r#""$@"; echo $? > "$SIGNS/end""#);
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
+    let mut shell =
+        PtyShell::start(&proxy, &["--ttl", "240s"], r#""$@"; echo $? > "$MARKERS/end""#);
 
     shell.type_in_command(b"\x03").await;
 
@@ -113,10 +116,9 @@ async fn ctrl_c_ends_the_command_and_releases_the_lock() {
 
 #[tokio::test]
 async fn ctrl_z_suspends_the_command_until_fg() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
     let in_foreground = BACKGROUND.replace(" &\nwait %1", "");
-    let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], &in_foreground);
+    let mut shell = PtyShell::start(&deployment.proxy, &["--ttl", "240s"], &in_foreground);
 
     // `run` sends SIGCONT after it has handed over the terminal, which can undo an early Ctrl-Z.
     let pid = shell.type_in_command(b"\x1a").await;
@@ -126,7 +128,7 @@ async fn ctrl_z_suspends_the_command_until_fg() {
     })
     .await;
     assert!(process_state(pid).starts_with('T'));
-    contended(&mut proxy.client().await, request_for("orders/42")).await;
+    contended(&mut deployment.proxy.client().await, request_for("orders/42")).await;
 
     touch(&shell.marker_path("go"));
     shell.type_in_command(b"hello\n").await;
@@ -136,13 +138,14 @@ async fn ctrl_z_suspends_the_command_until_fg() {
 
 #[tokio::test]
 async fn job_stopped_past_its_lease_never_resumes() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let mut shell = PtyShell::start(&proxy, &["--ttl", "2s"], BACKGROUND);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let mut shell = PtyShell::start(&deployment.proxy, &["--ttl", "2s"], BACKGROUND);
     shell.exit_code("stopped").await;
+
     let request =
         AcquireRequest { wait: seconds(60), ttl: seconds(240), ..request_for("orders/42") };
-    granted(&mut proxy.client().await, request).await;
+    granted(&mut deployment.proxy.client().await, request).await;
+
     touch(&shell.marker_path("go"));
     shell.keyboard.write_all(b"hello\n").unwrap();
     assert_eq!(shell.exit_code("end").await, TEMPORARY);
@@ -151,11 +154,12 @@ async fn job_stopped_past_its_lease_never_resumes() {
 
 #[tokio::test]
 async fn orphaned_command_that_needs_the_terminal_is_killed() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     // The job's parent shell exits before the job requests the lock.
-    let script = r#"(("$@" < /dev/tty; echo $? > "$SIGNS/end") & ); while :; do sleep 1; done"#;
+    let script = r#"(("$@" < /dev/tty; echo $? > "$MARKERS/end") & ); while :; do sleep 1; done"#;
     let shell = PtyShell::start(&proxy, &["--ttl", "240s"], script);
+
     assert_eq!(shell.exit_code("end").await, 128 + Signal::SIGKILL as i32);
     cluster.wait_for_no_keys().await;
 }
@@ -163,37 +167,33 @@ async fn orphaned_command_that_needs_the_terminal_is_killed() {
 /// The command must get the terminal when it reads from it, even if its output is redirected.
 #[tokio::test]
 async fn foreground_command_reads_the_terminal_with_redirected_output() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let script = r#""$@" > /dev/null; echo $? > "$SIGNS/end""#;
-    let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], script);
+    let deployment = Deployment::nodes(3).patient().start().await;
+
+    let script = r#""$@" > /dev/null; echo $? > "$MARKERS/end""#;
+    let mut shell = PtyShell::start(&deployment.proxy, &["--ttl", "240s"], script);
     shell.keyboard.write_all(b"hello\n").unwrap();
+
     assert_eq!(wait_for_line(&shell.marker_path("read")).await, "hello");
     assert_eq!(shell.exit_code("end").await, DONE);
 }
 
 #[tokio::test]
 async fn a_long_wait_names_the_holder_on_a_terminal() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    assert_eq!(
-        run(
-            &proxy,
-            &["hold", "deploy", "--for", "1h", "-w", "1m", "--owner", "ann", "--reason", "freeze"]
-        )
-        .code,
-        DONE
-    );
-    let line = wait_notice(&proxy).await;
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let hold =
+        ["hold", "deploy", "--for", "1h", "-w", "1m", "--owner", "ann", "--reason", "freeze"];
+    assert_eq!(run(&deployment.proxy, &hold).code, DONE);
+
+    let line = wait_notice(&deployment.proxy).await;
     assert_contains(&line, &["waiting for deploy, which is held by ann until 20", ": freeze"]);
 }
 
 #[tokio::test]
 async fn run_on_a_terminal_names_the_outage_that_it_waits_for() {
-    let mut cluster = Cluster::start(1);
-    let proxy = Proxy::start(&cluster, &[]).await;
+    let Deployment { mut cluster, proxy } = Deployment::nodes(1).patient().start().await;
+
     cluster.nodes[0].kill();
-    wait_for_voting(&proxy, 0).await;
+    proxy.wait_for_voting(0).await;
     assert_contains(&wait_notice(&proxy).await, &["waiting for deploy: ", "no quorum"]);
 }
 
@@ -205,6 +205,7 @@ async fn wait_notice(proxy: &Proxy) -> String {
             .args(["run", "deploy", "--server", &proxy.url(), "--", "true"])
             .stderr(terminal.slave),
     );
+
     let read_line =
         move || BufReader::new(File::from(terminal.master)).lines().next().unwrap().unwrap();
     tokio::time::timeout(TEST_TIMEOUT, tokio::task::spawn_blocking(read_line))

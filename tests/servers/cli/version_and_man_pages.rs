@@ -6,13 +6,14 @@ use std::process::Command;
 
 use redlockd::commands::args::command_line;
 
-use super::{DONE, UNAVAILABLE, assert_failed};
+use super::{DONE, UNAVAILABLE, assert_failed, assert_succeeded};
 use crate::support::*;
 
 fn stdout_of(args: &[&str]) -> String {
-    let ran: CommandOutput = redlockd().args(args).output().unwrap().into();
-    assert_eq!((ran.code, ran.stderr.as_str()), (DONE, ""), "{args:?}");
-    ran.stdout
+    let output: CommandOutput = redlockd().args(args).output().unwrap().into();
+    assert_eq!(output.code, DONE, "{args:?}");
+    assert_eq!(output.stderr, "", "{args:?}");
+    output.stdout
 }
 
 fn commands() -> Vec<String> {
@@ -27,6 +28,7 @@ fn version_output_is_parsable_and_includes_the_commit() {
     let version = stdout_of(&["--version"]);
     assert_eq!(stdout_of(&["-V"]), format!("redlockd {number}\n"));
     assert_eq!(version.lines().next(), Some(format!("redlockd {number}").as_str()));
+
     // Mimic `cut -d' ' -f2` and `awk '{print $2}'` in a command substitution, which trims trailing
     // newlines.
     let cut: Vec<&str> = version.lines().map(|line| line.split(' ').nth(1).unwrap()).collect();
@@ -38,23 +40,30 @@ fn version_output_is_parsable_and_includes_the_commit() {
     // The output is empty if git is missing or this is not a checkout.
     let mut log = Command::new("git");
     log.args(["log", "-1", "--format=%H"]).current_dir(env!("CARGO_MANIFEST_DIR"));
-    let head = log.output().map(|ran| String::from_utf8(ran.stdout).unwrap()).unwrap_or_default();
-    let is_ours = Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists() && !head.is_empty();
-    assert!(
-        if is_ours { head.starts_with(commit) && commit.len() == 12 } else { !commit.is_empty() },
-        "{commit} of {head}"
-    );
+    let head =
+        log.output().map(|output| String::from_utf8(output.stdout).unwrap()).unwrap_or_default();
+
+    let is_checkout =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists() && !head.is_empty();
+    if is_checkout {
+        assert!(head.starts_with(commit), "{commit} of {head}");
+        assert_eq!(commit.len(), 12, "{commit}");
+    } else {
+        assert!(!commit.is_empty());
+    }
 }
 
 #[test]
 fn every_command_has_a_valid_man_page() {
-    let folder = tempfile::tempdir().unwrap();
-    let pages = folder.path().join("man1");
+    let directory = tempfile::tempdir().unwrap();
+    let pages = directory.path().join("man1");
     assert_eq!(stdout_of(&["man", pages.to_str().unwrap()]), "");
+
     let mut expected: Vec<String> =
         commands().iter().map(|command| format!("redlockd-{command}.1")).collect();
     expected.push("redlockd.1".to_owned());
     expected.sort();
+
     let mut written: Vec<String> = fs::read_dir(&pages)
         .unwrap()
         .map(|page| page.unwrap().file_name().into_string().unwrap())
@@ -66,24 +75,22 @@ fn every_command_has_a_valid_man_page() {
         let text = fs::read_to_string(&page).unwrap();
         let sections: Vec<&str> = text.split("\n.SH ").skip(1).collect();
         let is_empty = |section: &&&str| section.lines().skip(1).all(|line| line.trim().is_empty());
-        assert!(
-            sections.len() > 2 && !sections.iter().any(|section| is_empty(&section)),
-            "{}: {text}",
-            page.display()
-        );
+        assert!(sections.len() > 2, "{}: {text}", page.display());
+        assert!(!sections.iter().any(|section| is_empty(&section)), "{}: {text}", page.display());
 
         if toolchains::has_program("groff") {
             let mut groff = Command::new("groff");
             groff.args(["-man", "-ww", "-z", "-Tutf8", "-Kutf8"]).arg(&page);
-            let ran = CommandOutput::from(groff.output().unwrap());
-            assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
+            let output = CommandOutput::from(groff.output().unwrap());
+            assert_succeeded(&output);
         }
     }
-    let taken = pages.join("redlockd.1/man1");
+
+    let below_a_file = pages.join("redlockd.1/man1");
     assert_failed(
-        &redlockd().arg("man").arg(&taken).output().unwrap().into(),
+        &redlockd().arg("man").arg(&below_a_file).output().unwrap().into(),
         UNAVAILABLE,
-        &[taken.to_str().unwrap()],
+        &[below_a_file.to_str().unwrap()],
     );
 }
 
@@ -94,18 +101,17 @@ fn completions_include_only_visible_commands() {
         commands()
             .iter()
             .for_each(|command| assert!(script.contains(command), "{shell}: {command}"));
-        assert!(script.contains("at-most-every") && !script.contains("run-child"), "{shell}");
+        assert!(script.contains("at-most-every"), "{shell}");
+        assert!(!script.contains("run-child"), "{shell}");
     }
+
     let complete = "source <(\"$0\" completions bash); COMP_WORDS=(redlockd ac); COMP_CWORD=1; _redlockd redlockd ac redlockd; \
                     echo \"${COMPREPLY[@]}\"";
-    let ran = Command::new("bash")
-        .args(["-c", complete, env!("CARGO_BIN_EXE_redlockd")])
-        .output()
-        .unwrap();
+    let output = Command::new("bash").args(["-c", complete, PROGRAM]).output().unwrap();
     assert_eq!(
-        String::from_utf8(ran.stdout).unwrap(),
+        String::from_utf8(output.stdout).unwrap(),
         "acquire\n",
         "{}",
-        String::from_utf8_lossy(&ran.stderr)
+        String::from_utf8_lossy(&output.stderr)
     );
 }

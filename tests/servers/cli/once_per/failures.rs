@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use nix::sys::signal::Signal;
+use redlockd::proto::AcquireRequest;
 use redlockd::proto::get_response::State;
 
 use super::*;
@@ -19,11 +20,11 @@ fn read_to_end(job: &mut Process) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_job_runs_once_after_an_outage_at_its_firing() {
-    let cluster = Cluster::start(1);
+    let cluster = Deployment::nodes(1).named_nodes().patient().bootstrap().await;
     let gate = FaultGate::in_front_of(cluster.nodes[0].port).await;
-    let proxy = Proxy::start_without_counter_server(&[gate.url()], &[]).await;
-    proxy.ready().await;
+    let proxy = cluster.proxy().urls(&[gate.url()]).start().await;
     let machine = Machine::new(&proxy);
+
     gate.refuse();
     let mut jobs = [(); 3].map(|()| {
         let mut command = machine.at(NOON).command(&recipe("run"), PRINT);
@@ -34,6 +35,7 @@ async fn a_job_runs_once_after_an_outage_at_its_firing() {
         (proxy.metric_sum("redlock_requests_total", label).await >= 3.0).then_some(())
     })
     .await;
+
     gate.open();
     for job in &mut jobs {
         assert!(job.wait_for_exit().await.success());
@@ -43,18 +45,21 @@ async fn a_job_runs_once_after_an_outage_at_its_firing() {
 
 #[tokio::test]
 async fn a_lock_that_is_lost_before_the_command_starts_is_acquired_again() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (machine, mut client) = (Machine::new(&proxy), proxy.client().await);
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let proxy = &deployment.proxy;
+    let machine = Machine::new(proxy);
+    let mut client = proxy.client().await;
+
     // A lease on the marker's name keeps the job between its grant and its command for one TTL.
-    let mut request = request_for("report@2026-12-27");
-    (request.ttl, request.wait) = (seconds(240), seconds(60));
+    let request =
+        AcquireRequest { ttl: seconds(240), wait: seconds(60), ..request_for("report@2026-12-27") };
     let blocker = granted(&mut client, request).await;
+
     let args = "report --once-per day --ttl 6s --owner waiter-1";
     let mut job = Process::spawn(machine.at(NOON).command(args, PRINT).stdout(Stdio::piped()));
-    wait_for_waiter(&proxy).await;
+    wait_for_waiter(proxy).await;
 
-    assert_eq!(run(&proxy, &["revoke", "report", "--now", "--reason", "test"]).code, DONE);
+    assert_eq!(run(proxy, &["revoke", "report", "--now", "--reason", "test"]).code, DONE);
     until("a second grant", || {
         assert_eq!(job.exit_status(), None, "the job gave up its period");
         async {
@@ -63,6 +68,7 @@ async fn a_lock_that_is_lost_before_the_command_starts_is_acquired_again() {
         }
     })
     .await;
+
     release(&mut client, &blocker.lock_id).await;
     assert!(job.wait_for_exit().await.success());
     assert_eq!(read_to_end(&mut job), "2026-12-27\n");
@@ -71,15 +77,19 @@ async fn a_lock_that_is_lost_before_the_command_starts_is_acquired_again() {
 
 #[tokio::test]
 async fn jobs_that_exceed_a_rate_limit_together_all_run_once() {
-    let (cluster, access) = (Cluster::start(1), AccessFixture::new());
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[("worker", "lock = [\"*\"]\nrate = 10")]);
     let proxy = access.proxy(&cluster, &[]).await;
-    let (machine, token) = (Machine::new(&proxy), access.token("worker"));
+    let machine = Machine::new(&proxy);
+    let token = access.token("worker");
+
     let mut jobs = ["a", "b", "c", "a", "b"].map(|name| {
         let args = format!("-q -E 0 --once-per day --token-file {} {name}", token.display());
         let mut command = machine.at(NOON).command(&args, "echo $REDLOCK_NAME");
         Process::spawn(command.stdout(Stdio::piped()))
     });
+
     for job in &mut jobs {
         assert!(job.wait_for_exit().await.success());
     }
@@ -90,9 +100,9 @@ async fn jobs_that_exceed_a_rate_limit_together_all_run_once() {
 
 #[tokio::test]
 async fn a_termination_signal_leaves_the_period_due_whatever_the_exit_code() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+
     for (signal, flags, code, is_due) in [
         (Signal::SIGTERM, "", 0, true),
         (Signal::SIGINT, "", 0, true),
@@ -105,11 +115,14 @@ async fn a_termination_signal_leaves_the_period_due_whatever_the_exit_code() {
             "trap 'exit {code}' TERM INT HUP USR1; echo > {}; while :; do sleep 0.05; done",
             started.path().display()
         );
+
         let mut command = machine.at(NOON).command(&args, &script);
         let mut job = Process::spawn(command.stderr(log.reopen().unwrap()));
         wait_for_line(started.path()).await;
+
         job.signal(signal);
         assert_eq!(job.wait_for_exit().await.code(), Some(code));
+
         let log = std::fs::read_to_string(log.path()).unwrap();
         assert_eq!(log.contains("2026-12-27 is not marked as done"), is_due, "{log}");
         assert_eq!(machine.attempt(&args).is_empty(), !is_due, "{signal}");
@@ -118,15 +131,17 @@ async fn a_termination_signal_leaves_the_period_due_whatever_the_exit_code() {
 
 #[tokio::test]
 async fn a_termination_signal_ends_the_attempts_to_store_a_marker() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (machine, log) = (Machine::new(&proxy), tempfile::NamedTempFile::new().unwrap());
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let log = tempfile::NamedTempFile::new().unwrap();
+
     // The job blocks its own marker.
     let script = format!("{} acquire report@$REDLOCK_PERIOD --ttl 4m", machine.program.display());
     let args = "report --once-per day --ttl 4m --owner waiter-1";
     let mut command = machine.at(NOON).command(args, &script);
     let mut job = Process::spawn(command.stdout(Stdio::null()).stderr(log.reopen().unwrap()));
-    wait_for_waiter(&proxy).await;
+    wait_for_waiter(&deployment.proxy).await;
+
     job.signal(Signal::SIGTERM);
     assert!(job.wait_for_exit().await.success());
     assert_contains(
@@ -141,9 +156,9 @@ async fn a_termination_signal_ends_the_attempts_to_store_a_marker() {
 
 #[tokio::test]
 async fn the_command_does_not_start_if_the_nodes_refuse_holds() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(1).patient().start().await;
     cluster.nodes[0].cli(&["ACL", "SETUSER", "default", "-@sortedset"]);
+
     let refused = Machine::new(&proxy).at(NOON).run(&recipe("run"), PRINT);
     assert_failed(&refused, UNAVAILABLE, &["cannot record runs"]);
 }

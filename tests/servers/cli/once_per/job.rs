@@ -4,9 +4,10 @@ use super::*;
 
 #[tokio::test]
 async fn the_alerting_recipe_prints_only_while_the_period_that_was_last_due_is_not_done() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let machine = Machine::new(proxy);
+
     // The job is due at 05:00 UTC.
     let alert = |time: &str| {
         let checked = machine.at(time).job(&recipe("job"));
@@ -14,6 +15,7 @@ async fn the_alerting_recipe_prints_only_while_the_period_that_was_last_due_is_n
         assert_eq!(checked.stderr, "");
         checked.stdout
     };
+
     machine.at("2026-12-27 02:00:00").attempt("report --once-per day --owner web-1");
     assert_eq!([alert("2026-12-27 05:00:00"), alert("2026-12-28 04:00:00")], ["", ""]);
     assert_contains(
@@ -28,44 +30,54 @@ async fn the_alerting_recipe_prints_only_while_the_period_that_was_last_due_is_n
     assert_eq!(alert("2026-12-29 05:00:00"), "");
 
     // A lease on the marker's name is no marker, but an operator's hold is.
-    assert_eq!(run(&proxy, &["acquire", "report@2026-12-30", "--ttl", "4m"]).code, DONE);
+    assert_eq!(run(proxy, &["acquire", "report@2026-12-30", "--ttl", "4m"]).code, DONE);
     assert_contains(&alert("2026-12-30 05:00:00"), &["period 2026-12-30: missed"]);
-    assert_eq!(run(&proxy, &["hold", "report@2026-12-31", "--for", "50h"]).code, DONE);
+    assert_eq!(run(proxy, &["hold", "report@2026-12-31", "--for", "50h"]).code, DONE);
     assert_eq!(alert("2026-12-31 05:00:00"), "");
 }
 
 #[tokio::test]
 async fn without_a_due_time_the_previous_period_is_checked() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (machine, args) = (Machine::new(&proxy), "report --once-per day");
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let args = "report --once-per day";
+
     machine.at("2026-12-27 22:10:00").attempt(&format!("{args} --owner web-1"));
     assert_eq!(machine.job(args).code, CONFLICT, "a later success does not hide a missed day");
 
-    assert_eq!(run(&proxy, &["hold", "report", "--for", "1h", "--reason", "audit"]).code, DONE);
+    assert_eq!(
+        run(&deployment.proxy, &["hold", "report", "--for", "1h", "--reason", "audit"]).code,
+        DONE
+    );
     let checked = machine.at("2026-12-28 08:00:00").job(&format!("{args} -o json"));
+    assert_eq!(checked.code, DONE);
+
     let object = &objects(&checked)[0];
     assert_eq!(
         crate::cli::fields(object),
         ["outcome", "name", "checked", "previous", "current", "holder"]
     );
-    let (previous, current) = (&object["previous"], &object["current"]);
-    assert_eq!(
-        [&object["outcome"], &object["checked"], &previous["owner"], &current["state"]],
-        ["ok", "2026-12-27", "web-1", "pending"]
-    );
+    assert_eq!(object["outcome"], "ok");
+    assert_eq!(object["checked"], "2026-12-27");
+    assert_eq!(object["current"]["state"], "pending");
+
+    let previous = &object["previous"];
+    assert_eq!(previous["owner"], "web-1");
     assert!(previous["ended_at"].as_str().unwrap().starts_with("2026-12-27T22:1"), "{previous}");
+
     assert_contains(&machine.job(args).stdout, &["paused by", ": audit"]);
-    assert_eq!((checked.code, machine.attempt(args)), (DONE, String::new()));
+    assert_eq!(machine.attempt(args), "");
 }
 
 #[tokio::test]
 async fn a_marker_lasts_a_further_period_as_far_as_max_hold_allows() {
-    let (cluster, access) = (Cluster::start(1), AccessFixture::new());
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
     access.write(&[("public", "lock = [\"*\"]"), ("worker", "lock = [\"*\"]\nmax_hold = \"30h\"")]);
     let proxy = access.proxy(&cluster, &[]).await;
     let machine = Machine::new(&proxy);
     let token = |caller| format!("--token-file {}", access.token(caller).display());
+
     for (caller, unit, hours) in [
         ("public", "hour", 3),
         ("public", "week", 14 * 24 + 1),
@@ -77,6 +89,7 @@ async fn a_marker_lasts_a_further_period_as_far_as_max_hold_allows() {
         let lock = access.run_as(&proxy, caller, &["get", &marker, "-o", "json"]);
         assert_eq!(hours_left(&lock), hours, "{unit}");
     }
+
     // The marker of 31 January would have lasted for 30 hours too.
     let check = |time| machine.at(time).job(&format!("report --once-per day {}", token("worker")));
     assert_eq!(check("2027-01-31 23:00:00").code, CONFLICT);

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use super::run::wait_for_line;
-use super::{CONFLICT, DONE, TEMPORARY, USAGE, assert_failed, objects};
+use super::{CONFLICT, DONE, TEMPORARY, USAGE, assert_failed, assert_succeeded, objects};
 use crate::api::access::permissions::AccessFixture;
 use crate::support::clock::FakeWallClock;
 use crate::support::*;
@@ -26,11 +26,7 @@ struct Machine {
 
 impl Machine {
     fn new(proxy: &Proxy) -> Self {
-        Self {
-            clock: FakeWallClock::new(),
-            server: proxy.url(),
-            program: redlockd().get_program().into(),
-        }
+        Self { clock: FakeWallClock::new(), server: proxy.url(), program: PROGRAM.into() }
     }
 
     /// Sets the clock to a UTC time, from which it keeps running.
@@ -77,9 +73,9 @@ impl Machine {
 
     /// Returns the period for which the job ran, or an empty string if it was skipped.
     fn attempt(&self, args: &str) -> String {
-        let ran = self.run(&format!("-q -E 0 {args}"), PRINT);
-        assert_eq!((ran.code, ran.stderr.as_str()), (DONE, ""));
-        ran.stdout.trim().to_owned()
+        let output = self.run(&format!("-q -E 0 {args}"), PRINT);
+        assert_succeeded(&output);
+        output.stdout.trim().to_owned()
     }
 
     /// Starts a job that succeeds when its standard input is closed, and waits until it runs.
@@ -126,15 +122,14 @@ async fn wait_for_waiter(proxy: &Proxy) {
 #[tokio::test]
 async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_next_day() {
     let recipe = &recipe("run");
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let machine = Machine::new(proxy);
 
     assert_eq!(machine.at("2026-03-28 02:00:00").run(recipe, "exit 7").code, 7);
-    assert_eq!(
-        [machine.attempt("report --once-per day"), machine.run(recipe, PRINT).stdout],
-        ["2026-03-28", ""]
-    );
+    assert_eq!(machine.attempt("report --once-per day"), "2026-03-28");
+    assert_eq!(machine.run(recipe, PRINT).stdout, "");
+
     let skipped = machine.run("report --once-per day --wait 1h", PRINT);
     assert_failed(
         &skipped,
@@ -143,15 +138,15 @@ async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_n
     );
 
     // A marker lasts until one hour after the next day. 29 March has 23 hours, and 25 October 25.
-    let marker = |day: &str| run(&proxy, &["get", &format!("report@{day}"), "-o", "json"]);
+    let marker = |day: &str| run(proxy, &["get", &format!("report@{day}"), "-o", "json"]);
     assert_eq!(hours_left(&marker("2026-03-28")), 21 + 23 + 1);
     assert_eq!(machine.at("2026-10-24 01:00:00").run(recipe, PRINT).stdout, "2026-10-24\n");
     assert_eq!(hours_left(&marker("2026-10-24")), 21 + 25 + 1);
 
-    let mistyped = run(&proxy, &["unhold", "report@2026-24-10"]);
+    let mistyped = run(proxy, &["unhold", "report@2026-24-10"]);
     assert_eq!(mistyped.code, CONFLICT);
     assert_contains(&mistyped.stdout, &["has no hold", "report@2026-03-28, report@2026-10-24"]);
-    assert_eq!(run(&proxy, &["unhold", "report@2026-10-24", "--reason", "again"]).code, DONE);
+    assert_eq!(run(proxy, &["unhold", "report@2026-10-24", "--reason", "again"]).code, DONE);
     assert_eq!(machine.attempt("report --once-per Daily"), "2026-10-24");
 
     assert_eq!(machine.run("mail --once-per week --also-after-failure", "exit 7").code, 7);
@@ -164,38 +159,42 @@ async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_n
 
 #[tokio::test]
 async fn the_cron_recipe_starts_at_the_same_instant_in_every_time_zone() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+
     for (zone, day) in [("UTC", 14), ("America/New_York", 15), ("Asia/Tokyo", 16)] {
         let outputs = [(day - 1, "23:00"), (day, "01:50"), (day, "02:00")].map(|(day, time)| {
             let machine = machine.at(&format!("2027-01-{day} {time}:00"));
-            let ran = machine.command(&recipe("run"), PRINT).env("TZ", zone).output().unwrap();
-            let ran = CommandOutput::from(ran);
-            assert_eq!(ran.code, DONE, "{}", ran.stderr);
-            ran.stdout + &ran.stderr
+            let output = machine.command(&recipe("run"), PRINT).env("TZ", zone).output().unwrap();
+            let output = CommandOutput::from(output);
+            assert_eq!(output.code, DONE, "{}", output.stderr);
+            output.stdout + &output.stderr
         });
         assert_eq!(outputs, ["", "", &format!("2027-01-{day}\n")], "{zone}");
     }
+
     let early = machine.run("mail --once-per day --not-before 9:30", PRINT);
     assert_failed(&early, CONFLICT, &["mail does not run for 2027-01-16 before 09:30"]);
 }
 
 #[tokio::test]
 async fn force_reruns_the_current_or_the_previous_period_and_marks_a_success() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let machine = Machine::new(proxy);
+
     for (name, unit, previous, current) in [
         ("a", "day", "2026-12-26", "2026-12-27"),
         ("b", "minute", "2026-12-27T11:59Z", "2026-12-27T12:00Z"),
     ] {
         let args = format!("{name} --once-per {unit}");
         let at_noon = || machine.at("2026-12-27 12:00:00");
-        let marker = || run(&proxy, &["get", &format!("{name}@{current}")]).stdout;
+        let marker = || run(proxy, &["get", &format!("{name}@{current}")]).stdout;
+
         assert_eq!(at_noon().attempt(&format!("{args} --force={previous}")), previous);
         assert_eq!(at_noon().run(&format!("{args} --force"), "exit 7").code, 7);
         assert_contains(&marker(), &["free"]);
+
         assert_eq!(at_noon().run(&format!("{args} --also-after-failure"), "exit 7").code, 7);
         assert_eq!(at_noon().attempt(&format!("{args} --force --owner ann")), current);
         assert_eq!(
@@ -203,10 +202,13 @@ async fn force_reruns_the_current_or_the_previous_period_and_marks_a_success() {
             7
         );
         assert_contains(&marker(), &["by ann", "succeeded at"]);
+
         assert_eq!(at_noon().attempt(&args), "");
         assert_eq!(machine.at("2026-12-27 11:59:00").attempt(&args), "");
     }
+
     assert_eq!(machine.at("2026-12-26 12:00:00").attempt("a --once-per day"), "");
+
     let stale = machine.run("a --once-per day --force=2026-12-24", PRINT);
     assert_failed(&stale, USAGE, &["2026-12-24 is neither", "2026-12-25", "2026-12-26"]);
     let spaced = machine.run("--once-per day --force 2026-12-25 a", PRINT);
@@ -216,26 +218,27 @@ async fn force_reruns_the_current_or_the_previous_period_and_marks_a_success() {
     let job = machine.start("c --once-per day").await;
     let args = "c --once-per day --not-before 23:00 --force --owner waiter-1";
     let mut forced = Process::spawn(&mut machine.command(args, "exit 7"));
-    wait_for_waiter(&proxy).await;
+    wait_for_waiter(proxy).await;
     finish(job).await;
     assert_eq!(forced.wait_for_exit().await.code(), Some(7));
 }
 
 #[tokio::test]
 async fn a_forced_run_reports_a_paused_job_instead_of_waiting() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    assert_eq!(run(&proxy, &["hold", "report", "--for", "2h", "--reason", "audit"]).code, DONE);
+    let deployment = Deployment::nodes(1).patient().start().await;
+    assert_eq!(
+        run(&deployment.proxy, &["hold", "report", "--for", "2h", "--reason", "audit"]).code,
+        DONE
+    );
 
-    let forced = Machine::new(&proxy).run("report --once-per day --force", PRINT);
+    let forced = Machine::new(&deployment.proxy).run("report --once-per day --force", PRINT);
     assert_failed(&forced, CONFLICT, &["report is paused", "audit", "redlockd unhold"]);
 }
 
 #[tokio::test]
 async fn an_attempt_in_the_last_hour_waits_for_its_start_time() {
-    let cluster = Cluster::start(1);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(1).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
     let args = "report --once-per day --time-zone UTC --not-before 23:55";
 
     assert_eq!(machine.at("2026-12-27 22:50:00").attempt(args), "");
@@ -248,9 +251,10 @@ async fn an_attempt_in_the_last_hour_waits_for_its_start_time() {
 
 #[tokio::test]
 async fn machines_with_different_clocks_run_each_period_once() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (fast, slow) = (Machine::new(&proxy), Machine::new(&proxy));
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let fast = Machine::new(&deployment.proxy);
+    let slow = Machine::new(&deployment.proxy);
+
     for (unit, before, after, periods) in [
         ("month", "2027-02-28 22:59:10", "2027-02-28 23:00:00", ["2027-02", "2027-03"]),
         // Both hours are 02:00 to 03:00 in Berlin.
@@ -274,6 +278,7 @@ async fn machines_with_different_clocks_run_each_period_once() {
             [periods[0], periods[1], "", ""]
         );
     }
+
     assert_eq!(
         fast.at("2026-12-27 12:00:00")
             .attempt("report --once-per day --time-zone Pacific/Auckland"),
@@ -283,21 +288,25 @@ async fn machines_with_different_clocks_run_each_period_once() {
 
 #[tokio::test]
 async fn a_run_past_midnight_is_reported_on_the_next_day_and_does_not_count_for_it() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (first, second, args) =
-        (Machine::new(&proxy), Machine::new(&proxy), "report --once-per day");
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let first = Machine::new(&deployment.proxy);
+    let second = Machine::new(&deployment.proxy);
+    let args = "report --once-per day";
+
     let job = first.at("2026-12-27 22:00:00").start(args).await;
     first.at("2026-12-28 03:00:00");
+
     assert_eq!(second.at("2026-12-27 22:10:00").attempt(args), "");
     assert_failed(
         &second.at("2026-12-28 03:00:00").run(&recipe("run"), PRINT),
         TEMPORARY,
         &["report cannot run for 2026-12-28", "since an earlier period", "--max-hold"],
     );
+
     let other_job = second.run("-q -E 0 --once-per day --and report mail", PRINT);
     assert_failed(&other_job, TEMPORARY, &["mail cannot run", "report is held by"]);
     assert_contains(&second.job(args).stdout, &["running for", "run for the period 2026-12-27"]);
+
     finish(job).await;
     assert_eq!(second.at("2026-12-27 22:00:00").attempt(args), "");
     assert_eq!(second.at("2026-12-28 03:00:00").attempt(args), "2026-12-28");
@@ -305,9 +314,11 @@ async fn a_run_past_midnight_is_reported_on_the_next_day_and_does_not_count_for_
 
 #[tokio::test]
 async fn a_waiter_belongs_to_the_period_in_which_it_started() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (first, second) = (Machine::new(&proxy), Machine::new(&proxy));
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let proxy = &deployment.proxy;
+    let first = Machine::new(proxy);
+    let second = Machine::new(proxy);
+
     // The day ends at 23:00 UTC. Only a holder with `--once-per` marks it.
     for (name, holder_args, granted_at, code) in [
         ("a", "--once-per day", "2026-12-27 23:00:05", CONFLICT),
@@ -320,14 +331,16 @@ async fn a_waiter_belongs_to_the_period_in_which_it_started() {
             &format!("{args} -q -w 3h --owner waiter-1"),
             "test $REDLOCK_PERIOD = 2026-12-27 || exit 7",
         ));
-        wait_for_waiter(&proxy).await;
+        wait_for_waiter(proxy).await;
+
         second.at(granted_at);
         finish(job).await;
         assert_eq!(waiter.wait_for_exit().await.code(), Some(code), "{name}");
         assert_eq!(second.attempt(&args), "2026-12-28");
+
         // The next case must not take a cached entry of this waiter for its own.
         until("the waiter to leave", || async {
-            (!run(&proxy, &["waits"]).stdout.contains("waiter-1")).then_some(())
+            (!run(proxy, &["waits"]).stdout.contains("waiter-1")).then_some(())
         })
         .await;
     }
@@ -335,24 +348,27 @@ async fn a_waiter_belongs_to_the_period_in_which_it_started() {
 
 #[tokio::test]
 async fn a_crash_leaves_the_period_due() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let machine = Machine::new(&proxy);
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+
     machine.at("2026-12-27 12:00:00").start("report --once-per day --ttl 3s").await.kill();
     // A crash during the check leaves a plain lease on the marker's name.
-    assert_eq!(run(&proxy, &["acquire", "report@2026-12-27", "--ttl", "4s"]).code, DONE);
+    assert_eq!(run(&deployment.proxy, &["acquire", "report@2026-12-27", "--ttl", "4s"]).code, DONE);
+
     assert_eq!(machine.attempt("report --once-per day --wait 1m"), "2026-12-27");
 }
 
 #[tokio::test]
 async fn a_waiting_subtree_request_does_not_block_the_marker() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (machine, args) = (Machine::new(&proxy), "//jobs/report --once-per day");
+    let deployment = Deployment::nodes(3).patient().start().await;
+    let machine = Machine::new(&deployment.proxy);
+    let args = "//jobs/report --once-per day";
+
     let job = machine.at("2026-12-27 12:00:00").start(args).await;
     let mut subtree =
         Process::spawn(&mut machine.command("//jobs --subtree --owner waiter-1", "true"));
-    wait_for_waiter(&proxy).await;
+    wait_for_waiter(&deployment.proxy).await;
+
     finish(job).await;
     assert!(subtree.wait_for_exit().await.success());
     assert_eq!(machine.attempt(args), "");
@@ -360,7 +376,8 @@ async fn a_waiting_subtree_request_does_not_block_the_marker() {
 
 #[tokio::test]
 async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
-    let (cluster, access) = (Cluster::start(1), AccessFixture::new());
+    let cluster = Deployment::nodes(1).patient().bootstrap().await;
+    let access = AccessFixture::new();
     let jobs = "lock = [\"report\", \"report@*\"]\nmax_ttl = \"1m\"";
     access.write(&[
         ("public", "lock = [\"report\"]"),
@@ -368,11 +385,13 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
         ("worker", &format!("{jobs}\nmax_hold = \"26h\"")),
     ]);
     let proxy = access.proxy(&cluster, &[]).await;
+
     let job = |caller, args: &str| {
         let args: Vec<&str> =
             ["run"].into_iter().chain(args.split(' ')).chain(["--", "echo", "ran"]).collect();
         access.run_as(&proxy, caller, &args)
     };
+
     assert_failed(
         &job("public", "report --once-per day"),
         77,
@@ -383,9 +402,11 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
         USAGE,
         &["marker lock report@20", "`max_hold` of this identity"],
     );
+
     assert_eq!(job("worker", "report --once-per day").stdout, "ran\n");
     let forced = job("worker", "report --once-per day --force");
-    assert_eq!((forced.code, &*forced.stdout), (DONE, "ran\n"));
+    assert_eq!(forced.code, DONE, "{}", forced.stderr);
+    assert_eq!(forced.stdout, "ran\n");
     assert_contains(&forced.stderr, &["keeps its earlier result", "`force`"]);
 
     assert_failed(
@@ -393,6 +414,7 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
         USAGE,
         &["502 bytes", "at most 501"],
     );
+
     for (flags, fragment) in [
         ("--once-per day --time-zone Berlin", "Europe/Berlin"),
         ("--time-zone UTC", "--once-per"),
@@ -407,6 +429,7 @@ async fn the_command_does_not_start_if_its_marker_could_not_be_stored() {
     ] {
         assert_failed(&job("worker", &format!("report {flags}")), USAGE, &[fragment]);
     }
+
     let mistyped = Machine::new(&proxy)
         .command("report --once-per day", PRINT)
         .env("TZ", "Europe/Berln")

@@ -10,14 +10,19 @@ async fn machines_with_both_versions_run_each_period_once() {
     if !CommandOutput::from(help).stdout.contains("--once-per") {
         return println!("skipped: the old version has no calendar periods");
     }
+
     for has_old_proxy in [true, false] {
-        let cluster = Cluster::start(3);
-        let proxy = match has_old_proxy {
-            true => Proxy::start_version(&program, &cluster).await,
-            false => Proxy::start_all_voting(&cluster, &[]).await,
-        };
+        // The proxy initialises the nodes, so that its own version writes the first records.
+        let cluster = Deployment::nodes(3).patient().without_bootstrap();
+        let mut builder = cluster.proxy().flags(&BOOTSTRAP_NOW);
+        if has_old_proxy {
+            builder = builder.program(&program).flags(&["--fencing-counter", "quorum"]);
+        }
+        let proxy = builder.start().await;
+
         let new = Machine::new(&proxy);
         let old = Machine { program: program.clone(), ..Machine::new(&proxy) };
+
         for unit in ["minute", "hour", "day", "week", "month"] {
             let args = format!("{unit} --once-per {unit}");
             for (time, first, second) in
@@ -25,12 +30,15 @@ async fn machines_with_both_versions_run_each_period_once() {
             {
                 let job = first.at(time).start(&args).await;
                 assert_eq!(second.at(time).attempt(&args), "", "{unit} is running");
+
                 finish(job).await;
                 assert_eq!(second.at(time).attempt(&args), "", "{unit} is done");
                 let shown = objects(&new.at(time).job(&format!("{args} -o json")));
                 assert_eq!(shown[0]["current"]["state"], "succeeded", "{unit}");
             }
-            let (args, time) = (format!("-q -E 0 {args}"), "2027-03-05 12:00:00");
+
+            let args = format!("-q -E 0 {args}");
+            let time = "2027-03-05 12:00:00";
             let together = [&old, &new, &old, &new].map(|machine| {
                 machine.at(time).command(&args, PRINT).stdout(Stdio::piped()).spawn().unwrap()
             });
