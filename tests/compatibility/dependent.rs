@@ -8,7 +8,7 @@ use crate::support::*;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-const PROGRAM: &str = r#"
+const MAIN_SOURCE: &str = r#"
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let proxy = std::env::args().nth(1).ok_or("which proxy?")?;
@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 "#;
 
-fn done(command: &mut Command) -> Output {
+fn run_checked(command: &mut Command) -> Output {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     output
@@ -43,7 +43,7 @@ fn by_package(folder: &Path) -> String {
         "--allow-dirty",
         "--target-dir",
     ]);
-    done(package.arg(&target).args([
+    run_checked(package.arg(&target).args([
         "-p",
         "redlock-types",
         "-p",
@@ -51,12 +51,15 @@ fn by_package(folder: &Path) -> String {
         "-p",
         "redlock-client",
     ]));
+
     let unpacked = |name: &str| -> PathBuf {
         let archive = target.join(format!("package/{name}-{VERSION}.crate"));
-        done(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder));
+        run_checked(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder));
         folder.join(format!("{name}-{VERSION}"))
     };
-    let (client, proto) = (unpacked("redlock-client"), unpacked("redlock-proto"));
+    let client = unpacked("redlock-client");
+    let proto = unpacked("redlock-proto");
+
     format!(
         "redlock-client = {{ path = {client:?} }}\n[patch.crates-io]\nredlock-proto = {{ path = {proto:?} }}\n\
          redlock-types = {{ path = {types:?} }}",
@@ -69,34 +72,39 @@ fn by_package(folder: &Path) -> String {
 #[tokio::test]
 #[ignore = "make prove-client runs it: it compiles the client and all its dependencies"]
 async fn an_external_program_takes_a_lock() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
     let folder = tempfile::tempdir().unwrap();
+
     for (way, dependency) in
         [("a git URL", by_git()), ("an unpacked package", by_package(folder.path()))]
     {
         let program = tempfile::tempdir().unwrap();
         fs::create_dir(program.path().join("src")).unwrap();
-        fs::write(program.path().join("src/main.rs"), PROGRAM).unwrap();
+        fs::write(program.path().join("src/main.rs"), MAIN_SOURCE).unwrap();
+
         let head = "[package]\nname = \"elsewhere\"\nversion = \"0.1.0\"\nedition = \"2024\"\n[workspace]\n[dependencies]";
         let tokio = "tokio = { version = \"1\", features = [\"rt\", \"macros\"] }";
         fs::write(program.path().join("Cargo.toml"), format!("{head}\n{tokio}\n{dependency}\n"))
             .unwrap();
+
         // Use the dependency versions of the other tests.
         fs::copy(
             Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.lock"),
             program.path().join("Cargo.lock"),
         )
         .unwrap();
+
         let cargo = |command: &str| {
             let mut cargo = Command::new(env!("CARGO"));
             cargo.current_dir(program.path()).arg(command).env_remove("CARGO_TARGET_DIR");
             cargo
         };
-        let built = String::from_utf8(done(&mut cargo("build")).stderr).unwrap();
+        let built = String::from_utf8(run_checked(&mut cargo("build")).stderr).unwrap();
         println!("by {way}: {} crates compiled", built.matches(" Compiling ").count());
-        let ran = done(cargo("run").args(["--quiet", "--", &proxy.url()]));
-        assert_contains(&String::from_utf8(ran.stdout).unwrap(), &["token "]);
+
+        let output = run_checked(cargo("run").args(["--quiet", "--", &proxy.url()]));
+        assert_contains(&String::from_utf8(output.stdout).unwrap(), &["token "]);
     }
+
     cluster.wait_for_no_keys().await;
 }

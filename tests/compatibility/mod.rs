@@ -22,7 +22,7 @@ fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/v0_1").join(name)
 }
 
-fn promised(name: &str) -> Vec<String> {
+fn released_lines(name: &str) -> Vec<String> {
     let lines: Vec<String> =
         fs::read_to_string(file(name)).unwrap().lines().map(str::to_owned).collect();
     assert!(lines.len() > 5, "{name} is empty");
@@ -34,17 +34,16 @@ fn contract() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
         let package = file.package().to_owned();
-        file.message_type.iter().for_each(|message| fields(&package, message, &mut lines));
-        file.enum_type.iter().for_each(|kind| values(&package, kind, &mut lines));
+        file.message_type.iter().for_each(|message| add_fields(&package, message, &mut lines));
+
+        file.enum_type.iter().for_each(|kind| add_enum_values(&package, kind, &mut lines));
         for service in &file.service {
             for call in &service.method {
                 let message = |name: &str, streams| {
                     format!("{}{}", &name[1..], if streams { " stream" } else { "" })
                 };
-                let (request, response) = (
-                    message(call.input_type(), call.client_streaming()),
-                    message(call.output_type(), call.server_streaming()),
-                );
+                let request = message(call.input_type(), call.client_streaming());
+                let response = message(call.output_type(), call.server_streaming());
                 lines.insert(format!(
                     "{package}.{} {} {request} {response}",
                     service.name(),
@@ -56,7 +55,7 @@ fn contract() -> BTreeSet<String> {
     lines
 }
 
-fn fields(parent: &str, message: &DescriptorProto, lines: &mut BTreeSet<String>) {
+fn add_fields(parent: &str, message: &DescriptorProto, lines: &mut BTreeSet<String>) {
     let name = format!("{parent}.{}", message.name());
     for field in &message.field {
         let repeated = if field.label == Some(3) { "repeated " } else { "" };
@@ -66,11 +65,11 @@ fn fields(parent: &str, message: &DescriptorProto, lines: &mut BTreeSet<String>)
         };
         lines.insert(format!("{name} {} {repeated}{kind} {}", field.number(), field.name()));
     }
-    message.enum_type.iter().for_each(|kind| values(&name, kind, lines));
-    message.nested_type.iter().for_each(|inner| fields(&name, inner, lines));
+    message.enum_type.iter().for_each(|kind| add_enum_values(&name, kind, lines));
+    message.nested_type.iter().for_each(|inner| add_fields(&name, inner, lines));
 }
 
-fn values(parent: &str, kind: &EnumDescriptorProto, lines: &mut BTreeSet<String>) {
+fn add_enum_values(parent: &str, kind: &EnumDescriptorProto, lines: &mut BTreeSet<String>) {
     lines.extend(
         kind.value
             .iter()
@@ -80,18 +79,19 @@ fn values(parent: &str, kind: &EnumDescriptorProto, lines: &mut BTreeSet<String>
 
 #[test]
 fn released_rpcs_fields_and_enum_values_are_unchanged() {
-    let today = contract();
+    let current = contract();
     let missing: Vec<String> =
-        promised("contract").into_iter().filter(|line| !today.contains(line)).collect();
+        released_lines("contract").into_iter().filter(|line| !current.contains(line)).collect();
     assert!(missing.is_empty(), "programs depend on these: {missing:#?}");
 }
 
 #[test]
 fn released_flags_are_accepted() {
-    for line in promised("flags") {
+    for line in released_lines("flags") {
         let (command, flags) = line.split_once(' ').unwrap();
         let help = redlockd().args([command, "--help"]).output().unwrap();
         assert!(help.status.success(), "there is no command {command} any more");
+
         let help = String::from_utf8(help.stdout).unwrap();
         let known: BTreeSet<&str> = help.split([' ', ',', '\n', '=']).collect();
         for flag in flags.split(' ') {
@@ -104,11 +104,13 @@ fn released_flags_are_accepted() {
 fn released_metrics_keep_their_type_and_labels() {
     let page =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md")).unwrap();
-    for line in promised("metrics") {
+
+    for line in released_lines("metrics") {
         let words: Vec<&str> = line.split(' ').collect();
         let row =
             page.lines().find(|row| row.starts_with(&format!("| `{}` | {} |", words[0], words[1])));
         let row = row.unwrap_or_else(|| panic!("there is no {} {} any more", words[1], words[0]));
+
         let labels: Vec<&str> = row.split('|').nth(3).unwrap().split(',').map(str::trim).collect();
         assert!(
             words[2..].iter().all(|label| labels.contains(label)),
@@ -122,23 +124,24 @@ fn released_metrics_keep_their_type_and_labels() {
 #[test]
 fn every_key_of_a_released_configuration_file_is_read() {
     let path = file("redlockd.toml");
-    let print =
+    let output =
         redlockd().args(["serve", "--print-config", "--config"]).arg(&path).output().unwrap();
-    assert!(print.status.success(), "{}", String::from_utf8_lossy(&print.stderr));
-    let print = String::from_utf8(print.stdout).unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let output = String::from_utf8(output.stdout).unwrap();
     let keys =
         fs::read_to_string(&path).unwrap().lines().filter(|line| line.contains(" = ")).count();
     assert_eq!(
-        print.lines().filter(|line| line.contains("  # file ")).count(),
+        output.lines().filter(|line| line.contains("  # file ")).count(),
         keys,
-        "every key must come from the file:\n{print}"
+        "every key must come from the file:\n{output}"
     );
 }
 
 #[tokio::test]
 async fn a_program_written_for_the_first_release_works() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let Deployment { cluster, proxy } = Deployment::nodes(3).patient().start().await;
+
     program::works(proxy.url()).await.unwrap();
     cluster.wait_for_no_keys().await;
 }
