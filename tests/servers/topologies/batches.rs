@@ -19,14 +19,16 @@ async fn single_group_batch(
 
 #[tokio::test]
 async fn a_batch_of_several_groups_is_rejected_only_on_request() {
-    let [home, eu] = [(); 2].map(|()| Cluster::of((0..3).map(|_| Redis::start(&[])).collect()));
-    let access = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&access, "[anybody]\nlock = ['orders/*', 'eu/*', 'de/*']").unwrap();
+    let home = Deployment::nodes(3).patient().without_bootstrap();
+    let eu = Deployment::nodes(3).without_bootstrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     let config =
-        format!("[groups.eu]\nprefixes = ['eu/', 'de/', 'fr/']\nnodes.urls = {:?}", eu.urls(),);
+        format!("[groups.eu]\nprefixes = ['eu/', 'de/', 'fr/']\nnodes.urls = {:?}", eu.urls());
     std::fs::write(&file, config).unwrap();
-    let proxy = Proxy::start(&home, &["--config", file.path().to_str().unwrap()]).await;
+
+    let builder = home.proxy().config_file(file.path());
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
     until("both groups to grant", || async {
         proxy.nodes().await.groups.iter().all(|group| group.not_ready.is_empty()).then_some(())
     })
@@ -41,7 +43,8 @@ async fn a_batch_of_several_groups_is_rejected_only_on_request() {
     let mixed = vec![acquire("orders/1"), acquire("de/2"), release_call(lock_id)];
     let status = single_group_batch(&proxy, mixed.clone()).await.unwrap_err();
     let info = status.get_details_error_info().unwrap();
-    assert_eq!((status.code(), &*info.reason), (Code::FailedPrecondition, "MIXED_GROUPS"));
+    assert_eq!(status.code(), Code::FailedPrecondition);
+    assert_eq!(info.reason, "MIXED_GROUPS");
     assert_eq!(info.metadata["prefixes"], "de/\neu/");
 
     // Every call succeeds now, so none has run before.
@@ -52,8 +55,10 @@ async fn a_batch_of_several_groups_is_rejected_only_on_request() {
     assert_eq!(proxy.metric_sum("redlock_batch_splits_total", "").await, 1.0);
 
     // The error does not list a prefix that the caller may not see.
-    let [config, access] = [&file, &access].map(|file| file.path().to_str().unwrap());
-    let tenant = Proxy::start(&home, &["--config", config, "--access-file", access]).await;
+    let access = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&access, "[anybody]\nlock = ['orders/*', 'eu/*', 'de/*']").unwrap();
+    let tenant = builder.flags(&["--access-file", access.path().to_str().unwrap()]).start().await;
+
     let mixed = vec![acquire("orders/2"), acquire("de/3"), acquire("fr/1")];
     let status = single_group_batch(&tenant, mixed).await.unwrap_err();
     assert_eq!(status.get_details_error_info().unwrap().metadata["prefixes"], "de/");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use redlockd::client::{Client, LockRequest};
+use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::proto::watch_request::Scope;
 use redlockd::proto::{AcquireRequest, ListRequest, WatchEventKind, WatchRequest, WatchResponse};
 use redlockd_cluster::node::discovery::slot_prefix;
@@ -14,9 +15,10 @@ use crate::support::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn every_lock_type_works_and_stays_in_its_slots() {
     let cluster = start_cluster(3, 0);
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     let client = Client::connect([proxy.url()]).await.unwrap();
     let is_refused = async |request: LockRequest| request.try_acquire().await.unwrap().is_none();
+
     let mut leases = Vec::new();
     for name in ["a{b}c", "{}", "}{"] {
         let lock = |kind: &str| client.lock(format!("{kind}{name}")).ttl(Duration::from_secs(200));
@@ -32,8 +34,10 @@ async fn every_lock_type_works_and_stays_in_its_slots() {
         for request in requests {
             leases.push(request.acquire().await.unwrap());
         }
+
         let hold = lock("daily/").at_most_every(Duration::from_secs(86_400));
         hold.acquire().await.unwrap().release().await.unwrap();
+
         let below = client.lock(format!("//tree/{name}/leaf"));
         for rival in [
             lock(""),
@@ -46,15 +50,16 @@ async fn every_lock_type_works_and_stays_in_its_slots() {
             assert!(is_refused(rival).await, "{name}");
         }
     }
+
     let listed = proxy.client().await.list(ListRequest::default()).await.unwrap().into_inner();
     assert!(listed.locks.iter().any(|lock| lock.name == "a{b}c"), "{listed:?}");
+
     for (member, slot) in SLOTS.into_iter().enumerate() {
         let keys = cluster.command(member, &["KEYS", "*"]).unwrap();
-        assert!(
-            keys.len() > 20 && keys.iter().all(|key| key.starts_with(&slot_prefix(slot))),
-            "{keys:?}"
-        );
+        assert!(keys.len() > 20, "{keys:?}");
+        assert!(keys.iter().all(|key| key.starts_with(&slot_prefix(slot))), "{keys:?}");
     }
+
     let first = leases[0].token();
     for lease in leases {
         lease.release().await.unwrap();
@@ -66,28 +71,28 @@ async fn every_lock_type_works_and_stays_in_its_slots() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_release_wakes_a_waiter_at_another_proxy() {
     let cluster = start_cluster(3, 0);
-    let (first, second) =
-        (start_proxy(&cluster.url(), &[]).await, start_proxy(&cluster.url(), &[]).await);
-    let (mut holder, mut waiter) = (first.client().await, second.client().await);
+    let first = bootstrap_and_serve(&cluster.url(), &[]).await;
+    let second = patient_proxy(&cluster.url()).start().await;
+    let mut holder = first.client().await;
+    let mut waiter = second.client().await;
+
     let lease = granted(&mut holder, long_lease("job")).await;
     let request = AcquireRequest { wait: seconds(60), ..request_for("job") };
     let waiting = tokio::spawn(async move { granted(&mut waiter, request).await });
     for (member, slot) in SLOTS.into_iter().enumerate() {
         wait_for_subscriber(&cluster, member, &key_in(slot, "redlockd:waiters")).await;
     }
+
     release(&mut holder, &lease.lock_id).await;
     assert!(token(&waiting.await.unwrap()) > token(&lease));
+
     let has_published = |member| {
         cluster.command(member, &["INFO", "commandstats"]).unwrap()[0].contains("cmdstat_spublish")
     };
     assert!((0..3).any(has_published));
 }
 
-async fn wait_for_subscriber(
-    cluster: &redlockd::dev::redis_cluster::RedisCluster,
-    member: usize,
-    channel: &str,
-) {
+async fn wait_for_subscriber(cluster: &RedisCluster, member: usize, channel: &str) {
     until("a sharded subscription", || async {
         (cluster.command(member, &["PUBSUB", "SHARDNUMSUB", channel]).unwrap()[1] == "1")
             .then_some(())
@@ -119,17 +124,20 @@ pub async fn next_of_kind(
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_no_grant_for_a_refused_attempt() {
     let cluster = start_cluster(3, 0);
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     let mut client = proxy.client().await;
+
     granted(&mut client, long_lease("held")).await;
     wait_for_copies(&cluster, "held").await;
     on_key(&cluster, SLOTS[0], "DEL", "lock:held");
+
     let mut events = watch_all(&proxy).await;
     // The first slot accepts these attempts, and publishes them.
     for _ in 0..5 {
         contended(&mut client, request_for("held")).await;
         proxy.idle().await;
     }
+
     granted(&mut client, request_for("marker")).await;
     assert_eq!(next_of_kind(&mut events, WatchEventKind::Granted).await.name, "marker");
 }
@@ -137,13 +145,15 @@ async fn watch_reports_no_grant_for_a_refused_attempt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_reports_a_gap_and_follows_its_slot() {
     let cluster = start_cluster(3, 1);
-    let proxy = start_proxy(&format!("{}?slots=5000", cluster.url()), &[]).await;
+    let proxy = bootstrap_and_serve(&format!("{}?slots=5000", cluster.url()), &[]).await;
     let watchers = key_in(5_000, "redlockd:watchers");
     let mut events = watch_all(&proxy).await;
+
     cluster.move_slot(5_000, 1).unwrap();
     next_of_kind(&mut events, WatchEventKind::Gap).await;
     wait_for_subscriber(&cluster, 1, &watchers).await;
     cluster.wait_until_stable().unwrap();
+
     // The former primary would keep the subscription, but the new one would not publish to it.
     let promoted = cluster.fail_over(5_000).unwrap();
     wait_for_subscriber(&cluster, promoted, &watchers).await;
@@ -152,7 +162,7 @@ async fn watch_reports_a_gap_and_follows_its_slot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_on_a_slot_recovers_from_a_killed_connection() {
     let cluster = start_cluster(3, 0);
-    let proxy = start_proxy(&format!("{}?slots=5000", cluster.url()), &[]).await;
+    let proxy = bootstrap_and_serve(&format!("{}?slots=5000", cluster.url()), &[]).await;
     let mut events = watch_all(&proxy).await;
 
     for kind in ["pubsub", "normal"] {
@@ -165,9 +175,10 @@ async fn watch_on_a_slot_recovers_from_a_killed_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_evicted_lock_is_restored() {
     let cluster = start_cluster(3, 0);
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     granted(&mut proxy.client().await, long_lease("job")).await;
     wait_for_copies(&cluster, "job").await;
+
     let configure =
         |setting, value| cluster.command(0, &["CONFIG", "SET", setting, value]).unwrap();
     configure("maxmemory-policy", "volatile-lru");
@@ -176,6 +187,7 @@ async fn an_evicted_lock_is_restored() {
         (on_key(&cluster, SLOTS[0], "EXISTS", "lock:job") == "0").then_some(())
     })
     .await;
+
     configure("maxmemory", "0");
     wait_for_copies(&cluster, "job").await;
     wait_until_settled(&proxy, &cluster).await;
@@ -184,12 +196,15 @@ async fn an_evicted_lock_is_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listing_reads_only_the_keys_of_its_slot() {
     let cluster = start_cluster(3, 0);
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     for name in ["a*[b]:1", "ab:2"] {
         granted(&mut proxy.client().await, long_lease(name)).await;
     }
+
     let listed = run(&proxy, &["list", "a*[b"]).stdout;
-    assert!(listed.contains("a*[b]:1") && !listed.contains("ab:2"), "{listed}");
+    assert_contains(&listed, &["a*[b]:1"]);
+    assert!(!listed.contains("ab:2"), "{listed}");
+
     let commands = cluster.command(0, &["INFO", "commandstats"]).unwrap().concat();
     assert!(!commands.contains("cmdstat_scan:"), "{commands}");
 }

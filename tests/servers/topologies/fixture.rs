@@ -27,17 +27,16 @@ pub fn start_cluster(shards: usize, replicas: usize) -> RedisCluster {
     RedisCluster::start(Some(&server_program()), shards, replicas, options).unwrap()
 }
 
-/// Starts a proxy for one URL, without waiting for its nodes.
-pub async fn start_unready(url: &str, flags: &[&str]) -> Proxy {
-    let flags = [&["--nodes-names", ""], flags].concat();
-    Proxy::start_without_counter_server(&[url.to_owned()], &flags).await
+/// Returns a builder for a proxy with the [`PATIENT`] timeouts, whose nodes are at `url`.
+pub fn patient_proxy(url: &str) -> ProxyBuilder {
+    Proxy::builder().urls(&[url.to_owned()]).patient()
 }
 
-/// Starts a proxy for one URL, and waits until all its nodes vote.
-pub async fn start_proxy(url: &str, flags: &[&str]) -> Proxy {
-    let proxy = start_unready(url, flags).await;
-    wait_for_voting(&proxy, proxy.nodes().await.nodes.len() as u32).await;
-    proxy
+/// Bootstraps the nodes at `url`, starts a [`patient_proxy`], and waits until all nodes vote.
+pub async fn bootstrap_and_serve(url: &str, flags: &[&str]) -> Proxy {
+    let builder = patient_proxy(url).flags(flags);
+    builder.bootstrap().await;
+    builder.start().await
 }
 
 /// Returns the Redis key that `key` has in `slot`.
@@ -79,6 +78,7 @@ pub async fn wait_until_settled(proxy: &Proxy, cluster: &RedisCluster) {
         let info = cluster.command(cluster.primary_of(slot).unwrap(), &["INFO", "server"]);
         let info = info.unwrap().concat();
         let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap();
+
         until("a slot's record to be that of its primary", || async {
             let record = on_key(cluster, slot, "GET", "redlockd:member");
             (record.contains(run_id) && !record.contains("joining")).then_some(())
@@ -87,7 +87,8 @@ pub async fn wait_until_settled(proxy: &Proxy, cluster: &RedisCluster) {
         wait_for_node(proxy, node, "a node to be on its primary", |node| node.run_id == run_id)
             .await;
     }
-    wait_for_voting(proxy, 3).await;
+
+    proxy.wait_for_voting(3).await;
 }
 
 /// Starts callers that acquire and release, and fail the test at the first failed request.
@@ -100,6 +101,7 @@ pub async fn strict_load(proxy: &Proxy) -> BackgroundLoad {
         tokio::time::sleep(Duration::from_millis(5)).await;
         true
     }
+
     BackgroundLoad::start(vec![proxy.client().await; 3], cycle)
 }
 
@@ -128,8 +130,8 @@ pub fn isolate(cluster: &RedisCluster, primary: usize) {
     }
 }
 
-/// Renews a lease for `ttl` again and again, and sends no renewal after `deadline`. Returns the end of
-/// the last validity, or `None` if no renewal succeeded.
+/// Renews a lease for `ttl` again and again, and sends no renewal after `deadline`. Returns the end
+/// of the last validity, or `None` if no renewal succeeded.
 pub async fn renew_until(
     mut client: LockServiceClient<Channel>,
     lock_id: String,
@@ -138,11 +140,13 @@ pub async fn renew_until(
 ) -> Option<Instant> {
     let request = RenewRequest { lock_id, ttl: ttl.try_into().ok(), ..Default::default() };
     let mut valid_until = None;
+
     loop {
         let sent = Instant::now();
         if sent > deadline {
             return valid_until;
         }
+
         let outcome =
             client.renew(request.clone()).await.ok().and_then(|reply| reply.into_inner().outcome);
         if let Some(renew_response::Outcome::Renewed(renewed)) = outcome {
@@ -155,6 +159,7 @@ pub async fn renew_until(
 /// Repeats `request` until it is granted. Returns the time of the grant's arrival and its token.
 pub async fn first_grant(proxy: &Proxy, request: AcquireRequest) -> (Instant, u64) {
     use redlockd::proto::acquire_response::Outcome;
+
     let client = proxy.client().await;
     until("the rival's grant", || async {
         match client.clone().acquire(request.clone()).await.ok()?.into_inner().outcome? {

@@ -20,9 +20,10 @@ async fn wait_for_migration(proxy: &Proxy) {
 
 /// Moves the first slot away and back under load.
 async fn move_away_and_back(cluster: &RedisCluster, move_slot: impl AsyncFn(usize, usize)) {
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     let mut client = proxy.client().await;
     let lease = granted(&mut client, long_lease("job")).await;
+
     let load = strict_load(&proxy).await;
     for (source, target) in [(SOURCE, SPARE), (SPARE, SOURCE)] {
         load.wait_for_more_grants(20).await;
@@ -32,6 +33,7 @@ async fn move_away_and_back(cluster: &RedisCluster, move_slot: impl AsyncFn(usiz
         wait_for_copies(cluster, "job").await;
     }
     load.end().await;
+
     assert!(is_held(&mut client, &lease.lock_id).await);
     contended(&mut client, request_for("job")).await;
 }
@@ -50,11 +52,13 @@ async fn a_slot_moves_atomically_under_load() {
     if !toolchains::check("valkey 9.1", valkey.exists()) {
         return;
     }
+
     let cluster = RedisCluster::start(Some(&valkey), 4, 0, |_| Vec::new()).unwrap();
     move_away_and_back(&cluster, async |source, target| {
         let id = cluster.id(target).unwrap();
         let command = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "5000", "5000", "NODE", &id];
         cluster.command(source, &command).unwrap();
+
         until("the atomic migration", || async {
             let jobs = cluster.command(source, &["CLUSTER", "GETSLOTMIGRATIONS"]).unwrap();
             let state = jobs.windows(2).find(|pair| pair[0] == "state").map(|pair| pair[1].clone());
@@ -68,14 +72,15 @@ async fn a_slot_moves_atomically_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_lease_stays_released_when_its_tombstone_moves_first() {
     let cluster = start_cluster(4, 0);
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     let mut client = proxy.client().await;
     let lease = granted(&mut client, long_lease("job")).await;
     wait_for_copies(&cluster, "job").await;
+
     // The last slot misses the release, because this proxy never reaches it.
     let url = url_for_user(&cluster, "partial");
     cut_off(&cluster, 3, "partial");
-    let partial = start_unready(&url, &[]).await;
+    let partial = patient_proxy(&url).spawn().await;
     partial.ready().await;
     release_with_retries(&partial.client().await, &lease.lock_id).await;
     drop(partial);
@@ -85,6 +90,7 @@ async fn a_released_lease_stays_released_when_its_tombstone_moves_first() {
     wait_for_migration(&proxy).await;
     cluster.finish_migration(SLOTS[0], SOURCE, SPARE).unwrap();
     wait_until_settled(&proxy, &cluster).await;
+
     let copies = SLOTS.map(|slot| on_key(&cluster, slot, "EXISTS", "lock:job"));
     assert_eq!(copies, ["0", "0", "1"]);
     assert!(!is_held(&mut client, &lease.lock_id).await);
@@ -93,7 +99,7 @@ async fn a_released_lease_stays_released_when_its_tombstone_moves_first() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_abandoned_migration_does_not_free_a_lock() {
     let cluster = start_cluster(4, 0);
-    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let proxy = bootstrap_and_serve(&cluster.url(), &[]).await;
     let mut client = proxy.client().await;
     granted(&mut client, long_lease("job")).await;
     wait_for_copies(&cluster, "job").await;
@@ -105,6 +111,7 @@ async fn an_abandoned_migration_does_not_free_a_lock() {
     for member in [SOURCE, SPARE] {
         cluster.set_slot(member, SLOTS[0], &["STABLE"]).unwrap();
     }
-    wait_for_voting(&proxy, 3).await;
+
+    proxy.wait_for_voting(3).await;
     contended(&mut client, request_for("job")).await;
 }

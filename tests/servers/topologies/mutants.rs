@@ -29,11 +29,13 @@ fn every_mutant_is_caught() {
     for (name, _) in ON_REAL_SERVERS {
         assert!(CATCHERS.iter().any(|(mutant, _)| mutant == name), "{name} has no test");
     }
+
     let survives = |(mutant, test): (&str, &str)| {
         let output =
             Command::new(std::env::current_exe().unwrap()).arg(test).env("MUTANT", mutant).output();
         let output = String::from_utf8(output.unwrap().stdout).unwrap();
         let is_caught = output.contains("0 passed; 1 failed");
+
         let reason = output.lines().skip_while(|line| !line.contains("panicked")).nth(1);
         println!(
             "{} {mutant}: {}",
@@ -42,6 +44,7 @@ fn every_mutant_is_caught() {
         );
         !is_caught
     };
+
     // Several of them fail only after a timeout, so they run at once.
     let survivors = std::thread::scope(|scope| {
         let runs = CATCHERS.map(|catcher| scope.spawn(move || survives(catcher)));

@@ -42,7 +42,7 @@ enum Event {
 struct Servers {
     primaries: Vec<Redis>,
     replicas: Vec<Redis>,
-    addresses: Arc<Vec<FaultGate>>,
+    gates: Arc<Vec<FaultGate>>,
     sentinels: Vec<Sentinel>,
     cluster: Option<RedisCluster>,
 }
@@ -54,6 +54,7 @@ impl Servers {
         let persistence = if event == Event::CleanRestart { "yes" } else { "no" };
         let options = ["--appendonly", persistence, "--repl-diskless-sync-delay", "0"];
         let mut servers = Self::default();
+
         if setup == Setup::Cluster {
             let options = |_| {
                 Vec::from_iter(
@@ -68,6 +69,7 @@ impl Servers {
             let url = servers.cluster.insert(cluster.unwrap()).url();
             return (servers, url);
         }
+
         let count = if let Setup::Servers(count) = setup { count } else { 1 };
         servers.primaries = (0..count).map(|_| start_redis(&options)).collect();
         for primary in servers.primaries.iter().filter(|_| has_replicas) {
@@ -78,6 +80,7 @@ impl Servers {
             .await;
             servers.replicas.push(replica);
         }
+
         let url = if setup == Setup::Sentinel {
             let settings =
                 "sentinel down-after-milliseconds main 2000\nsentinel failover-timeout main 5000";
@@ -85,8 +88,8 @@ impl Servers {
             sentinel::wait_for_discovery(&servers.sentinels, servers.replicas.len()).await;
             sentinel::url(sentinel::ports(&servers.sentinels))
         } else {
-            servers.addresses = in_front_of_all(servers.primaries.iter().map(|it| it.port)).await;
-            Vec::from_iter(servers.addresses.iter().map(FaultGate::url)).join(",")
+            servers.gates = in_front_of_all(servers.primaries.iter().map(|it| it.port)).await;
+            Vec::from_iter(servers.gates.iter().map(FaultGate::url)).join(",")
         };
         (servers, url)
     }
@@ -96,6 +99,7 @@ impl Servers {
         if let Some(cluster) = &mut self.cluster {
             return apply_to_cluster(cluster, event, count).await;
         }
+
         for (node, primary) in self.primaries[..count].iter_mut().enumerate() {
             match (event, self.sentinels.first()) {
                 (Event::CleanRestart, _) => primary.shut_down().await,
@@ -107,15 +111,19 @@ impl Servers {
                 self.replicas[node].cli(&["REPLICAOF", "NO", "ONE"]);
             }
         }
+
         for (node, primary) in self.primaries[..count].iter_mut().enumerate() {
             let Some(replica) = self.replicas.get(node) else {
                 primary.restart();
                 continue;
             };
+
             // Sentinel closes the clients' connections during a promotion.
             let role = || replica.try_cli(&["ROLE"]).filter(|role| role.starts_with("master"));
             until("the promotion", || async { role() }).await;
-            self.addresses.get(node).into_iter().for_each(|it| it.redirect_to(replica.port));
+            if let Some(gate) = self.gates.get(node) {
+                gate.redirect_to(replica.port);
+            }
         }
     }
 }
@@ -125,6 +133,7 @@ async fn apply_to_cluster(cluster: &mut RedisCluster, event: Event, count: usize
     if matches!(event, Event::PlannedFailover | Event::UnplannedFailover) {
         members.iter_mut().for_each(|member| *member = cluster.replica_of(*member).unwrap());
     }
+
     for primary in (0..count).filter(|_| event != Event::PlannedFailover) {
         if event == Event::CleanRestart {
             // The server closes the connection instead of replying.
@@ -132,6 +141,7 @@ async fn apply_to_cluster(cluster: &mut RedisCluster, event: Event, count: usize
         }
         cluster.kill(primary);
     }
+
     for member in members.iter().copied() {
         match event {
             Event::CleanRestart | Event::Crash => cluster.restart(member).unwrap(),
@@ -139,6 +149,7 @@ async fn apply_to_cluster(cluster: &mut RedisCluster, event: Event, count: usize
             Event::UnplannedFailover => cluster.promote(member, &["TAKEOVER"]).unwrap(),
         }
     }
+
     for (member, slot) in members.into_iter().zip(SLOTS) {
         let write = ["SET", &key_in(slot, "written"), "1"];
         until("a write", || async { cluster.command(member, &write).ok() }).await;
@@ -161,7 +172,8 @@ async fn measure(
     on_idle: impl FnOnce(),
 ) -> Effect {
     let (mut servers, url) = Servers::start(setup, event).await;
-    let proxy = start_proxy(&url, flags).await;
+    let proxy = bootstrap_and_serve(&url, flags).await;
+
     let mut command = redlockd();
     command.args(["run", "--server", &proxy.url(), "job", "--", "sleep", "1000"]);
     let mut job = Process::spawn(command.stderr(Stdio::null()));
@@ -169,33 +181,41 @@ async fn measure(
         .await;
     // The replicas and the in-use entries catch up meanwhile.
     tokio::time::sleep(Duration::from_secs(2)).await;
+
     let old_server = proxy.node(0).await.run_id;
     servers.apply(event, count).await;
-    let (began, mut on_idle, mut client) = (Instant::now(), Some(on_idle), proxy.client().await);
+    let started = Instant::now();
+    let mut on_idle = Some(on_idle);
+    let mut client = proxy.client().await;
+
     // Sentinel leaves the old primary writable for a while.
     if setup == Setup::Sentinel {
         wait_for_node(&proxy, 0, "the new server", |node| node.run_id != old_server).await;
     }
+
     for attempt in 0.. {
         let reply = client.acquire(request_for(&format!("{attempt}"))).await;
         if reply.is_ok_and(|it| matches!(it.into_inner().outcome, Some(Outcome::Granted(_)))) {
             break;
         }
-        assert!(began.elapsed() < MAX_PAUSE, "{}", proxy.log());
-        on_idle.take_if(|_| began.elapsed().as_secs() >= 3).into_iter().for_each(|run| run());
+
+        assert!(started.elapsed() < MAX_PAUSE, "{}", proxy.log());
+        on_idle.take_if(|_| started.elapsed().as_secs() >= 3).into_iter().for_each(|run| run());
         tokio::time::sleep(Duration::from_millis(if on_idle.is_some() { 50 } else { 500 })).await;
     }
-    let pause = began.elapsed();
+    let pause = started.elapsed();
+
     on_idle.into_iter().for_each(|run| run());
-    tokio::time::sleep_until((began + JOB_TTL + Duration::from_secs(2)).into()).await;
+    tokio::time::sleep_until((started + JOB_TTL + Duration::from_secs(2)).into()).await;
     Effect { pause, has_job_continued: job.exit_status().is_none() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_survives_a_planned_sentinel_failover_under_resume() {
-    let flags = ["--nodes-on-data-loss", "resume"];
-    let effect = measure((Setup::Sentinel, 1), Event::PlannedFailover, &flags, || ()).await;
-    assert!(effect.pause < TEST_TIMEOUT && effect.has_job_continued, "{effect:?}");
+    let effect = measure((Setup::Sentinel, 1), Event::PlannedFailover, &RESUME, || ()).await;
+
+    assert!(effect.pause < TEST_TIMEOUT, "{effect:?}");
+    assert!(effect.has_job_continued, "{effect:?}");
 }
 
 #[test]
@@ -211,6 +231,7 @@ fn print_the_table() {
     ];
     let events =
         [Event::CleanRestart, Event::Crash, Event::PlannedFailover, Event::UnplannedFailover];
+
     // One measurement at a time starts servers, while the others wait for their quarantines.
     let turn = &Mutex::new(());
     let cell = move |setup, event, policy| {
@@ -221,12 +242,14 @@ fn print_the_table() {
         let job = if effect.has_job_continued { "continues" } else { "**ends**" };
         format!("{:.1} s, {job}", effect.pause.as_secs_f64())
     };
+
     std::thread::scope(|scope| {
         let lines = ["wait", "resume"].map(|policy| {
             rows.map(|(label, setup)| {
                 (label, policy, events.map(|event| scope.spawn(move || cell(setup, event, policy))))
             })
         });
+
         println!(
             "| Setup | Policy | Clean restart | Data loss | Planned failover | Unplanned failover |"
         );

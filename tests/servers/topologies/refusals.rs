@@ -1,23 +1,25 @@
 //! Tests that each error with which a cluster refuses a slot fails the whole call.
 
 use redlockd::dev::redis_cluster::RedisCluster;
-use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::ServerAddress;
 use redlockd_cluster::node::redis::RedisNode;
-use redlockd_cluster::node::{BatchRoundTripLimit, ConnectionError, Node, Op};
+use redlockd_cluster::node::{BatchRoundTripLimit, ConnectionError, Node, Operation};
 use redlockd_engine::lease::{LockValue, Ttl};
 
 use crate::fixture::*;
 use crate::support::*;
 
 /// Builds an operation of the form `kind`, with the number `round` in its key.
-fn operation(kind: &str, round: u8) -> Op {
-    let (key, value) = (format!("lock:{kind}/{round}").into(), LockValue::new(7, None, None));
+fn operation(kind: &str, round: u8) -> Operation {
+    let key = format!("lock:{kind}/{round}").into();
+    let value = LockValue::new(7, None, None);
+
     match kind {
-        "SET" => Op::Acquire { key, value, ttl: Ttl::LONGEST, bucket: None },
-        "transaction" => Op::Acquire { key, value, ttl: Ttl::LONGEST, bucket: Some(1) },
-        "release script" => Op::Release { key, value, wake: None },
+        "SET" => Operation::Acquire { key, value, ttl: Ttl::LONGEST, bucket: None },
+        "transaction" => Operation::Acquire { key, value, ttl: Ttl::LONGEST, bucket: Some(1) },
+        "release script" => Operation::Release { key, value, wake: None },
         // Every key of this script exists.
-        _ => Op::Inspect { key: "redlockd:member".into() },
+        _ => Operation::Inspect { key: "redlockd:member".into() },
     }
 }
 
@@ -31,24 +33,27 @@ async fn assert_all_calls_fail(cluster: &RedisCluster, expected: &str, fault: im
         .command(primary, &["HSET", &key_in(SLOTS[0], "redlockd:fence:buckets"), "base", "1"])
         .unwrap();
     cluster.command(primary, &["CONFIG", "RESETSTAT"]).unwrap();
-    let address = RedisAddress::parse_nodes(&cluster.url()).unwrap().remove(0);
-    let node = RedisNode::new(&address, None, TEST_TIMEOUT, true);
+
+    let address = ServerAddress::parse_nodes(&cluster.url()).unwrap().remove(0);
+    let node = RedisNode::for_address(&address, None, TEST_TIMEOUT, true);
     let mut connections = Vec::new();
     for kind in ["SET", "transaction", "release script", "batch script"] {
         let connection = node.connect().await.unwrap();
         connection.probe().await.unwrap();
         // A connection uses native commands only after its first calls.
         for round in 0..4 {
-            let op = operation(kind, round);
-            connection.call(&[&op], BatchRoundTripLimit::RoundTrips).await.unwrap();
+            let warm_up = operation(kind, round);
+            connection.execute(&[&warm_up], BatchRoundTripLimit::RoundTrips).await.unwrap();
         }
         connections.push((kind, connection));
     }
+
     let statistics = cluster.command(primary, &["INFO", "commandstats"]).unwrap().concat();
     assert_contains(&statistics, &["cmdstat_exec", "cmdstat_set"]);
+
     fault();
     for (kind, connection) in connections {
-        match connection.call(&[&operation(kind, 9)], BatchRoundTripLimit::RoundTrips).await {
+        match connection.execute(&[&operation(kind, 9)], BatchRoundTripLimit::RoundTrips).await {
             Err(ConnectionError::Closed(why)) => assert!(why.contains(expected), "{kind}: {why}"),
             other => panic!("{kind}: {other:?}"),
         }
@@ -71,7 +76,10 @@ async fn a_moved_slot_fails_every_call() {
 #[tokio::test]
 async fn a_demoted_primary_fails_every_call() {
     let cluster = start_cluster(3, 1);
-    let fault = || drop((cluster.fail_over(SLOTS[0]).unwrap(), cluster.wait_until_stable()));
+    let fault = || {
+        cluster.fail_over(SLOTS[0]).unwrap();
+        let _ = cluster.wait_until_stable();
+    };
     assert_all_calls_fail(&cluster, "moved", fault).await;
 }
 
@@ -84,25 +92,29 @@ async fn a_slot_that_is_down_fails_every_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reload_accepts_another_seed_but_not_another_cluster() {
-    let (cluster, other) = (start_cluster(3, 0), start_cluster(3, 0));
-    let url = |cluster: &redlockd::dev::redis_cluster::RedisCluster, seed: usize| {
+    let cluster = start_cluster(3, 0);
+    let other = start_cluster(3, 0);
+    let url = |cluster: &RedisCluster, seed: usize| {
         format!("redis+cluster://{}", cluster.members()[seed].address())
     };
     let file = tempfile::NamedTempFile::new().unwrap();
-    let write =
+    let configure =
         |url: String| std::fs::write(file.path(), format!("nodes.urls = [{url:?}]")).unwrap();
-    write(url(&cluster, 0));
-    let proxy = Proxy::start_with_file(file.path(), &["--nodes-bootstrap", "now"]).await;
-    let _other_proxy = start_proxy(&url(&other, 0), &[]).await;
-    wait_for_voting(&proxy, 3).await;
+
+    configure(url(&cluster, 0));
+    let builder = Proxy::builder().config_file(file.path()).patient();
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
+    let _other_proxy = bootstrap_and_serve(&url(&other, 0), &[]).await;
     let mut client = proxy.client().await;
     let held = granted(&mut client, long_lease("held")).await;
+
     for (url, logged) in [
         (url(&other, 0), "does not work with its new URL"),
         (url(&cluster, 1), "reloaded the Redis"),
     ] {
-        write(url);
-        until(logged, || async { proxy.log().contains(logged).then_some(()) }).await;
+        configure(url);
+        proxy.wait_for_log(logged).await;
         assert!(is_held(&mut client, &held.lock_id).await);
     }
 }
@@ -117,29 +129,27 @@ async fn a_reload_does_not_leave_a_running_cluster_that_refuses_the_login() {
         std::fs::write(&file, text).unwrap();
     };
     configure(url_for_user(&old, "proxy"));
-    let proxy = Proxy::start_with_file(file.path(), &[]).await;
-    wait_for_voting(&proxy, 3).await;
+    let proxy = Proxy::builder().config_file(file.path()).patient().start().await;
 
     for member in 0..3 {
         cut_off(&old, member, "proxy");
     }
-    wait_for_voting(&proxy, 0).await;
+    proxy.wait_for_voting(0).await;
     configure(empty.url());
-    until("the rejection", || async { proxy.log().contains("stop its old server").then_some(()) })
-        .await;
+    proxy.wait_for_log("stop its old server").await;
     for slot in SLOTS {
         assert_eq!(on_key(&empty, slot, "EXISTS", "redlockd:member"), "0");
     }
 
     // Another login for the same cluster is accepted.
     configure(old.url());
-    wait_for_voting(&proxy, 3).await;
+    proxy.wait_for_voting(3).await;
 
     // So is the other cluster, once the old one has stopped.
     for member in 0..3 {
         old.kill(member);
     }
-    wait_for_voting(&proxy, 0).await;
+    proxy.wait_for_voting(0).await;
     configure(empty.url());
-    wait_for_voting(&proxy, 3).await;
+    proxy.wait_for_voting(3).await;
 }

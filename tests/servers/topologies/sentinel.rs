@@ -20,12 +20,14 @@ pub struct Sentinel {
 
 impl Sentinel {
     async fn start(primary_port: u16, settings: &str) -> Self {
-        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+        let directory = tempfile::tempdir().unwrap();
+        let port = free_port();
         let file = directory.path().join("sentinel.conf");
         let text = format!(
             "bind 127.0.0.1\nport {port}\nsentinel monitor main 127.0.0.1 {primary_port} 2\n{settings}"
         );
         std::fs::write(&file, text).unwrap();
+
         let mut command = Command::new(server_program());
         let process = Process::spawn(command.arg(file).arg("--sentinel").stdout(Stdio::null()));
         until("a Sentinel", || async { std::net::TcpStream::connect(("127.0.0.1", port)).ok() })
@@ -87,21 +89,27 @@ async fn a_proxy_that_misses_a_planned_failover_causes_no_overlap() {
         .await;
     let sentinels = three_sentinels(&primary, "").await;
     wait_for_discovery(&sentinels, 1).await;
+
     let gates = in_front_of_all(ports(&sentinels)).await;
-    let stale = start_proxy(&url(gates.iter().map(|gate| gate.address.port())), &flags).await;
-    let current = start_proxy(&url(ports(&sentinels)), &flags).await;
+    let stale =
+        bootstrap_and_serve(&url(gates.iter().map(|gate| gate.address.port())), &flags).await;
+    let current = patient_proxy(&url(ports(&sentinels))).flags(&flags).start().await;
 
     let request = AcquireRequest { ttl: seconds(3), ..request_for("job") };
     let lease = granted(&mut stale.client().await, request.clone()).await;
-    let (ttl, deadline) = (Duration::from_secs(3), Instant::now() + Duration::from_secs(14));
+    let ttl = Duration::from_secs(3);
+    let deadline = Instant::now() + Duration::from_secs(14);
     let renewals =
         tokio::spawn(renew_until(stale.client().await, lease.lock_id.clone(), ttl, deadline));
+
     gates.iter().for_each(FaultGate::hold_replies);
     sentinels[0].fail_over().await;
     wait_for_node(&current, 0, "the new primary", |node| node.primary == replica.address()).await;
+
     let (granted_at, next_token) = first_grant(&current, request).await;
     assert!(renewals.await.unwrap().is_none_or(|valid_until| valid_until < granted_at));
     assert!(next_token > token(&lease));
+
     gates.iter().for_each(FaultGate::open);
     wait_for_node(&stale, 0, "the stale proxy to follow", |node| node.primary == replica.address())
         .await;
@@ -113,31 +121,34 @@ async fn locking_stops_while_no_majority_answers() {
     let primary = start_redis(&[]);
     let sentinels = three_sentinels(&primary, "").await;
     let gates = in_front_of_all(ports(&sentinels)).await;
-    let proxy = start_proxy(&url(gates.iter().map(|gate| gate.address.port())), &[]).await;
+    let proxy = bootstrap_and_serve(&url(gates.iter().map(|gate| gate.address.port())), &[]).await;
     let mut client = proxy.client().await;
     let lease = granted(&mut client, long_lease("job")).await;
+
     gates[..2].iter().for_each(FaultGate::hold_replies);
     wait_for_node(&proxy, 0, "the confirmation to expire", |node| node.state() == NodeState::Down)
         .await;
     assert_unavailable(&acquire_error(&mut client, request_for("other")).await, &["no majority"]);
+
     gates[0].open();
-    wait_for_voting(&proxy, 1).await;
+    proxy.wait_for_voting(1).await;
     assert!(is_held(&mut client, &lease.lock_id).await, "the outage is no data loss");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_primary_of_a_minority_is_never_written_to() {
-    let (stale, current) = (start_redis(&[]), start_redis(&[]));
+    let stale = start_redis(&[]);
+    let current = start_redis(&[]);
     let mut sentinels = Vec::new();
     for primary in [&stale, &current, &current] {
         sentinels.push(Sentinel::start(primary.port, "").await);
     }
-    let proxy = start_proxy(&url(ports(&sentinels)), &[]).await;
+
+    let proxy = bootstrap_and_serve(&url(ports(&sentinels)), &[]).await;
     granted(&mut proxy.client().await, long_lease("job")).await;
-    assert_eq!(
-        (stale.cli(&["DBSIZE"]), current.cli(&["EXISTS", "lock:job"])),
-        ("0".into(), "1".into())
-    );
+
+    assert_eq!(stale.cli(&["DBSIZE"]), "0");
+    assert_eq!(current.cli(&["EXISTS", "lock:job"]), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,6 +157,7 @@ async fn a_sentinel_with_two_addresses_counts_once() {
     let sentinel = Sentinel::start(primary.port, "").await;
     let alias = FaultGate::in_front_of(sentinel.port).await;
     let url = url([sentinel.port, alias.address.port(), free_port()]);
+
     let check: CommandOutput =
         redlockd().args(["check", "--nodes-urls", &url]).output().unwrap().into();
     assert_eq!(check.code, 69, "{}", check.stdout);
@@ -163,9 +175,11 @@ async fn sentinels_and_primary_have_their_own_logins_over_tls() {
          --user app on >redis-secret ~* &* +@all"
     );
     let primary = start_redis(&options.split(' ').collect::<Vec<_>>());
+
     let docs = include_str!("../../../docs/cluster-and-sentinel.md");
     let rules = docs.lines().find_map(|line| line.strip_prefix("ACL SETUSER watcher ")).unwrap();
-    let (mut sentinels, sentinel_ports) = (Vec::new(), [(); 3].map(|()| free_port()));
+    let mut sentinels = Vec::new();
+    let sentinel_ports = [(); 3].map(|()| free_port());
     for port in sentinel_ports {
         let settings = format!(
             "tls-port {port}\ntls-cert-file {cert}\ntls-key-file {key}\ntls-ca-cert-file {ca}\n\
@@ -173,6 +187,7 @@ async fn sentinels_and_primary_have_their_own_logins_over_tls() {
         );
         sentinels.push(Sentinel::start(tls_port, &settings).await);
     }
+
     let url = format!(
         "{}/2",
         url(sentinel_ports).replace("redis+sentinel://", "rediss+sentinel://app:redis-secret@")
@@ -190,24 +205,24 @@ async fn sentinels_and_primary_have_their_own_logins_over_tls() {
         "--nodes-sentinel-password-file",
         file.to_str().unwrap(),
     ];
-    let proxy = start_proxy(&url, &[&tls[..], &login].concat()).await;
+    let proxy = bootstrap_and_serve(&url, &[&tls[..], &login].concat()).await;
     granted(&mut proxy.client().await, long_lease("job")).await;
+
     assert_eq!(primary.cli(&["-n", "2", "EXISTS", "lock:job"]), "1");
-    assert!(
-        !proxy.log().contains("redis-secret") && !proxy.log().contains("pub/sub"),
-        "{}",
-        proxy.log()
-    );
+    let log = proxy.log();
+    assert!(!log.contains("redis-secret"), "{log}");
+    assert!(!log.contains("pub/sub"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_epoch_with_the_same_primary_is_a_failover() {
     let primary = start_redis(&[]);
     let sentinels = three_sentinels(&primary, "").await;
-    drop(start_proxy(&url(ports(&sentinels)), &[]).await);
+    drop(bootstrap_and_serve(&url(ports(&sentinels)), &[]).await);
     drop(sentinels);
+
     let later = three_sentinels(&primary, "sentinel config-epoch main 2").await;
-    let proxy = start_unready(&url(ports(&later)), &[]).await;
+    let proxy = patient_proxy(&url(ports(&later))).spawn().await;
     wait_for_node(&proxy, 0, "a quarantine", |node| node.quarantine_left.is_some()).await;
 }
 
@@ -215,7 +230,7 @@ async fn a_new_epoch_with_the_same_primary_is_a_failover() {
 async fn watch_behind_sentinel_recovers_from_a_killed_connection() {
     let primary = start_redis(&[]);
     let sentinels = three_sentinels(&primary, "").await;
-    let proxy = start_proxy(&url(ports(&sentinels)), &[]).await;
+    let proxy = bootstrap_and_serve(&url(ports(&sentinels)), &[]).await;
     let mut events = watch_all(&proxy).await;
 
     for kind in ["pubsub", "normal"] {
@@ -239,14 +254,12 @@ async fn a_reload_does_not_leave_a_primary_that_outlives_its_sentinels() {
         std::fs::write(&file, text).unwrap();
     };
     configure(&old_sentinels);
-    let proxy = Proxy::start_with_file(file.path(), &[]).await;
-    wait_for_voting(&proxy, 1).await;
+    let proxy = Proxy::builder().config_file(file.path()).patient().start().await;
 
     drop(old_sentinels);
     wait_for_node(&proxy, 0, "the outage", |node| node.detail.contains("refused")).await;
     configure(&new_sentinels);
-    until("the rejection", || async { proxy.log().contains("stop its old server").then_some(()) })
-        .await;
+    proxy.wait_for_log("stop its old server").await;
     assert_eq!(new.cli(&["EXISTS", "redlockd:member"]), "0");
 
     old.kill();
@@ -266,13 +279,16 @@ async fn a_reload_follows_a_failover_that_the_old_sentinels_have_missed() {
 
     until("the replica", || async { (new.info("master_link_status") == "up").then_some(()) }).await;
     configure(&old_sentinels);
-    let proxy = Proxy::start_with_file(file.path(), &["--nodes-bootstrap", "now"]).await;
+    let builder = Proxy::builder().config_file(file.path()).patient();
+    builder.bootstrap().await;
+    let proxy = builder.start().await;
     let has_id = || new.cli(&["GET", "redlockd:identity"]).contains("cluster=");
     until("the cluster ID", || async { has_id().then_some(()) }).await;
 
     drop(old_sentinels);
     new.cli(&["REPLICAOF", "NO", "ONE"]);
     old.cli(&["REPLICAOF", "127.0.0.1", &new.port.to_string()]);
+
     let new_sentinels = three_sentinels(&new, "").await;
     configure(&new_sentinels);
     wait_for_node(&proxy, 0, "the new primary", |node| node.primary == new.address()).await;

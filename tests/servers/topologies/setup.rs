@@ -9,7 +9,7 @@ use crate::fixture::*;
 use crate::support::certificates::Certificates;
 use crate::support::*;
 
-fn with_url(command: &str, url: &str, flags: &[&str]) -> CommandOutput {
+fn run_on_nodes(command: &str, url: &str, flags: &[&str]) -> CommandOutput {
     redlockd().args([command, "--nodes-urls", url]).args(flags).output().unwrap().into()
 }
 
@@ -17,19 +17,23 @@ fn with_url(command: &str, url: &str, flags: &[&str]) -> CommandOutput {
 async fn one_url_is_the_whole_setup() {
     let cluster = start_cluster(3, 1);
     let seed = cluster.members()[4].address();
-    let plain = with_url("check", &format!("redis://{seed}"), &[]);
+
+    let plain = run_on_nodes("check", &format!("redis://{seed}"), &[]);
     let url = format!("redis+cluster://{seed}");
     assert_contains(&plain.stdout, &["cluster-mode", &url]);
 
-    let check = with_url("check", &url, &["--nodes-timeout", "10s"]);
+    let check = run_on_nodes("check", &url, &["--nodes-timeout", "10s"]);
     let placement = format!("slot-10500 is on the primary {}", cluster.members()[1].address());
     assert_contains(&check.stdout, &[&placement, "no findings", "redlockd bootstrap"]);
     assert_eq!(check.code, 0);
-    let bootstrap = with_url("bootstrap", &url, &["--nodes-timeout", "1s", "--wait", "60s"]);
+
+    let bootstrap = run_on_nodes("bootstrap", &url, &["--nodes-timeout", "1s", "--wait", "60s"]);
     assert_contains(&bootstrap.stdout, &["3 of 3 nodes can vote"]);
-    let proxy = start_proxy(&url, &["--nodes-bootstrap", "wait"]).await;
+
+    let proxy = patient_proxy(&url).start().await;
     let job = run(&proxy, &["acquire", "job"]);
     assert_eq!(job.code, 0, "{}", job.stderr);
+
     assert_contains(
         &run(&proxy, &["nodes"]).stdout,
         &["slot-5000", &format!("primary {}", cluster.members()[0].address())],
@@ -38,7 +42,7 @@ async fn one_url_is_the_whole_setup() {
 
     cluster.command(0, &["CONFIG", "SET", "cluster-require-full-coverage", "yes"]).unwrap();
     cluster.begin_migration(SLOTS[1], 2).unwrap();
-    let check = with_url("check", &url, &["--nodes-failover-margin", "29s"]);
+    let check = run_on_nodes("check", &url, &["--nodes-failover-margin", "29s"]);
     assert_contains(
         &check.stdout,
         &["warning full-coverage", "warning node-timeout", "warning migrating slot-10500"],
@@ -49,20 +53,23 @@ async fn one_url_is_the_whole_setup() {
 fn check_warns_about_the_old_primary_of_the_only_lock_slot() {
     let cluster = start_cluster(3, 1);
     let url = format!("{}?slots=16383", cluster.url());
-    let check = with_url("check", &url, &["--nodes-timeout", "10s"]);
+
+    let check = run_on_nodes("check", &url, &["--nodes-timeout", "10s"]);
     assert_contains(&check.stdout, &["Set min-replicas-to-write 1"]);
 }
 
 #[test]
 fn a_cluster_with_two_shards_needs_one_slot() {
     let cluster = start_cluster(2, 0);
-    let refused = with_url("bootstrap", &cluster.url(), &[]);
+
+    let refused = run_on_nodes("bootstrap", &cluster.url(), &[]);
     assert_contains(
         &refused.stderr,
         &["unsafe same-shard", "?slots=16383", "refusing this configuration"],
     );
+
     let flags = ["--nodes-timeout", "1s", "--wait", "60s"];
-    let single = with_url("bootstrap", &format!("{}?slots=16383", cluster.url()), &flags);
+    let single = run_on_nodes("bootstrap", &format!("{}?slots=16383", cluster.url()), &flags);
     assert_contains(&single.stdout, &["1 of 1 node can vote"]);
     assert_contains(&single.stderr, &["single-node slot-16383", "5m 30s", "limits.max_ttl"]);
 }
@@ -70,7 +77,7 @@ fn a_cluster_with_two_shards_needs_one_slot() {
 #[test]
 fn a_cluster_url_is_refused_for_a_plain_server() {
     let server = Redis::start_program(&server_program(), &[], &[]);
-    let refused = with_url("bootstrap", &format!("redis+cluster://{}", server.address()), &[]);
+    let refused = run_on_nodes("bootstrap", &format!("redis+cluster://{}", server.address()), &[]);
     assert_contains(
         &refused.stderr,
         &["does not run in cluster mode", &server.url(), "refusing this configuration"],
@@ -84,6 +91,7 @@ async fn tls_and_the_documented_acl_work_behind_dead_seeds() {
     certificates.sign("localhost", &certificates.cert, &certificates.key);
     let [cert, key, ca] = [&certificates.cert, &certificates.key, &certificates.ca]
         .map(|path| path.to_str().unwrap());
+
     let ports = [(); 3].map(|()| free_port());
     let options = |member: usize| {
         let text = format!(
@@ -94,25 +102,30 @@ async fn tls_and_the_documented_acl_work_behind_dead_seeds() {
         text.split(' ').map(str::to_owned).collect()
     };
     let cluster = RedisCluster::start(Some(&server_program()), 3, 0, options).unwrap();
+
     let docs = include_str!("../../../docs/cluster-and-sentinel.md");
     let acl = docs.lines().find(|line| line.starts_with("ACL SETUSER proxy ")).unwrap();
     for member in 0..3 {
         cluster.command(member, &acl.split(' ').collect::<Vec<_>>()).unwrap();
     }
-    let silent = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
-    let (silent, closed) = (silent.local_addr().unwrap(), free_port());
+
+    let silent_listener = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+    let silent = silent_listener.local_addr().unwrap();
+    let closed = free_port();
     let url = format!(
         "rediss+cluster://proxy:password@{silent},127.0.0.1:{closed},localhost:{}",
         ports[2]
     );
     let flags = ["--nodes-tls-ca-file", ca, "--nodes-timeout", "10s"];
-    assert_contains(&with_url("check", &url, &flags).stdout, &["no findings"]);
-    let proxy = start_proxy(&url, &flags).await;
+    assert_contains(&run_on_nodes("check", &url, &flags).stdout, &["no findings"]);
+
+    let proxy = bootstrap_and_serve(&url, &flags).await;
     let load = strict_load(&proxy).await;
     load.wait_for_grants(50).await;
     on_key(&cluster, SLOTS[0], "DEL", "redlockd:member");
     wait_until_settled(&proxy, &cluster).await;
     load.end().await;
+
     for member in 0..3 {
         assert_eq!(cluster.command(member, &["ACL", "LOG"]).unwrap(), [""; 0]);
     }
@@ -124,9 +137,11 @@ fn dev_starts_a_cluster_that_grants_locks() {
     dev.args(["dev", "--cluster", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]);
     dev.args(["--nodes-timeout", "1s", "--redis-server"]).arg(server_program());
     let mut process = Process::spawn(dev.stdout(Stdio::piped()).stderr(Stdio::null()));
+
     let mut lines = BufReader::new(process.stdout()).lines().map(Result::unwrap);
     let members = lines.by_ref().take_while(|line| !line.starts_with("cluster redis+cluster://"));
     assert_eq!(members.count(), 6);
+
     let command =
         lines.find_map(|line| line.strip_prefix("try: redlockd ").map(str::to_owned)).unwrap();
     let acquired: CommandOutput = redlockd().args(command.split(' ')).output().unwrap().into();

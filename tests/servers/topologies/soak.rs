@@ -51,6 +51,7 @@ impl Observations {
             *total += weight;
             assert!(*total <= 2, "the holders of {resource} overlap");
         }
+
         if resources[0].1 == 2 {
             let token = lease.token().unwrap().get();
             let previous = self.tokens.lock().unwrap().insert(lease.name().to_owned(), token);
@@ -66,25 +67,28 @@ impl Observations {
     }
 }
 
-async fn run_caller(client: Client, (request, resources): LockType, seen: Arc<Observations>) {
-    while !seen.stop.load(Ordering::Relaxed) {
+async fn run_caller(client: Client, (request, resources): LockType, observed: Arc<Observations>) {
+    while !observed.stop.load(Ordering::Relaxed) {
         let lease = request(&client).ttl(TTL).wait(4 * TEST_TIMEOUT).acquire().await.unwrap();
-        seen.enter(&lease, resources);
+        observed.enter(&lease, resources);
         tokio::time::sleep(Duration::from_millis(10)).await;
-        seen.leave(resources);
+        observed.leave(resources);
+
         match lease.release().await {
             Ok(released) => assert_eq!(released, Released::Freed, "{resources:?}"),
-            // A lease on two nodes has no quorum to end it while one is down, if the third has a guard.
+            // A lease on two nodes has no quorum to end it while one is down, if the third has a
+            // guard.
             Err(error) => {
                 println!("unconfirmed release of {resources:?}: {error}");
-                seen.unconfirmed_releases.fetch_add(1, Ordering::Relaxed);
+                observed.unconfirmed_releases.fetch_add(1, Ordering::Relaxed);
             }
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Applies the fault number `round` to one slot. Returns a member that must be restarted afterwards.
+/// Applies the fault number `round` to one slot. Returns a member that must be restarted
+/// afterwards.
 fn inject(cluster: &mut RedisCluster, round: usize) -> Option<usize> {
     let slot = SLOTS[(round + round / 3) % 3];
     match round % 3 {
@@ -109,16 +113,21 @@ async fn no_lock_type_is_lost_or_granted_twice() {
     let duration = std::env::var("DURATION")
         .map_or(Duration::ZERO, |text| humantime::parse_duration(&text).unwrap());
     let mut cluster = RedisCluster::start(Some(&server_program()), 4, 1, |_| Vec::new()).unwrap();
-    let proxies = [start_proxy(&cluster.url(), &[]).await, start_proxy(&cluster.url(), &[]).await];
-    let (seen, mut callers, mut clients) =
-        (Arc::new(Observations::default()), JoinSet::new(), Vec::new());
+    let first = bootstrap_and_serve(&cluster.url(), &[]).await;
+    let second = patient_proxy(&cluster.url()).start().await;
+    let proxies = [first, second];
+
+    let observed = Arc::new(Observations::default());
+    let mut callers = JoinSet::new();
+    let mut clients = Vec::new();
     for proxy in &proxies {
         let client = Client::connect([proxy.url()]).await.unwrap();
-        LOCK_TYPES
-            .into_iter()
-            .for_each(|kind| drop(callers.spawn(run_caller(client.clone(), kind, seen.clone()))));
+        for lock_type in LOCK_TYPES {
+            callers.spawn(run_caller(client.clone(), lock_type, observed.clone()));
+        }
         clients.push(client);
     }
+
     let lock = |name: &str| clients[0].lock(name).ttl(TTL);
     let mut kept = Vec::new();
     for request in [
@@ -129,31 +138,39 @@ async fn no_lock_type_is_lost_or_granted_twice() {
     ] {
         kept.push(request.acquire().await.unwrap());
     }
-    let (started, mut rounds) = (Instant::now(), 0);
+
+    let started = Instant::now();
+    let mut rounds = 0;
     while rounds < 3 || started.elapsed() < duration {
         let hold = lock(&format!("hold/{rounds}")).at_most_every(Duration::from_secs(86_400));
         hold.acquire().await.unwrap().release().await.unwrap();
-        inject(&mut cluster, rounds)
-            .into_iter()
-            .for_each(|member| cluster.restart(member).unwrap());
+
+        if let Some(killed) = inject(&mut cluster, rounds) {
+            cluster.restart(killed).unwrap();
+        }
         cluster.wait_until_stable().unwrap();
         for proxy in &proxies {
             wait_until_settled(proxy, &cluster).await;
         }
+
         assert!(callers.try_join_next().is_none(), "a caller failed in round {rounds}");
         assert!(kept.iter().all(Lease::is_valid), "a lease was lost in round {rounds}");
         rounds += 1;
     }
-    seen.stop.store(true, Ordering::Relaxed);
+
+    observed.stop.store(true, Ordering::Relaxed);
     callers.join_all().await;
+
     let holds = (0..rounds).map(|round| format!("hold/{round}"));
     for name in holds.chain(["kept", "kept/read", "kept/b", "//kept/leaf"].map(str::to_owned)) {
         assert!(clients[1].lock(&name).try_acquire().await.unwrap().is_none(), "{name} was lost");
     }
-    let grants = seen.grants.load(Ordering::Relaxed);
+
+    let grants = observed.grants.load(Ordering::Relaxed);
     assert!(grants > 20, "the test checked too little: {grants}");
-    let (unconfirmed, elapsed) =
-        (seen.unconfirmed_releases.load(Ordering::Relaxed), started.elapsed());
+
+    let unconfirmed = observed.unconfirmed_releases.load(Ordering::Relaxed);
+    let elapsed = started.elapsed();
     println!("{rounds} faults, {grants} grants, {unconfirmed} unconfirmed releases in {elapsed:?}");
     assert!(unconfirmed <= grants / 100, "too many releases failed");
 }
